@@ -63,7 +63,7 @@ def learning_rate_svg() -> str:
 
     curves = {schedule.value: drawn(schedule=schedule.value).series[0] for schedule in Schedule}
     curves["Cosine, layer 1 of 8 under warmup: LayerWise"] = drawn(warmup="LayerWise").series[0]
-    series = tuple(replace(found, label=label) for label, found in curves.items())
+    series = tuple(replace(result, label=label) for label, result in curves.items())
     title = "Schedules with peak 1.0, warmupSteps 200, minRatio 0.1"
     return render_image(replace(drawn(), title=title, series=series), "svg").decode()
 
@@ -127,11 +127,11 @@ def find_helm() -> str | None:
 
 
 def difference(path: Path, wanted: str) -> str | None:
-    found = path.read_text() if path.exists() else ""
-    if found == wanted:
+    result = path.read_text() if path.exists() else ""
+    if result == wanted:
         return None
     lines = list(
-        difflib.unified_diff(found.splitlines(), wanted.splitlines(), "committed", "generated", lineterm="", n=1)
+        difflib.unified_diff(result.splitlines(), wanted.splitlines(), "committed", "generated", lineterm="", n=1)
     )
     return f"{path.relative_to(ROOT)} is out of date:\n  " + "\n  ".join(lines[:12])
 
@@ -143,13 +143,13 @@ def check(helm: str | None) -> list[str]:
 
 def write(helm: str | None) -> list[Path]:
     """Update outdated files and return those that were skipped because Helm is missing."""
-    kept = [INSTALL] if not helm and _stale(INSTALL) else []
+    skipped = [INSTALL] if not helm and _stale(INSTALL) else []
     for path, text in outputs(helm).items():
-        if path not in kept and difference(path, text):
+        if path not in skipped and difference(path, text):
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
             print(f"wrote {path.relative_to(ROOT)}")
-    return kept
+    return skipped
 
 
 def main() -> None:

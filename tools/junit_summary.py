@@ -6,18 +6,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from xml.etree import ElementTree
 
-WORDS = {"failures": "failed", "errors": "errors", "skipped": "skipped"}
+LABELS = {"failures": "failed", "errors": "errors", "skipped": "skipped"}
 
 
 def totals(documents: Sequence[str]) -> str:
     """Return a line with the total test counts of the given JUnit XML documents."""
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for document in documents:
         for suite in ElementTree.fromstring(document).iter("testsuite"):
-            bad = {word: int(suite.get(name, "0")) for name, word in WORDS.items()}
-            found.update(bad | {"passed": int(suite.get("tests", "0")) - sum(bad.values())})
-    said = [f"{found[word]} {word}" for word in ("failed", "errors", "passed", "skipped") if found[word]]
-    return f"all levels: {', '.join(said) or 'no tests'}"
+            bad = {word: int(suite.get(name, "0")) for name, word in LABELS.items()}
+            counts.update(bad | {"passed": int(suite.get("tests", "0")) - sum(bad.values())})
+    parts = [f"{counts[word]} {word}" for word in ("failed", "errors", "passed", "skipped") if counts[word]]
+    return f"all levels: {', '.join(parts) or 'no tests'}"
 
 
 def main(files: Sequence[Path]) -> int:

@@ -18,7 +18,7 @@ from rich.progress import Progress
 from ciuic_operator import planner
 from ciuic_operator.__main__ import tune_garbage_collector
 from tests.support import benchmark_report, builders
-from tests.support.benchmark_report import commit, machine
+from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs
 from tools.python_environment import cache_folder
 
@@ -51,32 +51,32 @@ def kubectl(*args: str, stdin: str | dict[str, Any] | None = None, check: bool =
     return subprocess.run(command, input=text, capture_output=True, text=True, check=check, env=env)
 
 
-def seconds_of_plans() -> list[float]:
+def measure_planner() -> list[float]:
     tune_garbage_collector()  # The operator also does this before it loads any pods.
     pods = tuple(builders.pod(slot) for slot in range(PODS))
-    reports = {slot: builders.trains(slot) for slot in range(PODS)}
-    taken = []
+    reports = {slot: builders.training_report(slot) for slot in range(PODS)}
+    samples = []
     for _ in range(30):
         world = builders.world(builders.job(builders.status(), nodes=PODS), pods, reports)
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         planner.plan(world)
-        taken.append(time.perf_counter() - began)
-    return taken
+        samples.append(time.perf_counter() - started_at)
+    return samples
 
 
 def records(job: jobs.TrainingJob, kind: str, attempt: int) -> list[dict[str, Any]]:
     """Return rank 0's log records of one kind and attempt, oldest first."""
     text = kubectl("logs", job.pod_name(0), "-n", job.namespace, "-c", "trainer", check=False).stdout
-    found = []
+    matches = []
     for line in text.splitlines():
         if '"kind"' in line and f'"{kind}"' in line:
             record = json.loads(line[line.index("{") :])
             if record["kind"] == kind and record["attempt"] == attempt:
-                found.append(record)
-    return found
+                matches.append(record)
+    return matches
 
 
-def start_parts(namespace: str) -> dict[str, float]:
+def measure_startup(namespace: str) -> dict[str, float]:
     """Measure each stage from `kubectl apply` to the first completed step, in seconds."""
     job = jobs.TrainingJob(kubectl, namespace, "start", {})
     applied = time.time()
@@ -87,8 +87,8 @@ def start_parts(namespace: str) -> dict[str, float]:
     jobs.wait_until("the first step's line", lambda: records(job, "step", 1))
     pod = job.pods()[0]
     conditions = {c["type"]: c for c in pod["status"]["conditions"]}
-    scheduled = moment(conditions["PodScheduled"]["lastTransitionTime"])
-    container = moment(pod["status"]["containerStatuses"][0]["state"]["running"]["startedAt"])
+    scheduled = parse_timestamp(conditions["PodScheduled"]["lastTransitionTime"])
+    container = parse_timestamp(pod["status"]["containerStatuses"][0]["state"]["running"]["startedAt"])
     (begun,) = records(job, "start", 1)
     first = records(job, "step", 1)[0]
     imported = begun["time"] - begun["seconds"]
@@ -104,46 +104,48 @@ def start_parts(namespace: str) -> dict[str, float]:
     }
 
 
-def moment(text: str) -> float:
+def parse_timestamp(text: str) -> float:
     return datetime.strptime(text, "%Y-%m-%dT%H:%M:%SZ").replace(tzinfo=UTC).timestamp()
 
 
-def recoveries(job: jobs.TrainingJob, tier: str, tell: Callable[[], None]) -> list[float]:
+def measure_recoveries(job: jobs.TrainingJob, tier: str, on_progress: Callable[[], None]) -> list[float]:
     """Repeatedly kill slot 1's rank and return the seconds until the next completed step."""
     wipe = tier == "S3"
-    taken = []
+    samples = []
     for _ in range(KILLS):
         attempt = int(job.status()["attempt"])
         wait_for_steps(job, attempt, 12)
         if wipe:
             job.execute(0, "python", "-c", WIPE)
         killed = float(job.execute(1, "python", "-c", KILL.replace("WIPE", WIPE if wipe else "")))
-        taken.append(wait_for_steps(job, attempt + 1, 1)[0]["time"] - killed)
-        must_have_come_from(job, tier)
-        tell()
-    return taken
+        samples.append(wait_for_steps(job, attempt + 1, 1)[0]["time"] - killed)
+        assert_restored_from(job, tier)
+        on_progress()
+    return samples
 
 
-def must_have_come_from(job: jobs.TrainingJob, tier: str) -> None:
+def assert_restored_from(job: jobs.TrainingJob, tier: str) -> None:
     """Verify that the job restored from the tier that is being measured."""
     restored = job.status()["checkpoints"]["restored"]
-    said = f"(checkpoint {restored['step']}.a{restored['attempt']}, from {tier})"
-    jobs.wait_until(f"an event that says {said}", lambda: any(said in note for _, note in job.events()), job.describe)
+    message = f"(checkpoint {restored['step']}.a{restored['attempt']}, from {tier})"
+    jobs.wait_until(
+        f"an event that says {message}", lambda: any(message in note for _, note in job.events()), job.describe
+    )
 
 
 def wait_for_steps(job: jobs.TrainingJob, attempt: int, count: int) -> list[dict[str, Any]]:
-    def look() -> list[dict[str, Any]]:
-        found = records(job, "step", attempt)
-        return found if len(found) >= count else []
+    def poll() -> list[dict[str, Any]]:
+        matches = records(job, "step", attempt)
+        return matches if len(matches) >= count else []
 
-    return jobs.wait_until(f"{count} steps of attempt {attempt}", look, job.describe)
+    return jobs.wait_until(f"{count} steps of attempt {attempt}", poll, job.describe)
 
 
-def row(name: str, taken: list[float], unit: float = 1.0) -> str:
-    ordered = sorted(taken)
+def row(name: str, samples: list[float], unit: float = 1.0) -> str:
+    ordered = sorted(samples)
     p95 = ordered[min(len(ordered) - 1, round(0.95 * (len(ordered) - 1)))]
     figures = (statistics.median(ordered), p95, ordered[0], ordered[-1])
-    return f"| {name} | {len(taken)} | " + " | ".join(f"{figure * unit:.2f}" for figure in figures) + " |"
+    return f"| {name} | {len(samples)} | " + " | ".join(f"{figure * unit:.2f}" for figure in figures) + " |"
 
 
 def report(plans: list[float], starts: list[dict[str, float]], memory: list[float], s3: list[float]) -> str:
@@ -153,8 +155,8 @@ def report(plans: list[float], starts: list[dict[str, float]], memory: list[floa
     head = "| measurement | n | p50 | p95 | min | max |\n| --- | --- | --- | --- | --- | --- |"
     return f"""# Benchmarks
 
-Measured with `make bench` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}.
-One machine ran the cluster, S3 and both ranks: {machine()}.
+Measured with `make bench` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}.
+One machine ran the cluster, S3 and both ranks: {describe_machine()}.
 It had no GPU, so these results do not show GPU training speed.
 
 ## From a fault to the next completed step
@@ -192,17 +194,17 @@ def main() -> None:
         with Progress() as progress:
             task = progress.add_task("planner", total=1 + STARTS + 2 * KILLS)
 
-            def tell() -> None:
+            def on_progress() -> None:
                 progress.advance(task)
 
-            plans = seconds_of_plans()
-            tell()
+            plans = measure_planner()
+            on_progress()
             progress.update(task, description="starts")
             kubectl("apply", "-n", namespace, "-f", "-", stdin=jobs.SECRET)
             starts = []
             for _ in range(STARTS):
-                starts.append(start_parts(namespace))
-                tell()
+                starts.append(measure_startup(namespace))
+                on_progress()
             progress.update(task, description="recoveries")
             body = jobs.tiny(
                 "kills", f"bench-{uuid.uuid4().hex[:8]}", steps=1_000_000, watchdog={"restarts": {"max": 1000}}
@@ -210,13 +212,13 @@ def main() -> None:
             kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
             job = jobs.TrainingJob(kubectl, namespace, "kills", {})
             job.wait_step(1)
-            memory = recoveries(job, "memory", tell)
-            s3 = recoveries(job, "S3", tell)
+            memory = measure_recoveries(job, "memory", on_progress)
+            s3 = measure_recoveries(job, "S3", on_progress)
     finally:
         kubectl("delete", "namespace", namespace, "--wait=false", check=False)
-    written = report(plans, starts, memory, s3)
-    benchmark_report.write(written)
-    print(written)
+    markdown = report(plans, starts, memory, s3)
+    benchmark_report.write(markdown)
+    print(markdown)
 
 
 if __name__ == "__main__":

@@ -41,11 +41,11 @@ from ciuic_trainer.storage.s3 import Store
 from tests.benchmarks import corpus
 from tests.benchmarks.ranks import WORLD, training, wait
 from tests.support import benchmark_report
-from tests.support.benchmark_report import commit, machine
+from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.builders import agent_config
 from tests.support.processes import ranks
 from tests.support.processes.runs import PREFIX
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 ROUNDS = 6
 """With six samples, the range from minimum to maximum is a 97% confidence interval for the median."""
@@ -62,10 +62,10 @@ TOKEN = "benchmark-token"
 # Patches that run in the ranks
 
 
-def deepspeed_saves_too(folder: Path) -> None:
+def patch_save(directory: Path) -> None:
     """Also time DeepSpeed's save, and touch the snapshot buffers first to exclude initial page faults."""
     checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
-    begin, ours = checkpoints.__init__, checkpoints.save
+    begin, original = checkpoints.__init__, checkpoints.save
 
     def begin_with_used_buffers(self: Any, *arguments: Any) -> None:
         begin(self, *arguments)
@@ -74,25 +74,25 @@ def deepspeed_saves_too(folder: Path) -> None:
                 self._writer._mapped.payload(reservation).zero_()
 
     def save(self: Any, train: Any, *, final: bool, stopping: bool) -> None:
-        ours(self, train, final=final, stopping=stopping)
+        original(self, train, final=final, stopping=stopping)
         for _ in range(ROUNDS if final else 0):
-            began = time.monotonic()
-            self._engine.wrapped.save_checkpoint(str(folder))
-            self._log.record("deepspeed-save", milliseconds=1000 * (time.monotonic() - began))
+            started_at = time.monotonic()
+            self._engine.wrapped.save_checkpoint(str(directory))
+            self._log.record("deepspeed-save", milliseconds=1000 * (time.monotonic() - started_at))
 
     checkpoints.__init__, checkpoints.save = begin_with_used_buffers, save
 
 
-def deepspeed_loads_too(folder: Path) -> None:
+def patch_restore(directory: Path) -> None:
     checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
-    ours = checkpoints.restore
+    original = checkpoints.restore
 
     def restore(self: Any, checkpoint: CheckpointId) -> Any:
         for _ in range(ROUNDS):
-            began = time.monotonic()
-            self._engine.wrapped.load_checkpoint(str(folder))
-            self._log.record("deepspeed-load", milliseconds=1000 * (time.monotonic() - began))
-            state = ours(self, checkpoint)
+            started_at = time.monotonic()
+            self._engine.wrapped.load_checkpoint(str(directory))
+            self._log.record("deepspeed-load", milliseconds=1000 * (time.monotonic() - started_at))
+            state = original(self, checkpoint)
         return state
 
     checkpoints.restore = restore
@@ -102,9 +102,9 @@ def deepspeed_loads_too(folder: Path) -> None:
 
 
 def timed(action: Callable[[], object]) -> float:
-    began = time.monotonic()
+    started_at = time.monotonic()
     action()
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
 def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: CheckpointId) -> None:
@@ -123,10 +123,10 @@ def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: C
 
 
 @contextmanager
-def neighbour(folder: Path) -> Iterator[tuple[Listener, MemoryTier]]:
+def peer_server(directory: Path) -> Iterator[tuple[Listener, MemoryTier]]:
     """Run a peer server and yield its listener and the memory tier that it serves."""
     config = agent_config(nodes=WORLD, memory_peers=1)
-    launch = Launcher(config, {}, folder / "memory", folder / "scratch")
+    launch = Launcher(config, {}, directory / "memory", directory / "scratch")
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -143,9 +143,9 @@ def neighbour(folder: Path) -> Iterator[tuple[Listener, MemoryTier]]:
         thread.join()
 
 
-def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, list[float]]:
+def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId) -> dict[str, list[float]]:
     """Time the transfers of rank 0's shard and return the seconds by transfer type."""
-    s3 = Gateway(folder)
+    s3 = S3Server(directory)
     s3.start()
     os.environ |= s3.environment()
     run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
@@ -155,40 +155,40 @@ def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, li
         data = bytes(payload)
         payload.release()
     try:
-        taken: dict[str, list[float]] = {name: [] for name in ("upload", "raw upload", "S3", "peer")}
+        samples: dict[str, list[float]] = {name: [] for name in ("upload", "raw upload", "S3", "peer")}
         for _ in range(UPLOADS):
-            taken["upload"].append(timed(lambda: upload(run, job.tier(0), 0, checkpoint)))
-            taken["raw upload"].append(timed(lambda: raw.upload_fileobj(io.BytesIO(data), s3.bucket, "raw")))
+            samples["upload"].append(timed(lambda: upload(run, job.tier(0), 0, checkpoint)))
+            samples["raw upload"].append(timed(lambda: raw.upload_fileobj(io.BytesIO(data), s3.bucket, "raw")))
         upload(run, job.tier(1), 1, checkpoint)
         assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
-        with neighbour(job.folder / "peer") as (listener, kept):
-            pod_tier.fetch_checkpoint({0: kept}, checkpoint, run, lambda: True)
-            beside = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
+        with peer_server(job.folder / "peer") as (listener, peer_tier):
+            pod_tier.fetch_checkpoint({0: peer_tier}, checkpoint, run, lambda: True)
+            read_from_peer = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
             for _ in range(ROUNDS):
-                for name, how in (("S3", None), ("peer", beside)):
+                for name, how in (("S3", None), ("peer", read_from_peer)):
                     tier = MemoryTier(job.folder / "fetched", 0, WORLD)
-                    taken[name].append(
+                    samples[name].append(
                         timed(partial(pod_tier.fetch_checkpoint, {0: tier}, checkpoint, run, lambda: True, how))
                     )
                     shutil.rmtree(job.folder / "fetched")
     finally:
         s3.stop()
-    return taken
+    return samples
 
 
 # Report
 
 
-def middle(values: list[float]) -> str:
+def format_median(values: list[float]) -> str:
     return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
 
 
-def part(values: list[float], whole: list[float], form: str) -> str:
-    ratio, low, high = benchmark_report.interval(values, whole)
+def format_ratio(values: list[float], whole: list[float], form: str) -> str:
+    ratio, low, high = benchmark_report.bootstrap_ratio(values, whole)
     return f"{ratio:{form}} ({low:{form}} to {high:{form}})"
 
 
-def report(body: Training, first: ranks.Attempt, second: ranks.Attempt, taken: dict[str, list[float]]) -> str:
+def report(body: Training, first: ranks.Attempt, second: ranks.Attempt, samples: dict[str, list[float]]) -> str:
     def seconds(attempt: ranks.Attempt, kind: str) -> list[float]:
         return [record["milliseconds"] / 1000 for record in attempt.records(kind)]
 
@@ -200,7 +200,7 @@ def report(body: Training, first: ranks.Attempt, second: ranks.Attempt, taken: d
     return f"""## Checkpoints
 
 Measured with `python -m tests.benchmarks.checkpoint_costs` on {datetime.now(UTC):%Y-%m-%d},
-commit {commit()}: {machine()}.
+commit {get_commit()}: {describe_machine()}.
 
 Two ranks train {start["parameters"] / 1e6:.0f} million parameters with ZeRO-3 ({megabytes:.0f} MB per rank).
 A step of {tokens:,} tokens takes {statistics.median(steps):.1f} s. The S3 server runs on the same machine.
@@ -213,15 +213,15 @@ A restore is slower than DeepSpeed's because it verifies checksums and digests.
 
 | measurement | result |
 | --- | --- |
-| training pause per snapshot | {middle(stalls)} |
-| overhead with a snapshot every {EVERY_STEPS} steps | {part(stalls, between, ".2%")} |
-| restore from a local snapshot | {middle(seconds(second, "restore"))} |
-| additional time to fetch the shard from a peer | {middle(taken["peer"])} |
-| additional time to fetch the shard from S3 | {middle(taken["S3"])} |
-| DeepSpeed `load_checkpoint` from memory | {middle(seconds(second, "deepspeed-load"))} |
-| DeepSpeed `save_checkpoint` to memory | {middle(seconds(first, "deepspeed-save"))} |
-| verify and upload a shard | {middle(taken["upload"])} |
-| upload speed relative to unverified boto3 `upload_fileobj` | {part(taken["raw upload"], taken["upload"], ".0%")} |
+| training pause per snapshot | {format_median(stalls)} |
+| overhead with a snapshot every {EVERY_STEPS} steps | {format_ratio(stalls, between, ".2%")} |
+| restore from a local snapshot | {format_median(seconds(second, "restore"))} |
+| additional time to fetch the shard from a peer | {format_median(samples["peer"])} |
+| additional time to fetch the shard from S3 | {format_median(samples["S3"])} |
+| DeepSpeed `load_checkpoint` from memory | {format_median(seconds(second, "deepspeed-load"))} |
+| DeepSpeed `save_checkpoint` to memory | {format_median(seconds(first, "deepspeed-save"))} |
+| verify and upload a shard | {format_median(samples["upload"])} |
+| upload speed relative to unverified boto3 `upload_fileobj` | {format_ratio(samples["raw upload"], samples["upload"], ".0%")} |
 """
 
 
@@ -232,22 +232,22 @@ def main() -> None:
         tempfile.TemporaryDirectory() as disk,
         Progress() as progress,
     ):
-        folder = Path(name)
-        data = corpus.tokens(folder, VOCABULARY)
+        directory = Path(name)
+        data = corpus.tokens(directory, VOCABULARY)
         task = progress.add_task("training", total=STEPS)
-        theirs = folder / "deepspeed"
+        deepspeed_dir = directory / "deepspeed"
         body = training(data, STEPS, model=LARGE, microBatchSize=4, gradientAccumulation=4)
-        with ranks.job(context, folder / "large", body, memory_every=EVERY_STEPS) as job:
-            first = job.start(1, patch=partial(deepspeed_saves_too, theirs))
+        with ranks.job(context, directory / "large", body, memory_every=EVERY_STEPS) as job:
+            first = job.start(1, patch=partial(patch_save, deepspeed_dir))
             wait(first, lambda step: progress.update(task, completed=step))
             job.training = job.training.model_copy(update={"steps": STEPS + 1})
-            second = job.start(2, restore=job.newest(), patch=partial(deepspeed_loads_too, theirs))
+            second = job.start(2, restore=job.newest(), patch=partial(patch_restore, deepspeed_dir))
             wait(second)
             progress.update(task, description="transfers")
-            taken = ways(job, Path(disk), CheckpointId(STEPS, 1))
-            written = report(job.training, first, second, taken)
-    benchmark_report.write(written)
-    print(written)
+            samples = measure_transfers(job, Path(disk), CheckpointId(STEPS, 1))
+            markdown = report(job.training, first, second, samples)
+    benchmark_report.write(markdown)
+    print(markdown)
 
 
 if __name__ == "__main__":

@@ -32,10 +32,10 @@ from ciuic_trainer.agent.operator_client import OperatorClient
 from localcluster import binaries, go_build, locking
 from localcluster.layout import Layout
 from tests.benchmarks.bench import kubectl
-from tests.benchmarks.comparison.peers import source
+from tests.benchmarks.comparison.peers import download_source
 from tests.benchmarks.fault_matrix.__main__ import install
 from tests.support import benchmark_report, builders
-from tests.support.benchmark_report import commit, machine
+from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs
 from tests.support.cluster.faults import operator_pid
 
@@ -43,7 +43,7 @@ KWOK = go_build.Target("kwok", "0.8.0", ("sigs.k8s.io/kwok/cmd/kwok",))
 STAGES = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
 """These stage definitions from kwok's source control its nodes and pods."""
 NODES = 50
-PRETENDED = {"kwok.x-k8s.io/node": "fake"}
+FAKE_NODE_LABELS = {"kwok.x-k8s.io/node": "fake"}
 LOST = 30
 TRAINED_SECONDS = 60.0
 """The operator's CPU usage is measured for this long while the small jobs train."""
@@ -51,18 +51,18 @@ NAME = NAMESPACE = "large"
 OPERATOR = "deepseekjob"
 """The name of the operator's service account and of the FlowSchema that counts its requests."""
 SYSTEM = "deepseekjob-system"
-HUB = f"{OPERATOR}-hub.{SYSTEM}.svc"
-PATIENCE_SECONDS = 1200.0
+AGENT_SERVER_HOST = f"{OPERATOR}-hub.{SYSTEM}.svc"
+TIMEOUT_SECONDS = 1200.0
 
 
-class PretendedAgent:
+class FakeAgent:
     """A fake agent that follows directives immediately."""
 
     def __init__(self, pod: Any, token: Path) -> None:
-        environment = {one.name: one.value for one in pod.spec.containers[0].env}
+        environment = {item.name: item.value for item in pod.spec.containers[0].env}
         self._config = agent_config.decode(environment[agent_config.ENV])
         self._pod = pod.metadata.name
-        self._client = OperatorClient(self._config, token, self._report, self._hear)
+        self._client = OperatorClient(self._config, token, self._report, self._on_directive)
         self._fails = False
         self._sequence = 0
         self.directive = Directive(attempt=0, run=False, slot=0)
@@ -76,15 +76,15 @@ class PretendedAgent:
     def _report(self) -> Report:
         slot, attempt = self.directive.slot, self.directive.attempt
         self._sequence += 1
-        of = {"boot": self._pod, "sequence": self._sequence, "incarnation": self._config.incarnation, "run": None}
+        fields = {"boot": self._pod, "sequence": self._sequence, "incarnation": self._config.incarnation, "run": None}
         if self._fails:
-            return builders.ended(slot, -9, attempt, **of)
+            return builders.exited_report(slot, -9, attempt, **fields)
         if not self.directive.run:
-            return builders.quiet(slot, attempt, **of)
+            return builders.quiesced_report(slot, attempt, **fields)
         step = int(time.monotonic())
-        return builders.trains(slot, attempt, step, metrics=Metrics(step=step, loss=1 / step), **of)
+        return builders.training_report(slot, attempt, step, metrics=Metrics(step=step, loss=1 / step), **fields)
 
-    def _hear(self, directive: Directive) -> None:
+    def _on_directive(self, directive: Directive) -> None:
         if (directive.attempt, directive.run) != (self.directive.attempt, self.directive.run):
             self._fails = False
             self._client.request_report()
@@ -100,7 +100,7 @@ class Pods:
         self._starting: set[asyncio.Task[None]] = set()
         self.created: set[str] = set()
         """The UIDs of all pods seen so far."""
-        self.agents: dict[str, PretendedAgent] = {}
+        self.agents: dict[str, FakeAgent] = {}
         """The running agents by pod UID."""
 
     async def follow(self) -> None:
@@ -124,13 +124,13 @@ class Pods:
         threading.Thread(target=read, daemon=True).start()  # Not joined, because the watch may block forever.
         try:
             while True:
-                self._learn(*await arrived.get())
+                self._handle_event(*await arrived.get())
         finally:
             stream.stop()
             for agent in self.agents.values():
                 agent.task.cancel()
 
-    def _learn(self, kind: str, pod: Any) -> None:
+    def _handle_event(self, kind: str, pod: Any) -> None:
         uid = pod.metadata.uid
         if kind == "DELETED":
             if uid in self.agents:
@@ -144,54 +144,54 @@ class Pods:
 
     async def _start(self, pod: Any) -> None:
         """Request a pod-bound token, which kwok does not mount, and start the pod's agent."""
-        about = pod.metadata
-        owner = about.owner_references[0]
+        metadata = pod.metadata
+        owner = metadata.owner_references[0]
         body = client.AuthenticationV1TokenRequest(
             spec=client.V1TokenRequestSpec(
                 audiences=[names.token_audience(NAMESPACE, owner.name, owner.uid)],
                 bound_object_ref=client.V1BoundObjectReference(
-                    api_version="v1", kind="Pod", name=about.name, uid=about.uid
+                    api_version="v1", kind="Pod", name=metadata.name, uid=metadata.uid
                 ),
             )
         )
         ask = self._core.create_namespaced_service_account_token
         answer = await asyncio.to_thread(ask, "default", NAMESPACE, body)
-        file = self._tokens / about.uid
+        file = self._tokens / metadata.uid
         file.write_text(answer.status.token)
-        if about.uid not in self.agents:
-            self.agents[about.uid] = PretendedAgent(pod, file)
+        if metadata.uid not in self.agents:
+            self.agents[metadata.uid] = FakeAgent(pod, file)
 
 
 @dataclass(frozen=True)
 class Stage:
-    what: str
+    description: str
     seconds: float
     calls: int
     """The number of API requests that the operator made."""
 
 
 async def measure(pods: int) -> list[Stage]:
-    found: list[Stage] = []
-    with tempfile.TemporaryDirectory() as folder, Progress() as progress:
+    stages: list[Stage] = []
+    with tempfile.TemporaryDirectory() as directory, Progress() as progress:
         task = progress.add_task("start", total=8)
-        seen = Pods(Path(folder))
+        seen = Pods(Path(directory))
         following = asyncio.create_task(seen.follow())
 
-        async def stage(what: str, holds: Callable[[], bool]) -> None:
-            progress.update(task, description=what)
-            began, calls = time.monotonic(), requests()
-            while not holds():
-                if time.monotonic() > began + PATIENCE_SECONDS:
-                    raise TimeoutError(f"{what}: not within {PATIENCE_SECONDS:.0f} s; {len(seen.created)} pods")
+        async def stage(description: str, is_done: Callable[[], bool]) -> None:
+            progress.update(task, description=description)
+            started_at, calls = time.monotonic(), requests()
+            while not is_done():
+                if time.monotonic() > started_at + TIMEOUT_SECONDS:
+                    raise TimeoutError(f"{description}: not within {TIMEOUT_SECONDS:.0f} s; {len(seen.created)} pods")
                 await asyncio.sleep(0.02)
-            found.append(Stage(what, time.monotonic() - began, requests() - calls))
+            stages.append(Stage(description, time.monotonic() - started_at, requests() - calls))
             progress.advance(task)
 
         def run(attempt: int) -> bool:
-            told = [agent.directive for agent in seen.agents.values()]
-            return len(told) == pods and all(one.run and one.attempt == attempt for one in told)
+            directives = [agent.directive for agent in seen.agents.values()]
+            return len(directives) == pods and all(item.run and item.attempt == attempt for item in directives)
 
-        selector = {"nodeSelector": PRETENDED, "terminationGracePeriodSeconds": 1}
+        selector = {"nodeSelector": FAKE_NODE_LABELS, "terminationGracePeriodSeconds": 1}
         body = jobs.script(NAME, "pass", nodes=pods, podTemplate={"spec": selector})
         kubectl("apply", "-n", NAMESPACE, "-f", "-", stdin=body)
         await stage(f"apply to {pods} pods created", lambda: len(seen.created) == pods)
@@ -220,9 +220,11 @@ async def measure(pods: int) -> list[Stage]:
         until, before = time.monotonic() + TRAINED_SECONDS, operator_seconds()
         await stage(f"{TRAINED_SECONDS:.0f} s of training in those jobs", lambda: time.monotonic() > until)
         share = (operator_seconds() - before) / TRAINED_SECONDS
-        found[-1] = replace(found[-1], what=f"{found[-1].what}, with the operator using {share:.0%} of a core")
+        stages[-1] = replace(
+            stages[-1], description=f"{stages[-1].description}, with the operator using {share:.0%} of a core"
+        )
         following.cancel()
-    return found
+    return stages
 
 
 def operator_seconds() -> float:
@@ -266,7 +268,7 @@ FLOW = {
 
 
 @contextmanager
-def pretended_nodes() -> Iterator[None]:
+def fake_nodes() -> Iterator[None]:
     layout = Layout.from_environment()
     with locking.exclusive(layout):
         binaries.ensure(layout, [KWOK])
@@ -274,20 +276,20 @@ def pretended_nodes() -> Iterator[None]:
         {
             "apiVersion": "v1",
             "kind": "Node",
-            "metadata": {"name": f"fake-{number}", "labels": PRETENDED, "annotations": PRETENDED},
+            "metadata": {"name": f"fake-{number}", "labels": FAKE_NODE_LABELS, "annotations": FAKE_NODE_LABELS},
         }
         for number in range(NODES)
     ]
-    with tempfile.TemporaryDirectory() as folder:
-        files = source(("sigs.k8s.io/kwok", KWOK.version), Path(folder)) / "kustomize/stage"
+    with tempfile.TemporaryDirectory() as directory:
+        files = download_source(("sigs.k8s.io/kwok", KWOK.version), Path(directory)) / "kustomize/stage"
         stages = [file for stage in STAGES for file in sorted((files / stage).glob("*.yaml"))]
         wanted = [file.read_text() for file in stages if file.name != "kustomization.yaml"]
-        (Path(folder) / "stages.yaml").write_text("\n---\n".join(wanted))
+        (Path(directory) / "stages.yaml").write_text("\n---\n".join(wanted))
         command = [
             str(layout.store / KWOK.key / "kwok"),
             f"--kubeconfig={layout.kubeconfig}",
-            f"--config={folder}/stages.yaml",
-            "--manage-nodes-with-annotation-selector=" + ",".join("=".join(pair) for pair in PRETENDED.items()),
+            f"--config={directory}/stages.yaml",
+            "--manage-nodes-with-annotation-selector=" + ",".join("=".join(pair) for pair in FAKE_NODE_LABELS.items()),
         ]
         with (layout.log / "kwok.log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as kwok:
             try:
@@ -296,16 +298,18 @@ def pretended_nodes() -> Iterator[None]:
                 yield
             finally:
                 kubectl("delete", "namespace", NAMESPACE, "--timeout=300s", check=False)
-                kubectl("delete", "node", "-l", ",".join("=".join(pair) for pair in PRETENDED.items()))
+                kubectl("delete", "node", "-l", ",".join("=".join(pair) for pair in FAKE_NODE_LABELS.items()))
                 kwok.terminate()
 
 
 def section(pods: int, stages: list[Stage]) -> str:
-    rows = "\n".join(f"| {one.what} | {one.seconds:.1f} s | {one.calls} | {one.calls / pods:.2f} |" for one in stages)
+    rows = "\n".join(
+        f"| {item.description} | {item.seconds:.1f} s | {item.calls} | {item.calls / pods:.2f} |" for item in stages
+    )
     return f"""## One large job
 
 Measured with `python -m tests.benchmarks.large_job {pods}` on {datetime.now(UTC):%Y-%m-%d},
-commit {commit()}, on {machine()}.
+commit {get_commit()}, on {describe_machine()}.
 The job has {pods} pods on {NODES} nodes simulated by kwok. The API server, scheduler, controllers and operator are real
 and run on the same machine. Fake agents connect with their pods' tokens.
 
@@ -326,13 +330,15 @@ def main() -> None:
     address = kubectl("get", "service", f"{OPERATOR}-hub", "-n", SYSTEM, "-o", "jsonpath={.spec.clusterIP}").stdout
     resolve = socket.getaddrinfo
     # The agent server's certificate is for its Service name, which the host cannot resolve.
-    socket.getaddrinfo = lambda host, *rest, **more: resolve(address if host == HUB else host, *rest, **more)
-    with pretended_nodes():
+    socket.getaddrinfo = lambda host, *rest, **more: resolve(
+        address if host == AGENT_SERVER_HOST else host, *rest, **more
+    )
+    with fake_nodes():
         kubectl("create", "namespace", NAMESPACE)
         stages = asyncio.run(measure(pods))
-    written = section(pods, stages)
-    benchmark_report.write(written)
-    print(written)
+    markdown = section(pods, stages)
+    benchmark_report.write(markdown)
+    print(markdown)
 
 
 if __name__ == "__main__":

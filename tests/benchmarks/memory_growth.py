@@ -16,9 +16,9 @@ from tests.support import benchmark_report
 from tests.support.processes import ranks
 
 EVERY_STEPS = 10
-STEPS, SETTLED_STEPS = 5000, 500
+STEPS, WARMUP_STEPS = 5000, 500
 NORMAL_95 = 1.96
-STRETCH_STEPS = 100
+WINDOW_STEPS = 100
 """Every window of this many steps contains the same number of snapshots and evaluations."""
 
 
@@ -31,46 +31,44 @@ def resident_bytes(pid: int) -> int:
     return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmRSS:")), 0)
 
 
-def growth(seen: dict[int, int]) -> tuple[float, float, float]:
+def estimate_growth(seen: dict[int, int]) -> tuple[float, float, float]:
     """Fit a line to windowed memory means and return the bytes per step with 95% confidence bounds."""
-    stretches = [
-        list(steps) for _, steps in itertools.groupby(sorted(seen), key=lambda step: (step - 1) // STRETCH_STEPS)
-    ]
-    means = [statistics.mean(seen[step] for step in steps) for steps in stretches]
-    (slope, _), errors = np.polyfit([statistics.mean(steps) for steps in stretches], means, 1, cov=True)
-    off = NORMAL_95 * float(errors[0, 0]) ** 0.5
-    return float(slope), float(slope) - off, float(slope) + off
+    windows = [list(steps) for _, steps in itertools.groupby(sorted(seen), key=lambda step: (step - 1) // WINDOW_STEPS)]
+    means = [statistics.mean(seen[step] for step in steps) for steps in windows]
+    (slope, _), errors = np.polyfit([statistics.mean(steps) for steps in windows], means, 1, cov=True)
+    margin = NORMAL_95 * float(errors[0, 0]) ** 0.5
+    return float(slope), float(slope) - margin, float(slope) + margin
 
 
 def main() -> None:
     processes.disable_transparent_huge_pages()  # This is the agent's default.
     seen: dict[int, int] = {}
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name, Progress() as progress:
-        folder, task = Path(name), progress.add_task("training", total=STEPS)
-        body = training(corpus.tokens(folder, 1024), STEPS, eval={})
-        with ranks.job(ranks.fork_server(), folder, body, memory_every=EVERY_STEPS) as job:
+        directory, task = Path(name), progress.add_task("training", total=STEPS)
+        body = training(corpus.tokens(directory, 1024), STEPS, eval={})
+        with ranks.job(ranks.fork_server(), directory, body, memory_every=EVERY_STEPS) as job:
             attempt = job.start(1)
 
-            def look(step: int) -> None:
+            def sample_memory(step: int) -> None:
                 progress.update(task, completed=step)
                 now = resident_bytes(attempt.processes[0].pid or 0)
-                if step > SETTLED_STEPS and now:
+                if step > WARMUP_STEPS and now:
                     seen[step] = now
 
-            wait(attempt, look)
-    mean, low, high = growth(seen)
-    written = f"""## Memory over {STEPS:,} steps
+            wait(attempt, sample_memory)
+    mean, low, high = estimate_growth(seen)
+    markdown = f"""## Memory over {STEPS:,} steps
 
 Measured with `python -m tests.benchmarks.memory_growth` on {datetime.now(UTC):%Y-%m-%d},
-commit {benchmark_report.commit()}:
-{benchmark_report.machine()}.
+commit {benchmark_report.get_commit()}:
+{benchmark_report.describe_machine()}.
 The tiny model trains on {WORLD} ranks with a snapshot every {EVERY_STEPS} steps and the default evaluation interval.
 
-After step {SETTLED_STEPS}, rank 0's memory changes by {mean:.0f} bytes per step (95% confidence interval: {low:.0f} to {high:.0f}).
+After step {WARMUP_STEPS}, rank 0's memory changes by {mean:.0f} bytes per step (95% confidence interval: {low:.0f} to {high:.0f}).
 The {len(seen):,} samples range from {min(seen.values()) / 2**20:.0f} to {max(seen.values()) / 2**20:.0f} MiB.
 """
-    benchmark_report.write(written)
-    print(written)
+    benchmark_report.write(markdown)
+    print(markdown)
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
 from ciuic_trainer.agent.operator_client import MAX_REPORT_DELAY_SECONDS, compute_report_interval
 from tests.support import benchmark_report, builders
-from tests.support.benchmark_report import commit, machine
+from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.kube_objects import pod_token
 
 T = TypeVar("T")
@@ -43,8 +43,8 @@ PODS = 10
 """The number of pods per job."""
 CLIENTS = 2
 """The number of processes that run fake agents."""
-CONNECTING_AT_ONCE = 32
-LOOK_SECONDS = 5.0
+MAX_CONCURRENT_CONNECTS = 32
+RESYNC_SECONDS = 5.0
 """The interval between reconciles of a healthy job."""
 MEASURED_SECONDS = 30.0
 FAILURES = 100
@@ -69,7 +69,7 @@ def frame(report: messages.Report, sequence: int) -> bytes:
 
 
 @dataclass(eq=False)
-class PretendedAgent(asyncio.Protocol):
+class FakeAgent(asyncio.Protocol):
     number: int
     answers: list[float]
     """Seconds from each report to the directive that answers it."""
@@ -121,7 +121,7 @@ class PretendedAgent(asyncio.Protocol):
             if not self.failed_at:
                 self.sequence += 1
                 self.sent_at = time.monotonic()
-                self.transport.write(frame(builders.trains(self.number % PODS), self.sequence))
+                self.transport.write(frame(builders.training_report(self.number % PODS), self.sequence))
             pause = compute_report_interval(self.answer_seconds)
             await asyncio.sleep(pause)
             if self.sent_at:
@@ -130,19 +130,19 @@ class PretendedAgent(asyncio.Protocol):
     def fail(self) -> None:
         self.sequence += 1
         self.failed_at, self.sent_at = time.monotonic(), 0.0
-        self.transport.write(frame(builders.ended(self.number % PODS, -9), self.sequence))
+        self.transport.write(frame(builders.exited_report(self.number % PODS, -9), self.sequence))
 
 
-async def pretend(numbers: range, port: int, authority: bytes, pipe: Connection) -> None:
+async def run_agents(numbers: range, port: int, authority: bytes, pipe: Connection) -> None:
     """Connect the agents, wait for the start signal on the pipe, and send back the measured latencies."""
     context = ssl.create_default_context(cadata=authority.decode())
     answers: list[float] = []
     recoveries: list[float] = []
-    agents = [PretendedAgent(number, answers, recoveries) for number in numbers]
-    free = asyncio.Semaphore(CONNECTING_AT_ONCE)
+    agents = [FakeAgent(number, answers, recoveries) for number in numbers]
+    free = asyncio.Semaphore(MAX_CONCURRENT_CONNECTS)
     loop = asyncio.get_running_loop()
 
-    async def connect(agent: PretendedAgent) -> None:
+    async def connect(agent: FakeAgent) -> None:
         async with free:
             await loop.create_connection(lambda: agent, "127.0.0.1", port, ssl=context, ssl_handshake_timeout=300)
             await agent.upgraded.wait()
@@ -163,7 +163,7 @@ async def pretend(numbers: range, port: int, authority: bytes, pipe: Connection)
 
 
 def client(numbers: range, port: int, authority: bytes, pipe: Connection) -> None:
-    run(pretend(numbers, port, authority, pipe))
+    run(run_agents(numbers, port, authority, pipe))
 
 
 # ---- the operator
@@ -183,16 +183,16 @@ class Operator:
             self.pods.update_from_response(
                 PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod)
             )
-        gate = Authenticator(
+        authenticator = Authenticator(
             review=self.review,
             find_pod=self.pods.get,
             find_job=jobs.get,
             slot_pods=lambda job, slot: self.pods.by_index("slot", (job.namespace, job.name, slot)),
         )
         self.woken: asyncio.Queue[str] = asyncio.Queue()
-        self.hub = AgentServer(
-            admit=gate.admit,
-            check=gate.check,
+        self.server = AgentServer(
+            admit=authenticator.admit,
+            check=authenticator.check,
             is_leader=lambda: True,
             on_change=self.woken.put_nowait,
             on_rejection=lambda code: print(f"refused: {code}"),
@@ -202,22 +202,22 @@ class Operator:
         # Simulated agents put their pod UID in place of the signature.
         return {POD_UID: (token.rpartition(".")[2],)}
 
-    def look(self, job: str) -> None:
+    def reconcile(self, job: str) -> None:
         pods = tuple(record.pod for record in self.pods.by_index("job", ("team", job)))
-        of = replace(builders.job(self.statuses[job], nodes=PODS), uid=job, name=job)
-        plan = planner.plan(World(now=datetime.now(UTC), job=of, pods=pods, agents=self.hub.agents(job)))
+        current = replace(builders.job(self.statuses[job], nodes=PODS), uid=job, name=job)
+        plan = planner.plan(World(now=datetime.now(UTC), job=current, pods=pods, agents=self.server.agents(job)))
         self.statuses[job] = plan.status
-        self.hub.publish(job, plan.directives)
+        self.server.publish(job, plan.directives)
 
-    async def look_when_woken(self) -> None:
+    async def reconcile_on_change(self) -> None:
         while True:
-            self.look(await self.woken.get())
+            self.reconcile(await self.woken.get())
 
-    async def look_again(self) -> None:
+    async def resync(self) -> None:
         while True:
             for job in self.statuses:
-                self.look(job)
-                await asyncio.sleep(LOOK_SECONDS / len(self.statuses))
+                self.reconcile(job)
+                await asyncio.sleep(RESYNC_SECONDS / len(self.statuses))
 
 
 def resident_bytes() -> int:
@@ -230,8 +230,8 @@ async def measure(agents: int) -> str:
     empty = resident_bytes()
     authority = certificates.make_authority(datetime.now(UTC))
     server = certificates.issue_server_certificate(authority, "127.0.0.1", datetime.now(UTC))
-    port = await operator.hub.start(0, certificates.server_context(server), "127.0.0.1")
-    loops = [asyncio.create_task(operator.look_when_woken()), asyncio.create_task(operator.look_again())]
+    port = await operator.server.start(0, certificates.server_context(server), "127.0.0.1")
+    loops = [asyncio.create_task(operator.reconcile_on_change()), asyncio.create_task(operator.resync())]
     context, pipes = multiprocessing.get_context("spawn"), []
     for number in range(CLIENTS):
         ours, theirs = context.Pipe()
@@ -240,43 +240,43 @@ async def measure(agents: int) -> str:
         context.Process(target=client, args=arguments, daemon=True).start()
         pipes.append(ours)
 
-    async def told(pipe: Connection) -> Any:
+    async def receive(pipe: Connection) -> Any:
         return await asyncio.to_thread(pipe.recv)
 
-    began = time.monotonic()
-    await asyncio.gather(*map(told, pipes))
-    connecting = time.monotonic() - began
-    used, began = time.process_time(), time.monotonic()
+    started_at = time.monotonic()
+    await asyncio.gather(*map(receive, pipes))
+    connecting = time.monotonic() - started_at
+    used, started_at = time.process_time(), time.monotonic()
     for pipe in pipes:
         pipe.send("measure")
-    figures = await asyncio.gather(*map(told, pipes))
-    share = (time.process_time() - used) / (time.monotonic() - began)
+    figures = await asyncio.gather(*map(receive, pipes))
+    share = (time.process_time() - used) / (time.monotonic() - started_at)
     memory = (resident_bytes() - empty) / agents
     for pipe in pipes:
         pipe.send("end")
     for loop in loops:
         loop.cancel()
-    await operator.hub.stop()
-    answers, recoveries = ([seconds for found in figures for seconds in found[part]] for part in (0, 1))
+    await operator.server.stop()
+    answers, recoveries = ([seconds for result in figures for seconds in result[part]] for part in (0, 1))
     print(f"{agents} agents connected in {connecting:.0f} s")
     return section(agents, share, memory, answers, recoveries)
 
 
 def section(agents: int, share: float, memory: float, answers: list[float], recoveries: list[float]) -> str:
     load = f"{os.getloadavg()[0]:.0f}"
-    a_report = 1e6 * share * MEASURED_SECONDS / len(answers)
+    microseconds_per_report = 1e6 * share * MEASURED_SECONDS / len(answers)
     rows = [
-        ("operator CPU", f"{100 * share:.0f} % of a core, {a_report:.0f} µs per report"),
+        ("operator CPU", f"{100 * share:.0f} % of a core, {microseconds_per_report:.0f} µs per report"),
         ("reports answered", f"{len(answers) / MEASURED_SECONDS:.0f} per second"),
         ("memory", f"{memory / 1024:.0f} KiB per agent"),
         ("heartbeat round trip", _percentiles(answers)),
         ("failure report to restart directive", _percentiles(recoveries)),
     ]
-    table = "\n".join(f"| {what} | {figure} |" for what, figure in rows)
+    table = "\n".join(f"| {description} | {figure} |" for description, figure in rows)
     return f"""## Many agents on one operator
 
 Measured with `python -m tests.benchmarks.scale {agents}` on {datetime.now(UTC):%Y-%m-%d},
-commit {commit()}, on {machine()}.
+commit {get_commit()}, on {describe_machine()}.
 The load average was {load}. On the same machine, {CLIENTS} processes simulate {agents} agents of {agents // PODS} jobs
 that send heartbeats over TLS. The agent server, authenticator and planner are real. There is no API server.
 
@@ -298,9 +298,9 @@ def run(task: Coroutine[Any, Any, T]) -> T:
 
 
 def main() -> None:
-    written = run(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000))
-    benchmark_report.write(written)
-    print(written)
+    markdown = run(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000))
+    benchmark_report.write(markdown)
+    print(markdown)
 
 
 if __name__ == "__main__":

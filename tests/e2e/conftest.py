@@ -19,10 +19,10 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.cleanup import fresh_namespace
 from tests.support.cluster.commands import Command, localcluster
 from tests.support.cluster.jobs import CACHE, TrainingJob
-from tests.support.cluster.pod_events import pod_lives
+from tests.support.cluster.pod_events import record_pod_transitions
 from tests.support.processes.api_client import reader
-from tests.support.processes.api_server import ESTABLISHED, connected
-from tests.support.recorded_traces import Lives
+from tests.support.processes.api_server import ESTABLISHED, run_command
+from tests.support.recorded_traces import PodTransitions
 
 CHART = ROOT / "charts/deepseekjob"
 RELEASE = "deepseekjob"
@@ -33,10 +33,10 @@ SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
 
 def _binary(name: str) -> str:
     cached = CACHE / "bin/current" / name
-    found = str(cached) if cached.exists() else shutil.which(name)
-    if found is None:
+    result = str(cached) if cached.exists() else shutil.which(name)
+    if result is None:
         pytest.fail(f"{name} was not found. Run `make test` to install it with the local cluster.")
-    return found
+    return result
 
 
 def _command(binary: str, kubeconfig: Path) -> Command:
@@ -46,7 +46,7 @@ def _command(binary: str, kubeconfig: Path) -> Command:
         *args: str, stdin: str | dict[str, Any] | None = None, check: bool = True
     ) -> subprocess.CompletedProcess[str]:
         text = json.dumps(stdin) if isinstance(stdin, dict) else stdin
-        result = connected([binary, *args], input=text, env=environment)
+        result = run_command([binary, *args], input=text, env=environment)
         if check and result.returncode != 0:
             pytest.fail(f"{Path(binary).name} {' '.join(args)} failed:\n{result.stdout}{result.stderr}")
         return result
@@ -75,12 +75,12 @@ def helm(kubeconfig: Path) -> Command:
 @pytest.fixture(scope="session")
 def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPathFactory) -> Command:
     """Run `kubectl deepseek` through kubectl's plugin lookup on PATH."""
-    folder = tmp_path_factory.mktemp("plugin")
-    plugin = folder / "kubectl-deepseek"
+    directory = tmp_path_factory.mktemp("plugin")
+    plugin = directory / "kubectl-deepseek"
     source = f"import sys; sys.path.insert(0, {str(ROOT / 'operator')!r})"
     plugin.write_text(f"#!{sys.executable}\n{source}\nfrom ciuic_cli.__main__ import main\nmain()\n")
     plugin.chmod(0o755)
-    environment = {"PATH": f"{folder}:{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
+    environment = {"PATH": f"{directory}:{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
 
     def run(
         *args: str, stdin: str | dict[str, Any] | None = None, check: bool = True
@@ -97,7 +97,7 @@ def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPa
 @pytest.fixture(scope="session")
 def chart(helm: Command, kubectl: Command) -> None:
     """Clean up earlier test runs and install the chart, without waiting for the operator."""
-    cleanup.sweep(kubectl, helm, RELEASE_NAMESPACE)
+    cleanup.remove_leftovers(kubectl, helm, RELEASE_NAMESPACE)
     helm(
         *("install", RELEASE, str(CHART), "--namespace", RELEASE_NAMESPACE, "--create-namespace"),
         *("--set", VALUES, "--take-ownership"),
@@ -115,10 +115,10 @@ def namespace(kubectl: Command) -> Iterator[str]:
 
 
 @pytest.fixture
-def lives(namespace: str) -> Iterator[Lives]:
+def lives(namespace: str) -> Iterator[PodTransitions]:
     """Record the state transitions of the pods in the test's namespace."""
-    with pod_lives(namespace) as found:
-        yield found
+    with record_pod_transitions(namespace) as result:
+        yield result
 
 
 class Operator:
@@ -126,19 +126,19 @@ class Operator:
 
     def __init__(self, kubectl: Command, namespace: str = RELEASE_NAMESPACE) -> None:
         self.kubectl = kubectl
-        self.where = ("-n", namespace)
+        self.namespace_arguments = ("-n", namespace)
 
     def wait(self) -> None:
-        self.kubectl("rollout", "status", f"deployment/{RELEASE}", *self.where, "--timeout=600s")
+        self.kubectl("rollout", "status", f"deployment/{RELEASE}", *self.namespace_arguments, "--timeout=600s")
 
     def kill(self) -> None:
         """Force-delete the operator's pod. The Deployment replaces it."""
-        self.kubectl("delete", "pod", *self.where, "-l", SELECTOR, "--grace-period=0", "--force")
+        self.kubectl("delete", "pod", *self.namespace_arguments, "-l", SELECTOR, "--grace-period=0", "--force")
 
     def scale(self, replicas: int) -> None:
-        self.kubectl("scale", f"deployment/{RELEASE}", *self.where, f"--replicas={replicas}")
+        self.kubectl("scale", f"deployment/{RELEASE}", *self.namespace_arguments, f"--replicas={replicas}")
         if replicas == 0:
-            self.kubectl("wait", "pod", *self.where, "-l", SELECTOR, "--for=delete", "--timeout=600s")
+            self.kubectl("wait", "pod", *self.namespace_arguments, "-l", SELECTOR, "--for=delete", "--timeout=600s")
         else:
             self.wait()
 
@@ -154,11 +154,13 @@ class Operator:
 
     def _set_command(self, command: list[str]) -> None:
         patch = [{"op": "add", "path": "/spec/template/spec/containers/0/command", "value": command}]
-        self.kubectl("patch", f"deployment/{RELEASE}", *self.where, "--type=json", "-p", json.dumps(patch))
+        self.kubectl(
+            "patch", f"deployment/{RELEASE}", *self.namespace_arguments, "--type=json", "-p", json.dumps(patch)
+        )
         self.wait()
 
     def logs(self, *arguments: str) -> str:
-        return self.kubectl("logs", f"deployment/{RELEASE}", *self.where, *arguments, check=False).stdout
+        return self.kubectl("logs", f"deployment/{RELEASE}", *self.namespace_arguments, *arguments, check=False).stdout
 
 
 @pytest.fixture(scope="session")
@@ -199,8 +201,8 @@ class Apply(Protocol):
 @pytest.fixture
 def apply(operator: Operator, kubectl: Command, namespace: str) -> Apply:
     """Create the S3 Secret and the scripts ConfigMap, and return a function that applies a job."""
-    for beside in (jobs.SECRET, jobs.SCRIPTS):
-        kubectl("apply", "-n", namespace, "-f", "-", stdin=beside)
+    for resource in (jobs.SECRET, jobs.SCRIPTS):
+        kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
 
     def create(body: dict[str, Any]) -> TrainingJob:
         kubectl("apply", "-n", namespace, "-f", "-", stdin=body)

@@ -47,7 +47,7 @@ def with_metadata(base: Json, **metadata: Any) -> Json:
     return {**base, "metadata": {**base["metadata"], **metadata}}
 
 
-def labelled(path: str, base: Json | None = None) -> Json:
+def labeled(path: str, base: Json | None = None) -> Json:
     return with_metadata(base or job(checkpoint=None), labels={LABEL: path})
 
 
@@ -136,7 +136,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
         'annotation ciuic.io/checkpoint-path is "s3://ckpt/tests" but a command needs checkpoint.memory.sizeLimit as well',
     ),
     "a command with the label": (
-        labelled("s3://ckpt/tests", job(**SCRIPT)),
+        labeled("s3://ckpt/tests", job(**SCRIPT)),
         "checkpoint.memory.sizeLimit is required with command",
     ),
     "rdma without resource": (
@@ -177,7 +177,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
         'ciuic.io/checkpoint-path is "s3://other/place" but spec.checkpoint.path is "s3://ckpt/tests"; make them equal',
     ),
     "label and path differ": (
-        labelled("s3://other/place", job()),
+        labeled("s3://other/place", job()),
         'ciuic.io/checkpoint-path is "s3://other/place" but spec.checkpoint.path is "s3://ckpt/tests"; make them equal',
     ),
     "label and annotation differ": (
@@ -192,17 +192,17 @@ REFUSED: dict[str, tuple[Json, str]] = {
         annotated("s3://"),
         'annotation ciuic.io/checkpoint-path is "s3://" but must name a bucket of 3 to 63 lowercase characters',
     ),
-    "label without bucket": (labelled("s3://"), "checkpoint.path must begin with s3:// and name a bucket"),
+    "label without bucket": (labeled("s3://"), "checkpoint.path must begin with s3:// and name a bucket"),
 }
 
 ACCEPTED: dict[str, Json] = {
     "the base job": job(),
     "a script": job(**SCRIPT),
-    "the path as label": labelled("s3://my-bucket/deepseek-ckpts"),
+    "the path as label": labeled("s3://my-bucket/deepseek-ckpts"),
     "the path as annotation": annotated("s3://my-bucket/deepseek-ckpts"),
     "annotation and path equal": annotated("s3://ckpt/tests", job()),
-    "label and path equal": labelled("s3://ckpt/tests", job()),
-    "label with other checkpoint fields": labelled("s3://ckpt/tests", job(checkpoint={"keep": {"last": 5}})),
+    "label and path equal": labeled("s3://ckpt/tests", job()),
+    "label with other checkpoint fields": labeled("s3://ckpt/tests", job(checkpoint={"keep": {"last": 5}})),
     "watchdog on twice": with_metadata(job(watchdog={}), labels={"ciuic.io/watchdog": "true"}),
     "watchdog off": with_metadata(job(), labels={"ciuic.io/watchdog": "false"}),
     "the longest name": with_metadata(job(), name="n" * 50),
@@ -216,11 +216,11 @@ ACCEPTED: dict[str, Json] = {
 @pytest.fixture(scope="module")
 def policies_in_force(operator: Operator, kubectl: Command) -> None:
     """The API server reads new policies within some seconds of their creation."""
-    _until_in_force(kubectl)
+    _wait_for_policies(kubectl)
 
 
-def _until_in_force(kubectl: Command) -> None:
-    wrong = with_metadata(labelled("s3://ckpt/tests"), namespace="default")
+def _wait_for_policies(kubectl: Command) -> None:
+    wrong = with_metadata(labeled("s3://ckpt/tests"), namespace="default")
     refused = with_metadata(job(checkpoint=None), namespace="default")
 
     def in_force() -> bool:
@@ -272,7 +272,7 @@ FULL = job(
     podTemplate={"metadata": {"labels": {"team": "a"}}},
 )
 
-FIXED = {
+IMMUTABLE = {
     "nodes": 3,
     "ranksPerNode": 2,
     "accelerator": "nvidia",
@@ -298,7 +298,7 @@ WHILE_SUSPENDED = {
     "podTemplate.metadata.labels.team": "b",
     "checkpoint.everySteps": 200,
 }
-ANY_TIME = {
+MUTABLE = {
     "runPolicy.suspend": False,
     "runPolicy.activeDeadlineSeconds": 3600,
     "watchdog.restarts.max": 3,
@@ -332,9 +332,9 @@ def _group(dotted: str) -> str:
     return ".".join(parts[:2]) if parts[0] in ("training", "checkpoint") else parts[0]
 
 
-@pytest.mark.parametrize("dotted", FIXED)
+@pytest.mark.parametrize("dotted", IMMUTABLE)
 def test_immutable_field_cannot_be_edited(kubectl: Command, existing: str, dotted: str) -> None:
-    result = _edit(kubectl, existing, (dotted, FIXED[dotted]))
+    result = _edit(kubectl, existing, (dotted, IMMUTABLE[dotted]))
     assert result.returncode != 0
     assert f"{_group(dotted)} cannot be changed; delete the job and apply it again" in result.stderr
 
@@ -362,9 +362,9 @@ def test_training_cannot_be_replaced_by_command(kubectl: Command, existing: str)
     assert "training cannot be added or removed; delete the job and apply another" in result.stderr
 
 
-@pytest.mark.parametrize("dotted", ANY_TIME)
+@pytest.mark.parametrize("dotted", MUTABLE)
 def test_mutable_field_can_be_edited(kubectl: Command, existing: str, dotted: str) -> None:
-    result = _edit(kubectl, existing, (dotted, ANY_TIME[dotted]))
+    result = _edit(kubectl, existing, (dotted, MUTABLE[dotted]))
     assert result.returncode == 0, result.stderr
 
 
@@ -374,7 +374,7 @@ def operator_away(operator: Operator, kubectl: Command) -> Iterator[None]:
     operator.scale(0)
     yield
     operator.scale(1)
-    _until_in_force(kubectl)
+    _wait_for_policies(kubectl)
 
 
 class TestWithoutOperator:
@@ -449,18 +449,18 @@ def test_a_job_from_before_the_policies_can_be_deleted(kubectl: Command, namespa
 def without_webhook(kubectl: Command, helm: Command) -> Iterator[None]:
     """Delete the webhook configuration, and let Helm restore it after the test."""
     kubectl("delete", "mutatingwebhookconfiguration/deepseekjob-checkpoint-label")
-    body = with_metadata(labelled("s3://ckpt/tests"), namespace="default")
+    body = with_metadata(labeled("s3://ckpt/tests"), namespace="default")
     wait_until("the label is refused", lambda: _dry_run(kubectl, "default", body).returncode != 0)
     yield
     helm("upgrade", RELEASE, str(CHART), "-n", RELEASE_NAMESPACE, "--reuse-values")
-    _until_in_force(kubectl)
+    _wait_for_policies(kubectl)
 
 
 def test_submit_explains_a_refused_label(
     kubectl: Command, deepseek: Command, namespace: str, without_webhook: None, tmp_path: Path
 ) -> None:
     file = tmp_path / "job.json"
-    file.write_text(json.dumps(labelled("s3://my-bucket/deepseek-ckpts")))
+    file.write_text(json.dumps(labeled("s3://my-bucket/deepseek-ckpts")))
     result = deepseek("submit", str(file), "-n", namespace, check=False)
     assert result.returncode == 1
     assert "rejected the label ciuic.io/checkpoint-path: a URL is not a valid label value" in result.stderr
@@ -476,7 +476,7 @@ def test_submit_prints_concise_validation_errors(deepseek: Command, namespace: s
         file.write_text(json.dumps(body))
         return deepseek("submit", str(file), "-n", namespace, check=False)
 
-    article = labelled("s3://my-bucket/deepseek-ckpts")
+    article = labeled("s3://my-bucket/deepseek-ckpts")
     assert "deepseekjob bad-input created" in submit(article).stdout
     assert "deepseekjob bad-input applied" in submit(article).stdout
     for spec, sentence in (
@@ -487,7 +487,7 @@ def test_submit_prints_concise_validation_errors(deepseek: Command, namespace: s
             "spec.training.model.hidenSize: field not declared in schema; correct or remove it",
         ),
     ):
-        refused = submit(labelled("s3://my-bucket/deepseek-ckpts", job(**spec)))
+        refused = submit(labeled("s3://my-bucket/deepseek-ckpts", job(**spec)))
         assert refused.returncode == 1
         assert sentence in refused.stderr
         assert refused.stderr.count("error: ") == 1 and "admissionregistration" not in refused.stderr

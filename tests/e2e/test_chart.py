@@ -11,7 +11,7 @@ from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, VALUES, Apply,
 from tests.support.cluster.cleanup import make_namespace
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob, counting, wait_until
-from tests.support.fakes.chat_server import chat_server_aside
+from tests.support.fakes.chat_server import chat_server_in_thread
 
 pytestmark = pytest.mark.e2e
 
@@ -28,10 +28,10 @@ def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
     # Any later step must have been reported to the current operator.
     known = job.status()["progress"]["highestStep"]
 
-    def told(status: dict[str, Any]) -> bool:
+    def has_progressed(status: dict[str, Any]) -> bool:
         return bool(status["progress"]["highestStep"] > known and status["ready"] == "2/2")
 
-    status = job.wait("agents report new steps", told)
+    status = job.wait("agents report new steps", has_progressed)
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
 
 
@@ -45,7 +45,7 @@ def test_upgrade_keeps_jobs_running_and_adds_receivers(
     uids, before = job.uids(), authority()
     chart = (str(CHART), "-n", RELEASE_NAMESPACE, "--reuse-values")
     receiver = {"name": "oncall", "type": "wecom", "secretName": "oncall"}
-    with chat_server_aside(host=BRIDGE_IP) as chat:
+    with chat_server_in_thread(host=BRIDGE_IP) as chat:
         address = {
             "apiVersion": "v1",
             "kind": "Secret",
@@ -59,8 +59,8 @@ def test_upgrade_keeps_jobs_running_and_adds_receivers(
         assert_untouched(job, uids)
         job.patch({"alerts": [{"receiver": "oncall"}]})
         job.signal_ranks(1)
-        wait_until("the new receiver gets an alert", lambda: chat.got, job.describe)
-        assert "RankKilled" in chat.got[0].body["markdown"]["content"]
+        wait_until("the new receiver gets an alert", lambda: chat.requests, job.describe)
+        assert "RankKilled" in chat.requests[0].body["markdown"]["content"]
     helm("upgrade", RELEASE, *chart, "--set-json", "alerts.receivers=[]")
     operator.wait()
 
@@ -82,12 +82,12 @@ def test_a_second_release_is_refused_by_the_lease(
 ) -> None:
     uids = job.uids()
 
-    def words() -> str:
+    def read_logs() -> str:
         where = ("-n", second_release, "-l", f"app.kubernetes.io/instance={second_release}", "--tail=50")
         return kubectl("logs", *where, check=False).stdout
 
     holder = f"{RELEASE_NAMESPACE}/{RELEASE}"
-    wait_until("it names the holder", lambda: holder in words(), words)
+    wait_until("it names the holder", lambda: holder in read_logs(), read_logs)
     assert_untouched(job, uids)
 
 
@@ -103,22 +103,22 @@ def test_reinstall_keeps_jobs_running(job: TrainingJob, helm: Command, kubectl: 
     assert_untouched(job, uids)
 
 
-ELSEWHERE = "deepseekjob-elsewhere"
+OTHER_NAMESPACE = "deepseekjob-elsewhere"
 
 
 @pytest.fixture
 def moved(helm: Command, kubectl: Command, operator: Operator) -> Iterator[Operator]:
     """Move the release to another namespace for the duration of the test."""
     helm("uninstall", RELEASE, "-n", RELEASE_NAMESPACE, "--wait")
-    make_namespace(kubectl, ELSEWHERE)
+    make_namespace(kubectl, OTHER_NAMESPACE)
     try:
-        helm("install", RELEASE, str(CHART), "-n", ELSEWHERE, "--take-ownership", "--set", VALUES)
-        there = Operator(kubectl, ELSEWHERE)
-        there.wait()
-        yield there
+        helm("install", RELEASE, str(CHART), "-n", OTHER_NAMESPACE, "--take-ownership", "--set", VALUES)
+        moved_operator = Operator(kubectl, OTHER_NAMESPACE)
+        moved_operator.wait()
+        yield moved_operator
     finally:
-        helm("uninstall", RELEASE, "-n", ELSEWHERE, "--wait", check=False)
-        kubectl("delete", "namespace", ELSEWHERE, "--wait=false")
+        helm("uninstall", RELEASE, "-n", OTHER_NAMESPACE, "--wait", check=False)
+        kubectl("delete", "namespace", OTHER_NAMESPACE, "--wait=false")
         helm("install", RELEASE, str(CHART), "-n", RELEASE_NAMESPACE, "--take-ownership", "--set", VALUES)
         operator.wait()
 
@@ -129,21 +129,21 @@ def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, re
     job.wait_step(2)
     uids = job.uids()
     request.getfixturevalue("moved")
-    said = job.wait(
+    mismatched = job.wait(
         "the mismatch is reported", lambda status: condition(status, "OperatorMismatch")["status"] == "True"
     )
-    assert "Suspend and resume" in condition(said, "OperatorMismatch")["message"]
-    assert said["attempt"] == 1 and said["restarts"]["total"] == 0 and job.uids() == uids
+    assert "Suspend and resume" in condition(mismatched, "OperatorMismatch")["message"]
+    assert mismatched["attempt"] == 1 and mismatched["restarts"]["total"] == 0 and job.uids() == uids
     job.patch({"runPolicy": {"suspend": True}})
     job.wait_state("Suspended")
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait("it trains under the new one", lambda s: s.get("state") == "Running" and s["attempt"] == 2)
-    assert status["checkpoints"]["restored"]["step"] >= said["progress"]["highestStep"], (
+    assert status["checkpoints"]["restored"]["step"] >= mismatched["progress"]["highestStep"], (
         "suspending must not lose steps"
     )
     assert status["ready"] == "2/2" and condition(status, "OperatorMismatch")["status"] == "False"
 
 
 def condition(status: dict[str, Any], kind: str) -> dict[str, Any]:
-    found = [one for one in status.get("conditions", []) if one["type"] == kind]
-    return found[0] if found else {"status": "Unknown"}
+    matches = [item for item in status.get("conditions", []) if item["type"] == kind]
+    return matches[0] if matches else {"status": "Unknown"}

@@ -63,7 +63,7 @@ def test_digest_subchart_switch_and_pod_labels_are_supported() -> None:
     assert operator_container(documents)["image"] == f"ciuic/deepseekjob-operator@{digest}"
     labels = deployment["spec"]["template"]["metadata"]["labels"]
     assert labels["app.kubernetes.io/instance"] == "of-2024" and labels["sidecar.istio.io/inject"] == "yes"
-    assert all(isinstance(one.get("value", ""), str) for one in operator_container(documents)["env"])
+    assert all(isinstance(item.get("value", ""), str) for item in operator_container(documents)["env"])
 
 
 def test_openshift_chooses_the_user() -> None:
@@ -80,9 +80,9 @@ def test_operator_tolerates_lost_nodes_for_ten_seconds() -> None:
     taints = {"node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"}
     for values in ((), ("tolerations[0].key=mine",)):
         (deployment,) = [document for document in render(*values) if document["kind"] == "Deployment"]
-        found = deployment["spec"]["template"]["spec"]["tolerations"]
-        assert {t["key"] for t in found if t.get("tolerationSeconds") == 10} == taints
-        assert len(found) == 2 + len(values)
+        tolerations = deployment["spec"]["template"]["spec"]["tolerations"]
+        assert {t["key"] for t in tolerations if t.get("tolerationSeconds") == 10} == taints
+        assert len(tolerations) == 2 + len(values)
 
 
 def test_correlated_failure_backoff_can_be_turned_off() -> None:
@@ -91,13 +91,13 @@ def test_correlated_failure_backoff_can_be_turned_off() -> None:
 
 
 def test_chaos_is_disabled_by_default() -> None:
-    def told(*values: str) -> dict[str, str]:
-        return {one["name"]: one.get("value", "") for one in operator_container(render(*values))["env"]}
+    def render_env(*values: str) -> dict[str, str]:
+        return {item["name"]: item.get("value", "") for item in operator_container(render(*values))["env"]}
 
-    assert told()["CIUIC_TRAINER_IMAGE"] == ""
-    assert told("trainerImage=mine:1")["CIUIC_TRAINER_IMAGE"] == "mine:1"
-    assert "CIUIC_CHAOS_ALLOWED" not in told()
-    assert told("chaos.allowed=true")["CIUIC_CHAOS_ALLOWED"] == "true"
+    assert render_env()["CIUIC_TRAINER_IMAGE"] == ""
+    assert render_env("trainerImage=mine:1")["CIUIC_TRAINER_IMAGE"] == "mine:1"
+    assert "CIUIC_CHAOS_ALLOWED" not in render_env()
+    assert render_env("chaos.allowed=true")["CIUIC_CHAOS_ALLOWED"] == "true"
 
 
 def test_optional_resources_can_be_disabled() -> None:

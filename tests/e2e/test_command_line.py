@@ -57,7 +57,7 @@ def test_manual_restart_keeps_pods(apply: Apply, deepseek: Command, namespace: s
     for _ in range(2):
         before = job.status()["attempt"]
         deepseek("restart", "again", "-n", namespace)
-        status = job.wait("the next attempt runs", partial(_runs_as, before + 1))
+        status = job.wait("the next attempt runs", partial(_is_running_attempt, before + 1))
     assert job.uids() == uids and status["restarts"] == restarts(disruption=2)
     assert "RestartRequested" in deepseek("history", "again", "-n", namespace).stdout
 
@@ -69,24 +69,24 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     job.wait_state("Running")
     uids = job.uids()
     deepseek("chaos", "disk", "hurt", "--rank", "1", "-n", namespace)
-    status = job.wait("the condition is set", lambda status: _holds(status, "ResourcePressure"))
-    (short,) = (one["message"] for one in status["conditions"] if one["type"] == "ResourcePressure")
+    status = job.wait("the condition is set", lambda status: _has_condition(status, "ResourcePressure"))
+    (short,) = (item["message"] for item in status["conditions"] if item["type"] == "ResourcePressure")
     assert short.endswith(" MiB of 64 MiB left in /dev/shm; raise memory.shm") and job.pod_name(1) in short
-    told = deepseek("chaos", "memory", "hurt", "--rank", "1", "-n", namespace).stdout
-    assert told == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
-    status = job.wait("the next attempt runs", partial(_runs_as, 2))
+    output = deepseek("chaos", "memory", "hurt", "--rank", "1", "-n", namespace).stdout
+    assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
+    status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))
     assert (status["lastFailure"]["reason"], status["lastFailure"]["rank"]) == ("RankKilled", 1)
     assert "out of memory at the container's limit of 1.0 GiB" in status["lastFailure"]["message"]
     assert job.uids() == uids
     deepseek("chaos", "evict-pod", "hurt", "-n", namespace)
-    status = job.wait("the next attempt runs", partial(_runs_as, 3))
+    status = job.wait("the next attempt runs", partial(_is_running_attempt, 3))
     assert status["restarts"] == restarts(software=1, disruption=1)
     assert status["lastFailure"]["reason"] == "PodEvicted" and job.uids()[1] == uids[1]
     refused = deepseek("chaos", "kill", "hurt", "--rank", "2", "-n", namespace, check=False)
     assert refused.stderr == "error: hurt has no rank 2; its ranks are 0 to 1\n"
 
 
-def _runs_as(attempt: int, status: dict[str, Any]) -> bool:
+def _is_running_attempt(attempt: int, status: dict[str, Any]) -> bool:
     return (status["attempt"], status["state"]) == (attempt, "Running")
 
 
@@ -114,20 +114,20 @@ def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Com
     job = apply(script("beats", BEAT, watchdog={"logRules": RULES}))
     job.wait_state("Running")
     uids = job.uids()
-    job.wait("the Notify rule triggers", lambda status: _holds(status, "LogRuleTriggered"))
-    status = job.wait("attempt 3", partial(_runs_as, 3))
+    job.wait("the Notify rule triggers", lambda status: _has_condition(status, "LogRuleTriggered"))
+    status = job.wait("attempt 3", partial(_is_running_attempt, 3))
     assert job.uids() == uids and status["restarts"] == restarts(software=2)
     first, second = (entry["fingerprint"] for entry in status["failureHistory"])
     assert (first, second) == ("LogRuleTriggered/boom", "LogRuleTriggered/beats")
     assert "recurEverySeconds" in status["lastFailure"]["message"]
     shown = " ".join(deepseek("history", "beats", "-n", namespace).stdout.split())
     assert "LogRuleTriggered" in shown and "rank 1" in shown
-    kept = deepseek("diagnostics", "beats", "-n", namespace).stdout
-    assert "2 ranks from 2 pods: stored in the pods" in kept, kept
+    output = deepseek("diagnostics", "beats", "-n", namespace).stdout
+    assert "2 ranks from 2 pods: stored in the pods" in output, output
 
 
-def _holds(status: dict[str, Any], kind: str) -> bool:
-    return any((one["type"], one["status"]) == (kind, "True") for one in status.get("conditions", ()))
+def _has_condition(status: dict[str, Any], kind: str) -> bool:
+    return any((item["type"], item["status"]) == (kind, "True") for item in status.get("conditions", ()))
 
 
 def test_missing_job_is_reported(deepseek: Command, chart: None) -> None:

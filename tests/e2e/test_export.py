@@ -56,11 +56,11 @@ def export_job(run_name: str, *arguments: str) -> dict[str, Any]:
 def test_exported_model_reproduces_evaluation_loss(uninterrupted: Reference, kubectl: Command, namespace: str) -> None:
     kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET)
     kubectl("apply", "-n", namespace, "-f", "-", stdin=export_job(uninterrupted.run_name, "--dtype=fp32"))
-    log = _finished(kubectl, namespace)
+    log = _wait_for_log(kubectl, namespace)
     parameters = Training(steps=1).model.dimensions().parameters
     assert f"/models/tiny: checkpoint {STEPS}.a1, {parameters:,} parameters, " in log
-    said = log.split("dtype torch.float32 loss ")[1].splitlines()
-    assert float(said[0]) == pytest.approx(float(uninterrupted.status["progress"]["evalLoss"]), abs=2e-4)
+    lines = log.split("dtype torch.float32 loss ")[1].splitlines()
+    assert float(lines[0]) == pytest.approx(float(uninterrupted.status["progress"]["evalLoss"]), abs=2e-4)
     assert "text In the beginning God created <|endoftext|>" in log
 
 
@@ -69,18 +69,18 @@ def test_missing_checkpoint_is_reported(uninterrupted: Reference, kubectl: Comma
     kubectl(
         "apply", "-n", namespace, "-f", "-", stdin=export_job(uninterrupted.run_name, f"--checkpoint={STEPS + 1}.a1")
     )
-    log = _finished(kubectl, namespace)
+    log = _wait_for_log(kubectl, namespace)
     assert log.splitlines()[-1].startswith(f"error: checkpoint {STEPS + 1}.a1 does not exist; the run has {STEPS}.a1, ")
 
 
-def _finished(kubectl: Command, namespace: str) -> str:
-    def over() -> bool:
-        found = kubectl("get", "job", "export", "-n", namespace, "-o", "jsonpath={.status.succeeded} {.status.failed}")
-        return bool(found.stdout.strip())
+def _wait_for_log(kubectl: Command, namespace: str) -> str:
+    def has_finished() -> bool:
+        result = kubectl("get", "job", "export", "-n", namespace, "-o", "jsonpath={.status.succeeded} {.status.failed}")
+        return bool(result.stdout.strip())
 
     wait_until(
         "the export ended",
-        over,
+        has_finished,
         lambda: kubectl("describe", "pods", "-n", namespace, "-l", "job-name=export").stdout,
     )
     return kubectl("logs", "job/export", "-n", namespace).stdout

@@ -24,19 +24,19 @@ def test_repeated_correlated_failures_cause_backoff(apply: Apply, deepseek: Comm
     for job in fleet:
         job.wait("the first step", lambda status: status.get("progress", {}).get("highestStep", 0) > 0)
     attempt = 1
-    while trains := [job for job in fleet if is_over(job, attempt) == "Running"]:
+    while running := [job for job in fleet if wait_for_start_or_backoff(job, attempt) == "Running"]:
         # Detection takes a second, and the first correlated failure has no backoff.
         assert attempt < 10, "the jobs never entered backoff"
-        send([job.ranks(0) for job in trains], "SIGKILL")
+        send([job.ranks(0) for job in running], "SIGKILL")
         attempt += 1
     for job in fleet:
         status = job.wait_reason("CorrelatedFailure")
         assert f"because {JOBS} of {JOBS} jobs in the namespace failed within a minute." in status["message"]
         assert "SIGKILL" in status["message"], "the message includes the job's own failure"
-    asked, *others = fleet
-    before = asked.status()["attempt"]
-    deepseek("restart", asked.name, "-n", namespace)
-    asked.wait(
+    restarted, *others = fleet
+    before = restarted.status()["attempt"]
+    deepseek("restart", restarted.name, "-n", namespace)
+    restarted.wait(
         "a manual restart skips the backoff",
         lambda status: (status["attempt"], status["state"]) == (before + 1, "Running"),
     )
@@ -47,7 +47,7 @@ def test_repeated_correlated_failures_cause_backoff(apply: Apply, deepseek: Comm
         )
 
 
-def is_over(job: TrainingJob, attempt: int) -> str:
+def wait_for_start_or_backoff(job: TrainingJob, attempt: int) -> str:
     """Wait until the attempt is running or in backoff, and return the job's state."""
 
     def settled(status: dict[str, Any]) -> bool:

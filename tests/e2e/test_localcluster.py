@@ -14,7 +14,7 @@ import pytest
 from localcluster import cgroups, network
 from tests.support import ROOT
 from tests.support.cluster.commands import localcluster
-from tests.support.cluster.faults import pid_of
+from tests.support.cluster.faults import get_component_pid
 from tests.support.cluster.jobs import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -77,7 +77,7 @@ def test_up_clears_leftover_faults() -> None:
     """A leftover DROP rule would partition new pods that reuse the addresses."""
     for rule in ("FORWARD -s 10.88.255.1 -d 10.88.255.2", "OUTPUT -d 10.88.255.1 -p tcp"):
         subprocess.run(["iptables", "--wait", "-I", *rule.split(), "-j", "DROP"], check=True)
-    os.kill(pid_of("s3"), signal.SIGSTOP)
+    os.kill(get_component_pid("s3"), signal.SIGSTOP)
     localcluster("up")
     assert "10.88.255" not in subprocess.run(["iptables", "-S"], capture_output=True, text=True).stdout
     assert is_s3_up()

@@ -10,7 +10,7 @@ from tests.e2e.conftest import Apply
 from tests.support import ROOT
 from tests.support.cluster.commands import Command, localcluster
 from tests.support.cluster.jobs import RANK, TrainingJob, counting, restarts, script, wait_until
-from tests.support.recorded_traces import Lives, must_be
+from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
 pytestmark = pytest.mark.e2e
 IMAGE = "ciuic/agent-only:test"
@@ -27,10 +27,10 @@ SPREAD = {
         ]
     }
 }
-OTHER_WAY_ROUND = {"0-0": "1-1", "1-1": "0-0", "0-2": "1-2"}
+SWAPPED_SLOTS = {"0-0": "1-1", "1-1": "0-0", "0-2": "1-2"}
 """Maps pods to those of the recorded trace, in which slot 1 ran on the second node."""
 ENDLESS = "import time\nwhile True: time.sleep(1)"
-RESTS = f"expr 13 '*' $CIUIC_ATTEMPT > /tmp/until; exec python -u /scripts/{RANK.name} train /tmp/until"
+IDLING_SCRIPT = f"expr 13 '*' $CIUIC_ATTEMPT > /tmp/until; exec python -u /scripts/{RANK.name} train /tmp/until"
 """This workload needs no PyTorch. It idles between checkpoints: after step 13, then after 26 in attempt 2."""
 
 
@@ -62,8 +62,8 @@ def test_excluded_node_is_vacated_at_next_restart(
     job.wait_state("Running")
     before, uids = nodes_of(job), job.uids()
     leaves, stays = (next(slot for slot, node in before.items() if node == name) for name in (second_node, "node1"))
-    told = deepseek("avoid-node", "spread", second_node, "-n", namespace)
-    assert "on the node until the next restart" in told.stderr
+    result = deepseek("avoid-node", "spread", second_node, "-n", namespace)
+    assert "on the node until the next restart" in result.stderr
     assert job.uids() == uids, "excluding a node must not restart healthy pods"
     deepseek("restart", "spread", "-n", namespace)
     job.wait("the next attempt runs", lambda status: status["attempt"] == 2 and status["state"] == "Running")
@@ -71,7 +71,7 @@ def test_excluded_node_is_vacated_at_next_restart(
 
 
 def test_node_is_excluded_after_two_failures(second_node: str, apply: Apply, kubectl: Command) -> None:
-    wait_until("no other pod is in the way", lambda: not _living(kubectl))
+    wait_until("no other pod is in the way", lambda: not _list_active_pods(kubectl))
     quick = {"spec": {"terminationGracePeriodSeconds": 1}}
     job = apply(script("lemon", ENDLESS, nodes=1, image=IMAGE, podTemplate=quick))
 
@@ -87,15 +87,15 @@ def test_node_is_excluded_after_two_failures(second_node: str, apply: Apply, kub
     job.signal_ranks(0)
     status = runs(3)
     assert nodes_of(job) == {0: "node1" if nodes[0] == second_node else second_node} and job.uids() != uids
-    assert [one["node"] for one in status["excludedNodes"]] == [nodes[0]]
+    assert [item["node"] for item in status["excludedNodes"]] == [nodes[0]]
     assert f"The previous failure was also on node {nodes[0]}" in status["lastFailure"]["message"]
 
 
 def test_a_lost_node_costs_one_restart(
-    second_node: str, apply: Apply, kubectl: Command, namespace: str, run_name: str, lives: Lives
+    second_node: str, apply: Apply, kubectl: Command, namespace: str, run_name: str, lives: PodTransitions
 ) -> None:
     spread = {"spec": {"affinity": SPREAD}}
-    job = apply(counting("spread", run_name, image=IMAGE, command=["sh", "-c", RESTS], podTemplate=spread))
+    job = apply(counting("spread", run_name, image=IMAGE, command=["sh", "-c", IDLING_SCRIPT], podTemplate=spread))
     job.wait_committed(10)
     before, uids = nodes_of(job), job.uids()
     assert sorted(before.values()) == ["node1", second_node]
@@ -109,7 +109,9 @@ def test_a_lost_node_costs_one_restart(
     after = job.uids()
     assert nodes_of(job) == {lost: "node1", stays: "node1"} and after[stays] == uids[stays]
     wait_until("the second Training event", lambda: [reason for reason, _ in job.events()].count("Training") == 2)
-    must_be("lost", job.events(), lives if lost == 1 else {OTHER_WAY_ROUND[pod]: life for pod, life in lives.items()})
+    assert_matches_trace(
+        "lost", job.events(), lives if lost == 1 else {SWAPPED_SLOTS[pod]: history for pod, history in lives.items()}
+    )
     localcluster("start", second_node)
     wait_until("the lost node's pod has ended", lambda: uids[lost] not in _all_uids(kubectl, namespace))
     status = job.status()
@@ -142,7 +144,7 @@ def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> 
 def test_terminating_node_is_drained_with_a_final_checkpoint(
     second_node: str, apply: Apply, kubectl: Command, run_name: str
 ) -> None:
-    job = apply(counting("notice", run_name, nodes=1, image=IMAGE, command=["sh", "-c", RESTS]))
+    job = apply(counting("notice", run_name, nodes=1, image=IMAGE, command=["sh", "-c", IDLING_SCRIPT]))
     job.wait_committed(10)
     job.wait_step(13)
     (leaves,) = nodes_of(job).values()
@@ -162,7 +164,7 @@ def _all_uids(kubectl: Command, namespace: str) -> str:
     return kubectl("get", "pods", "-n", namespace, "-o", "jsonpath={.items[*].metadata.uid}").stdout
 
 
-def _living(kubectl: Command) -> str:
+def _list_active_pods(kubectl: Command) -> str:
     """List the unfinished pods of all jobs, including deleted jobs."""
     ended = "status.phase!=Succeeded,status.phase!=Failed"
     return kubectl("get", "pods", "-A", "-l", "ciuic.io/job", f"--field-selector={ended}", "-o", "name").stdout

@@ -6,19 +6,19 @@ import time
 import pytest
 
 from tests.e2e.conftest import Apply, Operator
-from tests.support.cluster.faults import cut_off
+from tests.support.cluster.faults import disconnect_agent
 from tests.support.cluster.jobs import TrainingJob, counting, script, tiny, wait_until
 
 pytestmark = pytest.mark.e2e
 
-AWAY_SECONDS = 600
+OUTAGE_SECONDS = 600
 ENDLESS = "import time, os\nprint('started', os.environ['RANK'], flush=True)\ntime.sleep(3600)"
 
 
-def pods_ever(job: TrainingJob) -> list[str]:
+def list_scheduled_pods(job: TrainingJob) -> list[str]:
     """Names of every rank pod that was ever scheduled."""
-    found = json.loads(job.kubectl("get", "events", "-n", job.namespace, "-o", "json").stdout)["items"]
-    scheduled = [event for event in found if event["reason"] == "Scheduled"]
+    events = json.loads(job.kubectl("get", "events", "-n", job.namespace, "-o", "json").stdout)["items"]
+    scheduled = [event for event in events if event["reason"] == "Scheduled"]
     return [(event.get("regarding") or event["involvedObject"])["name"] for event in scheduled]
 
 
@@ -35,7 +35,9 @@ def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply
         count = ("-o", "jsonpath={.items[*].status.containerStatuses[0].restartCount}")
         wait_until(
             "the kubelet says that the hook ended the operator",
-            lambda: any(map(int, operator.kubectl("get", "pods", *operator.where, *count).stdout.split())),
+            lambda: any(
+                map(int, operator.kubectl("get", "pods", *operator.namespace_arguments, *count).stdout.split())
+            ),
         )
     status = job.status()
     assert status["attempt"] == 2 and status["restarts"]["total"] == 1 and job.uids() == before
@@ -48,7 +50,7 @@ def test_operator_crash_does_not_create_pods_twice(point: str, apply: Apply, ope
     with operator.crash_at(point, "next_incarnation", 2):
         job = apply(script("loop", ENDLESS))
         job.wait_state("Running")
-    names = pods_ever(job)
+    names = list_scheduled_pods(job)
     assert len(names) == len(set(names)) and len(job.pods()) == 2
     assert job.status()["attempt"] == 1
 
@@ -59,19 +61,19 @@ def test_disconnected_agent_causes_no_restart_after_operator_restart(
     job = apply(counting("count", run_name, steps=100_000))
     job.wait_step(2)
     before = job.uids()
-    with cut_off(job.pods()[1]["status"]["podIP"]):
+    with disconnect_agent(job.pods()[1]["status"]["podIP"]):
         operator.kill()
         operator.wait()
         # A false positive would occur when only one agent has connected.
         at = job.wait("one of two agents is connected", lambda s: s.get("ready") == "1/2")["progress"]["highestStep"]
-        watch_the_cut(job)
+        assert_no_restart(job)
         assert job.status()["progress"]["highestStep"] > at + 20, "the ranks do not need the operator"
     job.wait("both agents are connected", lambda s: s.get("ready") == "2/2")
     status = job.status()
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == before
 
 
-def watch_the_cut(job: TrainingJob, seconds: float = 60.0) -> None:
+def assert_no_restart(job: TrainingJob, seconds: float = 60.0) -> None:
     """Watch the job for `seconds` and fail as soon as it restarts."""
     end = time.monotonic() + seconds
     wait_until("the observation period ends", lambda: time.monotonic() > end or job.status()["attempt"] > 1)
@@ -94,20 +96,20 @@ def test_rank_failure_during_operator_outage_is_recovered(apply: Apply, operator
 @pytest.mark.soak
 def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_name: str) -> None:
     """A healthy job keeps training, and a failed one recovers soon after the operator returns."""
-    well, hurt = apply(tiny("tiny", run_name, steps=1_000_000)), apply(script("loop", ENDLESS))
-    hurt.wait_state("Running")
-    step, before = well.reach(10), (well.uids(), hurt.uids())
+    healthy, failing = apply(tiny("tiny", run_name, steps=1_000_000)), apply(script("loop", ENDLESS))
+    failing.wait_state("Running")
+    step, before = healthy.reach(10), (healthy.uids(), failing.uids())
     operator.scale(0)
     try:
-        end = time.monotonic() + AWAY_SECONDS
+        end = time.monotonic() + OUTAGE_SECONDS
         wait_until("ten minutes are over", lambda: time.monotonic() > end)
-        hurt.signal_ranks(1)
-        assert well.reach(step) > step + AWAY_SECONDS / 10, "training continues"
+        failing.signal_ranks(1)
+        assert healthy.reach(step) > step + OUTAGE_SECONDS / 10, "training continues"
     finally:
         operator.scale(1)
-    hurt.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running", 15)
-    well.wait("the agents reconnect", lambda s: s.get("ready") == "2/2" and s["progress"]["highestStep"] > step)
-    assert well.status()["attempt"] == 1 and (well.uids(), hurt.uids()) == before
+    failing.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running", 15)
+    healthy.wait("the agents reconnect", lambda s: s.get("ready") == "2/2" and s["progress"]["highestStep"] > step)
+    assert healthy.status()["attempt"] == 1 and (healthy.uids(), failing.uids()) == before
 
 
 def test_job_can_be_deleted_during_operator_outage(apply: Apply, operator: Operator) -> None:

@@ -9,7 +9,7 @@ from tests.support.cluster.jobs import script, wait_until
 
 pytestmark = pytest.mark.e2e
 
-LOOK = """
+PRINT_SETTINGS = """
 import ctypes, json, os, time
 facts = {
     "thp": ctypes.CDLL(None).prctl(42, 0, 0, 0, 0),
@@ -30,7 +30,7 @@ def test_pod_settings_reach_the_ranks(apply: Apply) -> None:
     job = apply(
         script(
             "look",
-            LOOK,
+            PRINT_SETTINGS,
             network={"interface": "eth0"},
             memory={"shm": "96Mi", "transparentHugePages": "Never"},
             cache={"medium": "EmptyDir"},
@@ -40,11 +40,11 @@ def test_pod_settings_reach_the_ranks(apply: Apply) -> None:
 
     def facts() -> dict[str, object]:
         log = job.kubectl("logs", job.pod_name(1), "-n", job.namespace).stdout
-        found = [line.split("FACTS ", 1)[1] for line in log.splitlines() if "FACTS " in line]
-        return dict(json.loads(found[0])) if found else {}
+        result = [line.split("FACTS ", 1)[1] for line in log.splitlines() if "FACTS " in line]
+        return dict(json.loads(result[0])) if result else {}
 
-    found = wait_until("the rank prints its settings", facts, job.describe)
-    assert found == {
+    result = wait_until("the rank prints its settings", facts, job.describe)
+    assert result == {
         "thp": 1,
         "nccl": "=eth0",
         "gloo": "eth0",

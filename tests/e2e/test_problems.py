@@ -47,11 +47,11 @@ CASES: dict[str, tuple[dict[str, Any], str, tuple[str, ...]]] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_configuration_error_is_reported(case: str, apply: Apply, run_name: str) -> None:
-    changes, reason, words = CASES[case]
+    changes, reason, fragments = CASES[case]
     job = apply(tiny("tiny", run_name, **changes))
     status = job.wait_reason(reason)
-    assert all(word in status["message"] for word in words), status["message"]
-    assert_nothing_loops(job)
+    assert all(word in status["message"] for word in fragments), status["message"]
+    assert_no_restart_loop(job)
 
 
 def test_out_of_memory_is_reported(apply: Apply, run_name: str) -> None:
@@ -63,24 +63,24 @@ def test_out_of_memory_is_reported(apply: Apply, run_name: str) -> None:
 
 
 def test_corrected_credentials_apply_without_new_pods(apply: Apply, kubectl: Command, run_name: str) -> None:
-    def give(secret: str) -> None:
+    def set_secret(secret: str) -> None:
         keys = {"AWS_ACCESS_KEY_ID": S3_KEY, "AWS_SECRET_ACCESS_KEY": secret}
         apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "rotated"}, "stringData": keys})
 
-    give("not-the-secret")
+    set_secret("not-the-secret")
     job = apply(tiny("tiny", run_name, checkpoint={"secretName": "rotated"}))
     status = job.wait_reason("StoreRefused")
     assert "AWS_SECRET_ACCESS_KEY" in status["message"]
-    assert_nothing_loops(job)
+    assert_no_restart_loop(job)
     pods = job.uids()
-    give(S3_SECRET)
+    set_secret(S3_SECRET)
     # Changing a pod makes the kubelet refresh its Secrets immediately.
     kubectl("annotate", "pods", "--all", "-n", job.namespace, "looked-at=now")
     job.wait_committed(10)
     assert job.uids() == pods
 
 
-def assert_nothing_loops(job: TrainingJob) -> None:
+def assert_no_restart_loop(job: TrainingJob) -> None:
     """Force two reconciles, one to act and one to observe, and assert that nothing is restarted."""
     for seconds in (100_000, 200_000):
         job.patch({"runPolicy": {"activeDeadlineSeconds": seconds}})

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.e2e
 def test_pod_loss_before_first_commit_restarts_from_step_zero(apply: Apply, run_name: str) -> None:
     rare = {"everySteps": STEPS, "memory": {"everySteps": STEPS}}
     job = apply(counting("tiny", run_name, holds=(4,), checkpoint=rare))
-    job.ranks(0).stand_still(4)
+    job.ranks(0).wait_stopped(4)
     job.delete_pod(1, grace_seconds=0)
     status = job.wait_state("Complete")
     assert status["attempt"] == 2
@@ -43,11 +43,11 @@ def test_job_fails_if_committed_checkpoints_disappear(apply: Apply, run_name: st
 
 def test_job_restores_from_memory_during_s3_outage(apply: Apply, run_name: str, store_down: Callable[[], None]) -> None:
     job = apply(counting("tiny", run_name, holds=(12, 16)))
-    at = job.ranks(0).stand_still(12)
+    at = job.ranks(0).wait_stopped(12)
     job.wait_committed(10)
-    held, killed = job.ranks(0), job.ranks(1)
+    paused, killed = job.ranks(0), job.ranks(1)
     store_down()
-    held.send("SIGCONT")
+    paused.send("SIGCONT")
     killed.reach(at + 4, "SIGKILL")
     job.wait("the job resumes from memory", lambda status: status.get("attempt") == 2 and status["state"] == "Running")
     assert int(job.status()["checkpoints"]["restored"]["step"]) > at, "from memory, newer than what S3 has"
@@ -94,33 +94,33 @@ def test_second_job_waits_for_an_active_run(apply: Apply, run_name: str) -> None
     assert first_attempt == 1
 
 
-def suspended(job: TrainingJob) -> None:
+def suspend_after_checkpoint(job: TrainingJob) -> None:
     """Suspend the job so that it has a checkpoint at step 20 and a later, final one."""
-    job.ranks(0).stand_still(22)
+    job.ranks(0).wait_stopped(22)
     job.wait_committed(20)
     job.patch({"runPolicy": {"suspend": True}})
     job.wait_reason("Suspending")
-    job.go_on()
+    job.resume_ranks()
     job.wait_state("Suspended")
 
 
 def test_corrupt_shard_is_quarantined_and_reported(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(counting("tiny", run_name, holds=(22,)))
-    suspended(job)
+    suspend_after_checkpoint(job)
     newest, before = s3.manifests(run_name)[-1], s3.manifests(run_name)[-2]
-    s3.alter_shard(run_name, newest, rank=1)
+    s3.corrupt_shard(run_name, newest, rank=1)
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait_state("Complete")
     assert status["checkpoints"]["restored"] == {"step": before[0], "attempt": before[1]}
     damage = "rank-00001 in S3 fails its checksum"
-    (passed_over,) = status["checkpoints"]["quarantined"]
-    assert (passed_over["step"], passed_over["attempt"]) == newest and damage in passed_over["message"]
+    (quarantined,) = status["checkpoints"]["quarantined"]
+    assert (quarantined["step"], quarantined["attempt"]) == newest and damage in quarantined["message"]
     assert any(reason == "RestoreFailed" and damage in note for reason, note in job.events()), job.events()
 
 
 def test_missing_shard_is_reported_and_older_checkpoint_restored(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(counting("tiny", run_name, holds=(22,)))
-    suspended(job)
+    suspend_after_checkpoint(job)
     newest, before = s3.manifests(run_name)[-1], s3.manifests(run_name)[-2]
     s3.delete(*[key for key in s3.keys(run_name) if f"/steps/{newest[0]}.a{newest[1]}/rank-00001" in key])
     job.patch({"runPolicy": {"suspend": False}})
@@ -142,7 +142,7 @@ def test_crashes_during_snapshots_do_not_mix_attempts(apply: Apply, run_name: st
 
 def test_all_ranks_killed_at_once_cost_one_restart(apply: Apply, run_name: str) -> None:
     job = apply(counting("tiny", run_name, holds=(15,)))
-    job.ranks(0).stand_still(15)
+    job.ranks(0).wait_stopped(15)
     send([job.ranks(0), job.ranks(1)], "SIGKILL")
     status = job.wait_state("Complete")
     assert status["attempt"] == 2 and status["restarts"]["total"] == 1
@@ -151,7 +151,7 @@ def test_all_ranks_killed_at_once_cost_one_restart(apply: Apply, run_name: str) 
 def test_snapshots_survive_an_agent_crash(apply: Apply, run_name: str) -> None:
     """The container restarts, but the pod and its memory tier remain."""
     job = apply(counting("tiny", run_name, holds=(16,)))
-    at = job.ranks(0).stand_still(16)
+    at = job.ranks(0).wait_stopped(16)
     before = job.uids()
     os.kill(job.ranks(1).agent(), Signals.SIGKILL)
     status = job.wait_state("Complete")

@@ -82,7 +82,9 @@ def exhaust_quota(admin: Command, namespace: str) -> None:
 
 
 def count_restarts(operator: Operator) -> int:
-    pods = json.loads(operator.kubectl("get", "pods", *operator.where, "-l", SELECTOR, "-o", "json").stdout)["items"]
+    pods = json.loads(
+        operator.kubectl("get", "pods", *operator.namespace_arguments, "-l", SELECTOR, "-o", "json").stdout
+    )["items"]
     return sum(pod["status"]["containerStatuses"][0]["restartCount"] for pod in pods)
 
 

@@ -8,7 +8,7 @@ from tests.e2e.conftest import Apply, Operator
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import STEPS, Reference, Run, TrainingJob, counting, restarts, tiny, wait_until
-from tests.support.recorded_traces import Lives, must_be
+from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
 pytestmark = pytest.mark.e2e
 VOCABULARY = 1024
@@ -26,7 +26,7 @@ def test_loss_decreases(uninterrupted: Reference) -> None:
     assert status["checkpoints"]["lastCommitted"]["step"] == STEPS
 
 
-def assert_same(interrupted: TrainingJob, clean: Run) -> Run:
+def assert_same_losses(interrupted: TrainingJob, clean: Run) -> Run:
     """Assert that each step's final loss equals that of the uninterrupted run."""
     run = interrupted.run()
     assert run.by_step() == clean.by_step()
@@ -34,22 +34,24 @@ def assert_same(interrupted: TrainingJob, clean: Run) -> Run:
     return run
 
 
-def hold_as_told(job: TrainingJob, step: int, slot: int = 0, attempt: int = 1) -> int:
+def pause_after_training_event(job: TrainingJob, step: int, slot: int = 0, attempt: int = 1) -> int:
     """Pause training until the operator emits the Training event, which a short attempt could otherwise skip."""
     at = job.ranks(slot).reach(step, "SIGSTOP", attempt)
-    told = {"attempt": attempt, "reason": "Training"}
-    job.wait(f"attempt {attempt} trains", lambda status: told.items() <= status.items())
+    expected = {"attempt": attempt, "reason": "Training"}
+    job.wait(f"attempt {attempt} trains", lambda status: expected.items() <= status.items())
     wait_until("the Training event", lambda: [reason for reason, _ in job.events()].count("Training") >= attempt)
     return at
 
 
-def test_killed_rank_resumes_from_memory(uninterrupted: Reference, apply: Apply, run_name: str, lives: Lives) -> None:
+def test_killed_rank_resumes_from_memory(
+    uninterrupted: Reference, apply: Apply, run_name: str, lives: PodTransitions
+) -> None:
     job = apply(tiny("tiny", run_name))
-    at = hold_as_told(job, 12)
+    at = pause_after_training_event(job, 12)
     before = job.uids()
     job.signal_ranks(1, "SIGKILL")
-    hold_as_told(job, at + 2, attempt=2)
-    job.go_on()
+    pause_after_training_event(job, at + 2, attempt=2)
+    job.resume_ranks()
     status = job.wait_state("Complete")
     assert job.uids() == before, "healthy pods stay"
     assert status["attempt"] == 2 and status["restarts"] == restarts(software=1)
@@ -57,58 +59,66 @@ def test_killed_rank_resumes_from_memory(uninterrupted: Reference, apply: Apply,
     assert status["lastFailure"]["rank"] == 1 and "recoveredSeconds" in status["lastFailure"]
     assert 0 < float(status["progress"]["ettr"]) < 1, "recovery time lowers the ETTR"
     assert any(reason == "Restoring" and "from memory" in note for reason, note in job.events()), job.events()
-    must_be("killed", job.all_events(), lives)
-    assert_same(job, uninterrupted.run)
+    assert_matches_trace("killed", job.all_events(), lives)
+    assert_same_losses(job, uninterrupted.run)
 
 
-def test_a_deleted_pod_is_replaced(uninterrupted: Reference, apply: Apply, run_name: str, lives: Lives) -> None:
+def test_a_deleted_pod_is_replaced(
+    uninterrupted: Reference, apply: Apply, run_name: str, lives: PodTransitions
+) -> None:
     job = apply(tiny("tiny", run_name))
-    at = hold_as_told(job, 12)
+    at = pause_after_training_event(job, 12)
     job.wait_committed(10)
     before = job.uids()
     job.delete_pod(1)
     job.wait_reason("Draining")
-    job.go_on()
-    hold_as_told(job, at + 3, attempt=2)
-    job.go_on()
+    job.resume_ranks()
+    pause_after_training_event(job, at + 3, attempt=2)
+    job.resume_ranks()
     status = job.wait_state("Complete")
     assert status.get("progress", {}).get("lostSteps", 0) == 0, "the drain wrote a final checkpoint"
     after = job.uids()
     assert after[0] == before[0] and after[1] != before[1]
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
-    must_be("deleted", job.all_events(), lives)
-    assert_same(job, uninterrupted.run)
+    assert_matches_trace("deleted", job.all_events(), lives)
+    assert_same_losses(job, uninterrupted.run)
 
 
 def test_job_resumes_from_s3_after_losing_all_pods(
     uninterrupted: Reference, apply: Apply, run_name: str, s3: S3
 ) -> None:
     job = apply(tiny("tiny", run_name))
-    job.hold(12)
+    job.pause_ranks(12)
     job.wait_committed(10)
     for slot in (0, 1):
         job.delete_pod(slot, grace_seconds=0)
     status = job.wait_state("Complete")
     assert status["attempt"] >= 2
     assert any(reason == "Restoring" and "from S3" in note for reason, note in job.events()), job.events()
-    assert_same(job, uninterrupted.run)
+    assert_same_losses(job, uninterrupted.run)
     kept = [step for step, _ in s3.manifests(run_name)]
     assert kept[-1] == STEPS and len(kept) <= 4, "checkpoint.keep.last, and what an attempt was restored from"
 
 
 def test_hung_rank_is_identified_and_restarted(
-    uninterrupted: Reference, apply: Apply, run_name: str, s3: S3, deepseek: Command, namespace: str, lives: Lives
+    uninterrupted: Reference,
+    apply: Apply,
+    run_name: str,
+    s3: S3,
+    deepseek: Command,
+    namespace: str,
+    lives: PodTransitions,
 ) -> None:
     job = apply(tiny("tiny", run_name))
-    at = hold_as_told(job, 12, slot=1)
+    at = pause_after_training_event(job, 12, slot=1)
     before = job.uids()
     job.patch(
         {"watchdog": {"timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds", "evalSeconds"), 5)}}
     )
     job.wait("attempt 2", lambda status: status.get("attempt") == 2)
     job.patch({"watchdog": None})  # A slow machine could otherwise trigger a second hang.
-    hold_as_told(job, at + 2, attempt=2)
-    job.go_on()
+    pause_after_training_event(job, at + 2, attempt=2)
+    job.resume_ranks()
     status = job.wait_state("Complete")
     failure = status["lastFailure"]
     assert (failure["reason"], failure["rank"], failure["slot"]) == ("Hang", 1, 1), failure
@@ -118,54 +128,54 @@ def test_hung_rank_is_identified_and_restarted(
     kept = deepseek("diagnostics", "tiny", "-n", namespace).stdout
     assert "2 ranks from 2 pods" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
     assert job.uids() == before
-    must_be("hung", job.all_events(), lives)
-    assert_same(job, uninterrupted.run)
+    assert_matches_trace("hung", job.all_events(), lives)
+    assert_same_losses(job, uninterrupted.run)
 
 
 def test_operator_restarts_do_not_affect_training(
-    uninterrupted: Reference, apply: Apply, run_name: str, operator: Operator, lives: Lives
+    uninterrupted: Reference, apply: Apply, run_name: str, operator: Operator, lives: PodTransitions
 ) -> None:
     job = apply(tiny("tiny", run_name))
-    hold_as_told(job, 5)
+    pause_after_training_event(job, 5)
     before = job.uids()
     for _ in range(2):
         operator.kill()
         operator.wait()
-    job.go_on()
+    job.resume_ranks()
     status = job.wait_state("Complete")
     assert job.uids() == before and status["attempt"] == 1 and status["restarts"]["total"] == 0
-    must_be("nothing", job.all_events(), lives)
-    assert_same(job, uninterrupted.run)
+    assert_matches_trace("nothing", job.all_events(), lives)
+    assert_same_losses(job, uninterrupted.run)
 
 
 def test_suspend_and_resume(
-    apply: Apply, deepseek: Command, namespace: str, run_name: str, s3: S3, lives: Lives
+    apply: Apply, deepseek: Command, namespace: str, run_name: str, s3: S3, lives: PodTransitions
 ) -> None:
     job = apply(tiny("tiny", run_name))
-    hold_as_told(job, 12)
+    pause_after_training_event(job, 12)
     deepseek("suspend", "tiny", "-n", namespace)
     job.wait_reason("Suspending")
-    job.go_on()
+    job.resume_ranks()
     status = job.wait_state("Suspended")
     stopped_at = status["checkpoints"]["lastCommitted"]["step"]
     assert s3.manifests(run_name)[-1] == (stopped_at, 1), "a last checkpoint at the very step"
     assert 12 <= stopped_at < STEPS and job.pods() == {}
     job.patch({"training": {"steps": STEPS + 1}})
     deepseek("resume", "tiny", "-n", namespace)
-    hold_as_told(job, stopped_at + 2, attempt=2)
-    job.go_on()
+    pause_after_training_event(job, stopped_at + 2, attempt=2)
+    job.resume_ranks()
     status = job.wait_state("Complete")
     assert status["attempt"] == 2 and status["restarts"]["total"] == 0
     losses = {step: loss for (attempt, step), loss in job.run().losses.items() if attempt == 2}
     assert min(losses) == stopped_at + 1, "training resumes at the next step"
-    must_be("suspended", job.all_events(), lives)
+    assert_matches_trace("suspended", job.all_events(), lives)
 
 
 def test_job_without_watchdog_fails_with_a_remedy(apply: Apply, run_name: str) -> None:
     body = counting("count", run_name, holds=(3,))
     body["metadata"]["labels"] = {}
     job = apply(body)
-    job.ranks(0).stand_still(3)
+    job.ranks(0).wait_stopped(3)
     job.signal_ranks(0)
     status = job.wait_state("Failed")
     assert status["reason"] == "WatchdogOff" and "ciuic.io/watchdog" in status["message"]

@@ -16,13 +16,13 @@ class Clock:
     _heap: list[tuple[float, int, Callable[[], None]]] = field(default_factory=list)
     _order: "itertools.count[int]" = field(default_factory=itertools.count)
 
-    def after(self, seconds: float, what: Callable[[], None]) -> None:
-        heapq.heappush(self._heap, (self.now + seconds, next(self._order), what))
+    def after(self, seconds: float, callback: Callable[[], None]) -> None:
+        heapq.heappush(self._heap, (self.now + seconds, next(self._order), callback))
 
     def run(self, until: float, stop: Callable[[], bool]) -> None:
         while self._heap and self._heap[0][0] <= until and not stop():
-            self.now, _, what = heapq.heappop(self._heap)
-            what()
+            self.now, _, callback = heapq.heappop(self._heap)
+            callback()
 
     @property
     def datetime(self) -> datetime:

@@ -33,11 +33,11 @@ from ciuic_operator.core.model import (
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.sim.clock import EPOCH, Clock
-from tests.sim.invariants import Cause, Truth, Violation, identity
-from tests.sim.pod import STEP_SECONDS, Actor
+from tests.sim.invariants import Cause, InvariantChecker, Violation, identity
+from tests.sim.pod import STEP_SECONDS, SimulatedPod
 from tests.sim.store import Store
 from tests.support import builders
-from tests.support.recorded_traces import Lives
+from tests.support.recorded_traces import PodTransitions
 
 START_SECONDS = (0.5, 4.0)
 """The range of delays between a pod's creation and the start of its container."""
@@ -52,9 +52,9 @@ class Network:
     loss: float = 0.0
     repeat: float = 0.0
     delay_seconds: float = 0.05
-    cut: set[str] = field(default_factory=set)
+    disconnected: set[str] = field(default_factory=set)
     """The UIDs of pods that cannot reach the operator."""
-    apart: set[frozenset[str]] = field(default_factory=set)
+    partitions: set[frozenset[str]] = field(default_factory=set)
     """Pairs of pods that cannot reach each other. A single-element set isolates that pod from all others."""
 
 
@@ -80,28 +80,28 @@ class Cluster:
     status: JobStatus = field(default_factory=JobStatus)
     version: int = 0
     pods: dict[str, Pod] = field(default_factory=dict)
-    actors: dict[str, Actor] = field(default_factory=dict)
-    unreachable: dict[str, Actor] = field(default_factory=dict)
+    actors: dict[str, SimulatedPod] = field(default_factory=dict)
+    unreachable: dict[str, SimulatedPod] = field(default_factory=dict)
     """Pods on unreachable nodes. They still reach S3 and each other, but not the operator."""
-    truth: Truth = field(default_factory=Truth)
+    invariants: InvariantChecker = field(default_factory=InvariantChecker)
     operator: Operator | None = None
     spare_nodes: int = 0
     """The number of nodes in addition to one per slot."""
     too_small: bool = False
     """Whether the spare nodes are too small to fit a pod."""
-    leaving: set[str] = field(default_factory=set)
+    terminating_nodes: set[str] = field(default_factory=set)
     """Nodes that have a termination taint and accept no new pods."""
-    site_fails: bool = False
+    correlated_failure: bool = False
     """Whether most other jobs have failed recently."""
     suspended: bool = False
     """The current value of runPolicy.suspend."""
-    restart_asked: str = ""
+    restart_request: str = ""
     watch_lag_seconds: float = 0.2
-    watch_stands_until: float = 0.0
+    watch_stalled_until: float = 0.0
     """Watch events are delayed until this time."""
-    image_gone: bool = False
+    image_unavailable: bool = False
     """Whether image pulls fail for new pods."""
-    clock_off_seconds: float = 0.0
+    clock_offset_seconds: float = 0.0
     """The offset of the operator's clock from simulated time."""
     memory_every: int = 2
     persist_every: int = 6
@@ -116,9 +116,9 @@ class Cluster:
     """The pod UID and checkpoint of each deletion by the retention policy."""
     poisoned: set[int] = field(default_factory=set)
     """Steps whose samples make the loss diverge unless they are skipped."""
-    left_out: dict[CheckpointId, frozenset[Skip]] = field(default_factory=dict)
+    skips: dict[CheckpointId, frozenset[Skip]] = field(default_factory=dict)
     """The skipped sample ranges stored in each checkpoint."""
-    crash_in_copy: bool = False
+    crash_during_snapshot: bool = False
     """Whether to kill a rank when only some slots have written the next snapshot."""
     moves: int = 0
     """The number of pods that ran on a node other than their slot's original one."""
@@ -128,19 +128,19 @@ class Cluster:
     """Every reason that has appeared in the status."""
     events: dict[tuple[str, str], None] = field(default_factory=dict)
     """The distinct (reason, message) events, in order of first occurrence."""
-    lives: Lives = field(default_factory=dict)
+    pod_transitions: PodTransitions = field(default_factory=dict)
     """The state transitions of every pod."""
-    story: list[str] = field(default_factory=list)
+    event_log: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.random = Random(self.seed)
         self.start_operator()
         self._collectives()
 
-    def hold_an_earlier_run(self, steps: tuple[int, ...]) -> None:
+    def add_previous_run(self, steps: tuple[int, ...]) -> None:
         """Add checkpoints at the given steps, as if a deleted job had written them."""
-        self.store.hold_an_earlier_job(steps, self.spec.nodes)
-        self.truth.released.append((1, None))
+        self.store.add_previous_run(steps, self.spec.nodes)
+        self.invariants.starts.append((1, None))
 
     @property
     def steps(self) -> int:
@@ -149,40 +149,40 @@ class Cluster:
 
     def _collectives(self) -> None:
         """Advance by one step each attempt whose ranks are ready in all slots."""
-        groups: dict[int, dict[int, Actor]] = {}
+        groups: dict[int, dict[int, SimulatedPod]] = {}
         for actor in (*self.actors.values(), *self.unreachable.values()):
             ranks = actor.ranks
             if not actor.gone and ranks is not None and ranks.alive and ranks.ready and not ranks.hangs_at:
                 groups.setdefault(ranks.attempt, {})[actor.slot] = actor
         for group in groups.values():
             step = min(actor.ranks.step for actor in group.values() if actor.ranks)
-            if len(group) == self.spec.nodes and step < self.steps and self._meet(group.values()):
+            if len(group) == self.spec.nodes and step < self.steps and self._can_communicate(group.values()):
                 diverges = step + 1 in self.poisoned
                 for actor in group.values():
-                    if diverges and not actor.leaves_out(step + 1):
+                    if diverges and not actor.skips_step(step + 1):
                         actor.diverge(step + 1)
                     else:
                         actor.completed(step + 1)
         self.clock.after(STEP_SECONDS * self.random.uniform(0.8, 1.2), self._collectives)
 
-    def _meet(self, group: Iterable[Actor]) -> bool:
+    def _can_communicate(self, group: Iterable[SimulatedPod]) -> bool:
         uids = {actor.uid for actor in group}
-        return len(uids) < 2 or not any(apart <= uids for apart in self.network.apart)
+        return len(uids) < 2 or not any(partition <= uids for partition in self.network.partitions)
 
-    def beside(self, actor: Actor, step: int) -> Actor | None:
+    def find_peer(self, actor: SimulatedPod, step: int) -> SimulatedPod | None:
         """Return the peer at the given ring offset, or None if it is unreachable."""
         slot = (actor.slot + step) % self.spec.nodes
-        found = [other for other in self.neighbours(actor) if other.slot == slot]
-        return max(found, key=lambda other: other.incarnation, default=None)
+        peers = [other for other in self.reachable_peers(actor) if other.slot == slot]
+        return max(peers, key=lambda other: other.incarnation, default=None)
 
-    def neighbours(self, actor: Actor) -> list[Actor]:
+    def reachable_peers(self, actor: SimulatedPod) -> list[SimulatedPod]:
         """Return a pod's reachable ring peers, even if its agent does not know its slot yet."""
         slot = self._slot_of(actor)
         near = get_peer_slots(slot, self.spec.nodes) if slot != SPARE else ()
-        beside = [other for other in self.actors.values() if self._slot_of(other) in near]
-        return [other for other in beside if not other.gone and self._meet((actor, other))]
+        adjacent = [other for other in self.actors.values() if self._slot_of(other) in near]
+        return [other for other in adjacent if not other.gone and self._can_communicate((actor, other))]
 
-    def _slot_of(self, actor: Actor) -> int:
+    def _slot_of(self, actor: SimulatedPod) -> int:
         pod = self.pods.get(actor.uid)
         return pod.slot if pod is not None else actor.slot
 
@@ -191,12 +191,12 @@ class Cluster:
     def start_operator(self) -> None:
         """Start an operator that has a current pod list and no reports."""
         self.operator = operator = Operator(pods=dict(self.pods), started_at=self.clock.now)
-        self.note("operator starts")
+        self.log("operator starts")
         self._tick(operator)
 
     def stop_operator(self) -> None:
         self.operator = None
-        self.note("operator gone")
+        self.log("operator gone")
 
     def _tick(self, operator: Operator) -> None:
         if self.operator is operator:
@@ -216,13 +216,13 @@ class Cluster:
         }
         nodes = self.nodes()
         world = World(
-            now=self.clock.datetime + timedelta(seconds=self.clock_off_seconds),
+            now=self.clock.datetime + timedelta(seconds=self.clock_offset_seconds),
             job=self.job(),
             pods=tuple(operator.pods.values()),
             agents=agents,
             nodes=nodes,
             cluster=builders.CLUSTER,
-            namespace_health=NamespaceHealth(jobs=9, failing=8 if self.site_fails else 0),
+            namespace_health=NamespaceHealth(jobs=9, failing=8 if self.correlated_failure else 0),
             owner_alive=False,  # an earlier job's object is gone
             server_uptime_seconds=self.clock.now - operator.started_at,
         )
@@ -239,13 +239,13 @@ class Cluster:
             created_at=EPOCH,
             spec=self.spec.model_copy(update={"run_policy": run_policy}),
             status=self.status,
-            restart_request=self.restart_asked,
+            restart_request=self.restart_request,
             watchdog=True,
         )
 
     def nodes(self) -> dict[str, Node]:
         names = (f"node{number}" for number in range(self.spec.nodes + self.spare_nodes))
-        taints = dict.fromkeys(self.leaving, "karpenter.sh/disrupted")
+        taints = dict.fromkeys(self.terminating_nodes, "karpenter.sh/disrupted")
         return {
             name: Node(name=name, ready=True, unreachable=False, termination_taint=taints.get(name, ""))
             for name in names
@@ -268,7 +268,7 @@ class Cluster:
             elif isinstance(action, EmitEvent):
                 self.events.setdefault((action.reason, action.message))
             elif isinstance(action, PromoteSpare):
-                self.give_slot(operator, action)
+                self.promote_spare(operator, action)
             elif isinstance(action, DeletePod) and action.uid in self.pods:
                 self.delete_pod(action.uid)
             elif isinstance(action, DeletePod):
@@ -281,17 +281,17 @@ class Cluster:
         for uid, directive in plan.directives.items():
             if operator.directives.get(uid) != directive:
                 operator.directives[uid] = directive
-                self.tell(uid, directive)
+                self.send_directive(uid, directive)
 
     def persist(self, world: World, plan: Plan) -> None:
-        self.truth.check(self, world, plan)
+        self.invariants.check(self, world, plan)
         before, after = self.status, plan.status
         if after.attempt > before.attempt:
-            self.note(f"attempt {after.attempt}: {plan.reason} {plan.message}")
+            self.log(f"attempt {after.attempt}: {plan.reason} {plan.message}")
         if after.ranks_started and not before.ranks_started:
-            self.note(f"attempt {after.attempt} starts from {identity(after.restored)}")
+            self.log(f"attempt {after.attempt} starts from {identity(after.restored)}")
         if after.state is not before.state:
-            self.note(f"{after.state}: {plan.message}")
+            self.log(f"{after.state}: {plan.message}")
         if after.reason != before.reason:
             self.reasons.add(after.reason)
         self.status, self.version = after, self.version + 1
@@ -304,17 +304,17 @@ class Cluster:
             raise Violation(f"pod {name} is created twice")
         self.names.add(name)
         uid, job = f"uid-{name}", self.job()
-        made: dict[str, Any] = {"phase": "Pending", "node": None, "created_at": self.clock.datetime}
+        fields: dict[str, Any] = {"phase": "Pending", "node": None, "created_at": self.clock.datetime}
         pod = builders.pod(
-            action.slot, action.incarnation, name=name, uid=uid, excluded_nodes=job.excluded_nodes, **made
+            action.slot, action.incarnation, name=name, uid=uid, excluded_nodes=job.excluded_nodes, **fields
         )
         self.pods[uid] = pod
-        self._note_life(uid)
+        self._record_transition(uid)
         operator.pods[uid] = pod  # The create response arrives before the watch event.
         seconds = self.random.uniform(*START_SECONDS)
         self.clock.after(seconds / 2, lambda: self._schedule(uid, job.deprioritized_nodes, seconds / 2))
 
-    def give_slot(self, operator: Operator, action: PromoteSpare) -> None:
+    def promote_spare(self, operator: Operator, action: PromoteSpare) -> None:
         """Assign a slot to a spare pod. Its agent learns the slot from a later directive."""
         pod = self.pods.get(action.uid)
         if pod is None:
@@ -330,7 +330,7 @@ class Cluster:
     def _free(self) -> list[str]:
         """Return the nodes that can accept a pod. A lost node is replaced by one with the same name."""
         taken = {pod.node for pod in self.pods.values() if not pod.deleting}
-        return [name for name in self.nodes() if name not in taken and name not in self.leaving]
+        return [name for name in self.nodes() if name not in taken and name not in self.terminating_nodes]
 
     def _schedule(self, uid: str, uses_last: tuple[str, ...], seconds: float) -> None:
         """Assign a pod to a node, retrying until one is available."""
@@ -346,40 +346,40 @@ class Cluster:
             return
         node = min(fit, key=lambda name: (name in uses_last, name != f"node{pod.slot}"))
         self.change_pod(replace(pod, node=node, unschedulable=""))
-        self.clock.after(seconds, lambda: self.pod_runs(uid))
+        self.clock.after(seconds, lambda: self.start_pod(uid))
 
-    def pod_runs(self, uid: str) -> None:
+    def start_pod(self, uid: str) -> None:
         pod = self.pods.get(uid)
         if pod is None or pod.deleting:
             return
-        if self.image_gone:
+        if self.image_unavailable:
             self.change_pod(replace(pod, waiting_reason="ImagePullBackOff", waiting_message="not found"))
-            self.clock.after(2.0, lambda: self.pod_runs(uid))
+            self.clock.after(2.0, lambda: self.start_pod(uid))
             return
-        began = self.clock.datetime
-        self.change_pod(replace(pod, phase="Running", running_since=began, waiting_reason="", waiting_message=""))
+        started_at = self.clock.datetime
+        self.change_pod(replace(pod, phase="Running", running_since=started_at, waiting_reason="", waiting_message=""))
         if pod.slot != SPARE and pod.node != f"node{pod.slot}":
             self.moves += 1
-        self.actors[uid] = Actor(self, uid, pod.slot, pod.incarnation)
+        self.actors[uid] = SimulatedPod(self, uid, pod.slot, pod.incarnation)
         self.actors[uid].boot()
 
     def change_pod(self, pod: Pod) -> None:
         self.pods[pod.uid] = pod
-        self._show(pod.uid)
+        self._send_watch_event(pod.uid)
 
     def delete_pod(self, uid: str, grace_seconds: float | None = None) -> None:
         pod = self.pods.get(uid)
         if pod is None or pod.deleting:
             return
         actor = self.actors.get(uid)
-        if actor is not None and uid in self.network.cut and not self.neighbours(actor):
+        if actor is not None and uid in self.network.disconnected and not self.reachable_peers(actor):
             self.lose_pod(uid)  # its kubelet is cut off, too
             return
         self.change_pod(replace(pod, deleting=True))
         if actor is not None:
             actor.terminate()
         self.clock.after(
-            self.random.uniform(*END_SECONDS) if grace_seconds is None else grace_seconds, lambda: self._gone(uid)
+            self.random.uniform(*END_SECONDS) if grace_seconds is None else grace_seconds, lambda: self._remove_pod(uid)
         )
 
     def lose_pod(self, uid: str) -> None:
@@ -391,18 +391,18 @@ class Cluster:
         if actor is not None:
             self.unreachable[uid] = actor
         self.change_pod(replace(pod, deleting=True))
-        self.clock.after(self.random.uniform(0.2, 30.0), lambda: self._gone(uid))
+        self.clock.after(self.random.uniform(0.2, 30.0), lambda: self._remove_pod(uid))
 
-    def copied(self, actor: Actor) -> None:
+    def on_snapshot(self, actor: SimulatedPod) -> None:
         """Inject a pending crash after a slot has written a snapshot."""
-        if not self.crash_in_copy:
+        if not self.crash_during_snapshot:
             return
-        mine = max(actor.memory)
-        late = [other for other in self.actors.values() if other.uid != actor.uid and mine not in other.memory]
+        snapshot = max(actor.memory)
+        late = [other for other in self.actors.values() if other.uid != actor.uid and snapshot not in other.memory]
         if late and self.random.choice(late).kill_rank():
-            self.crash_in_copy = False
-            self.hurt()
-            self.note(f"a rank is killed after {actor.uid} copied {mine}, with {len(late)} slots left to copy it")
+            self.crash_during_snapshot = False
+            self.record_fault()
+            self.log(f"a rank is killed after {actor.uid} copied {snapshot}, with {len(late)} slots left to copy it")
 
     def agent_exits(self, uid: str) -> None:
         """Mark a pod as Succeeded unless it is being deleted."""
@@ -410,25 +410,25 @@ class Cluster:
         if pod is not None and not pod.deleting:
             self.change_pod(replace(pod, phase="Succeeded"))
 
-    def _gone(self, uid: str) -> None:
+    def _remove_pod(self, uid: str) -> None:
         self.pods.pop(uid, None)
         actor = self.actors.pop(uid, None)
         if actor is not None:
             actor.kill()
-        self._show(uid)
+        self._send_watch_event(uid)
 
-    def _note_life(self, uid: str) -> None:
-        pod, life = self.pods.get(uid), self.lives.setdefault(uid.removeprefix("uid-tiny-"), [])
+    def _record_transition(self, uid: str) -> None:
+        pod, history = self.pods.get(uid), self.pod_transitions.setdefault(uid.removeprefix("uid-tiny-"), [])
         if pod is None or pod.deleting:
             state = "deleted" if pod is None else "terminating"
         else:
             state = {"Pending": "created" if pod.node is None else "scheduled", "Running": "running"}.get(pod.phase, "")
-        if state and (not life or life[-1][0] != state):
-            life.append((state, self.clock.now))
+        if state and (not history or history[-1][0] != state):
+            history.append((state, self.clock.now))
 
-    def _show(self, uid: str) -> None:
+    def _send_watch_event(self, uid: str) -> None:
         """Deliver a pod change to the current operator after the watch lag."""
-        self._note_life(uid)
+        self._record_transition(uid)
         operator = self.operator
 
         def event() -> None:
@@ -441,8 +441,8 @@ class Cluster:
             else:
                 operator.pods[uid] = pod
 
-        stands_seconds = max(0.0, self.watch_stands_until - self.clock.now)
-        self.clock.after(stands_seconds + self.random.uniform(0, self.watch_lag_seconds), event)
+        stall_seconds = max(0.0, self.watch_stalled_until - self.clock.now)
+        self.clock.after(stall_seconds + self.random.uniform(0, self.watch_lag_seconds), event)
 
     # --- messages ---------------------------------------------------------------------------------------------
 
@@ -451,7 +451,7 @@ class Cluster:
 
         def arrive() -> None:
             operator, actor = self.operator, self.actors.get(uid)
-            if operator is None or uid in self.network.cut or actor is None:
+            if operator is None or uid in self.network.disconnected or actor is None:
                 return
             if report.boot != actor.boot_id:
                 return  # a connection ends with its process
@@ -464,21 +464,21 @@ class Cluster:
                 operator.reports[uid] = (report, self.clock.now, since)
             directive = operator.directives.get(uid)
             if directive is not None:
-                self.tell(uid, directive)
+                self.send_directive(uid, directive)
 
-        for _ in range(self._copies()):
+        for _ in range(self._draw_delivery_count()):
             self.clock.after(self._delay(), arrive)
 
-    def tell(self, uid: str, directive: Directive) -> None:
+    def send_directive(self, uid: str, directive: Directive) -> None:
         def arrive() -> None:
             actor = self.actors.get(uid)
-            if actor is not None and uid not in self.network.cut:
-                actor.hear(directive)
+            if actor is not None and uid not in self.network.disconnected:
+                actor.receive_directive(directive)
 
-        for _ in range(self._copies()):
+        for _ in range(self._draw_delivery_count()):
             self.clock.after(self._delay(), arrive)
 
-    def _copies(self) -> int:
+    def _draw_delivery_count(self) -> int:
         if self.random.random() < self.network.loss:
             return 0
         return 2 if self.random.random() < self.network.repeat else 1
@@ -486,16 +486,16 @@ class Cluster:
     def _delay(self) -> float:
         return self.random.expovariate(1 / self.network.delay_seconds) if self.network.delay_seconds else 0.0
 
-    def hurt(self, *shows_as: Reason) -> Cause:
+    def record_fault(self, *reasons: Reason) -> Cause:
         """Record a fault that justifies one restart: of this attempt, or of any attempt for the given reasons."""
-        self.truth.causes.append(Cause(self.clock.now, self.status.attempt, frozenset(shows_as)))
-        return self.truth.causes[-1]
+        self.invariants.causes.append(Cause(self.clock.now, self.status.attempt, frozenset(reasons)))
+        return self.invariants.causes[-1]
 
-    def note(self, text: str) -> None:
-        self.story.append(f"{self.clock.now:8.2f} {text}")
+    def log(self, text: str) -> None:
+        self.event_log.append(f"{self.clock.now:8.2f} {text}")
 
-    def tell_story(self) -> str:
-        return "\n".join(self.story[-60:])
+    def format_log(self) -> str:
+        return "\n".join(self.event_log[-60:])
 
 
 def make_spec(nodes: int, steps: int, peers: int = 0, **fields: Any) -> JobSpec:

@@ -6,14 +6,14 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import AgentState
 from tests.sim.cluster import Cluster
-from tests.sim.invariants import LATE_SECONDS
-from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Actor
+from tests.sim.invariants import OBSERVATION_LAG_SECONDS
+from tests.sim.pod import COLLECTIVE, STEP_SECONDS, SimulatedPod
 
-AGAIN_SECONDS = 2.0
-FOR_LONG_SECONDS = 300.0
+RETRY_SECONDS = 2.0
+LONG_OUTAGE_SECONDS = 300.0
 
 
-def _living(cluster: Cluster) -> list[Actor]:
+def _list_active_pods(cluster: Cluster) -> list[SimulatedPod]:
     return [
         actor
         for uid, actor in cluster.actors.items()
@@ -22,45 +22,47 @@ def _living(cluster: Cluster) -> list[Actor]:
 
 
 def kill_rank(cluster: Cluster) -> str | None:
-    actors = _living(cluster)
+    actors = _list_active_pods(cluster)
     actor = cluster.random.choice(actors) if actors else None
     if actor is None or not actor.kill_rank():
         return None
-    cluster.hurt()
+    cluster.record_fault()
     return f"rank of {actor.uid} killed"
 
 
 def rank_hangs(cluster: Cluster) -> str | None:
     """Hang a rank, either in an identifiable frame or in the same collective as its peers."""
     running = [
-        ranks for actor in _living(cluster) if (ranks := actor.ranks) is not None and ranks.alive and ranks.ready
+        ranks
+        for actor in _list_active_pods(cluster)
+        if (ranks := actor.ranks) is not None and ranks.alive and ranks.ready
     ]
     if not running:
         return None
     ranks = cluster.random.choice(running)
     ranks.hangs_at = cluster.random.choice(("team/data.py:10 fetch", COLLECTIVE))
-    cluster.hurt()
+    cluster.record_fault()
     return f"a rank of attempt {ranks.attempt} hangs at {ranks.hangs_at}"
 
 
 def restart_container(cluster: Cluster) -> str | None:
-    actors = _living(cluster)
+    actors = _list_active_pods(cluster)
     if not actors:
         return None
     actor = cluster.random.choice(actors)
     if cluster.pods[actor.uid].slot != SPARE:
-        cluster.hurt()
+        cluster.record_fault()
     actor.restart_container()
     return f"container of {actor.uid} restarted"
 
 
 def delete_pod(cluster: Cluster) -> str | None:
-    living = [pod for pod in cluster.pods.values() if not pod.deleting]
-    if not living:
+    active = [pod for pod in cluster.pods.values() if not pod.deleting]
+    if not active:
         return None
-    pod = cluster.random.choice(living)
+    pod = cluster.random.choice(active)
     if pod.slot != SPARE:
-        cluster.hurt()
+        cluster.record_fault()
     cluster.delete_pod(pod.uid)
     return f"pod {pod.name} deleted"
 
@@ -83,11 +85,11 @@ def store_outage(cluster: Cluster) -> str | None:
         return None
     cluster.store.up = False
 
-    def back() -> None:
+    def recover() -> None:
         cluster.store.up = True
-        cluster.note("store is back")
+        cluster.log("store is back")
 
-    cluster.clock.after(cluster.random.uniform(2, 40), back)
+    cluster.clock.after(cluster.random.uniform(2, 40), recover)
     return "store down"
 
 
@@ -98,60 +100,60 @@ def store_outage_and_pod_lost(cluster: Cluster) -> str | None:
     return f"store down, and {delete_pod(cluster)}"
 
 
-def network_cut(cluster: Cluster) -> str | None:
-    actors = _living(cluster)
+def disconnect_agent(cluster: Cluster) -> str | None:
+    actors = _list_active_pods(cluster)
     if not actors:
         return None
     actor = cluster.random.choice(actors)
     uid = actor.uid
-    cluster.network.cut.add(uid)
-    if cluster.spec.nodes > 1 and not cluster.neighbours(actor):  # The pod is now fully isolated.
-        cluster.hurt(Reason.POD_LOST)
-    seconds = cluster.random.choice((cluster.random.uniform(2, 60), FOR_LONG_SECONDS))
-    cluster.clock.after(seconds, lambda: cluster.network.cut.discard(uid))
+    cluster.network.disconnected.add(uid)
+    if cluster.spec.nodes > 1 and not cluster.reachable_peers(actor):  # The pod is now fully isolated.
+        cluster.record_fault(Reason.POD_LOST)
+    seconds = cluster.random.choice((cluster.random.uniform(2, 60), LONG_OUTAGE_SECONDS))
+    cluster.clock.after(seconds, lambda: cluster.network.disconnected.discard(uid))
     return f"{uid} cut off for {seconds:.0f} s"
 
 
-def hub_deaf(cluster: Cluster) -> str | None:
+def disconnect_all_agents(cluster: Cluster) -> str | None:
     """Disconnect all agents from the operator while their pods stay healthy."""
-    cut = {actor.uid for actor in _living(cluster)}
-    cluster.network.cut |= cut
-    cluster.clock.after(cluster.random.uniform(5, 40), lambda: cluster.network.cut.difference_update(cut))
+    cut = {actor.uid for actor in _list_active_pods(cluster)}
+    cluster.network.disconnected |= cut
+    cluster.clock.after(cluster.random.uniform(5, 40), lambda: cluster.network.disconnected.difference_update(cut))
     return "all agents are disconnected"
 
 
-def pods_apart(cluster: Cluster) -> str | None:
+def partition_pods(cluster: Cluster) -> str | None:
     """Isolate some pods from their peers and sometimes also from the operator."""
-    actors = _living(cluster)
-    alone = [actor.uid for actor in actors if cluster.random.random() < 0.4]
-    if not alone or len(actors) < cluster.spec.nodes:
+    actors = _list_active_pods(cluster)
+    isolated = [actor.uid for actor in actors if cluster.random.random() < 0.4]
+    if not isolated or len(actors) < cluster.spec.nodes:
         return None
-    pairs = {frozenset((uid,)) for uid in alone}  # This also covers pods created later.
-    cut = set(alone) if cluster.random.random() < 0.7 else set()
-    cause = cluster.hurt(Reason.POD_LOST, Reason.NETWORK_PARTITION, Reason.HANG)
-    cluster.network.apart |= pairs
-    cluster.network.cut |= cut
+    pairs = {frozenset((uid,)) for uid in isolated}  # This also covers pods created later.
+    cut = set(isolated) if cluster.random.random() < 0.7 else set()
+    cause = cluster.record_fault(Reason.POD_LOST, Reason.NETWORK_PARTITION, Reason.HANG)
+    cluster.network.partitions |= pairs
+    cluster.network.disconnected |= cut
 
     def heal() -> None:
-        cluster.network.apart -= pairs
-        cluster.network.cut -= cut
-        cluster.clock.after(LATE_SECONDS, over)  # Allow time for the operator to notice.
+        cluster.network.partitions -= pairs
+        cluster.network.disconnected -= cut
+        cluster.clock.after(OBSERVATION_LAG_SECONDS, clear_fault)  # Allow time for the operator to notice.
 
-    def over() -> None:
+    def clear_fault() -> None:
         cause.is_spent = True
 
     cluster.clock.after(cluster.random.uniform(5, 60), heal)
-    return f"{', '.join(alone)} reach no other pod{' and no operator' if cut else ''}"
+    return f"{', '.join(isolated)} reach no other pod{' and no operator' if cut else ''}"
 
 
 def bad_network(cluster: Cluster) -> str | None:
     network = cluster.network
     network.loss, network.repeat, network.delay_seconds = 0.3, 0.3, 0.4
 
-    def better() -> None:
+    def recover() -> None:
         network.loss, network.repeat, network.delay_seconds = 0.0, 0.0, 0.05
 
-    cluster.clock.after(cluster.random.uniform(5, 30), better)
+    cluster.clock.after(cluster.random.uniform(5, 30), recover)
     return "messages are lost, late and repeated"
 
 
@@ -160,51 +162,55 @@ def nodes_unreachable(cluster: Cluster) -> str | None:
 
     If all are, the old attempt keeps committing past the new attempt's restore point, and the new attempt also fails.
     """
-    living = sorted(_living(cluster), key=lambda actor: actor.slot)
-    whole = cluster.random.random() < 0.7
-    lost = [actor for actor in living if whole or actor.slot == 0 or cluster.random.random() < 0.3]
+    active = sorted(_list_active_pods(cluster), key=lambda actor: actor.slot)
+    all_nodes = cluster.random.random() < 0.7
+    lost = [actor for actor in active if all_nodes or actor.slot == 0 or cluster.random.random() < 0.3]
     if not lost:
         return None
     for actor in lost:
         cluster.lose_pod(actor.uid)
-    cluster.hurt()
-    if whole:
-        cluster.clock.after(cluster.random.uniform(5, 20), lambda: strike(cluster, kill_rank))
+    cluster.record_fault()
+    if all_nodes:
+        cluster.clock.after(cluster.random.uniform(5, 20), lambda: inject_fault(cluster, kill_rank))
     return f"unreachable, but still running: {', '.join(actor.uid for actor in lost)}"
 
 
-def crash_in_copy(cluster: Cluster) -> str | None:
+def crash_during_snapshot(cluster: Cluster) -> str | None:
     """Kill a rank during a snapshot, sometimes twice, so that slots have one step from different attempts."""
-    cluster.crash_in_copy = True
+    cluster.crash_during_snapshot = True
     if cluster.random.random() < 0.5:
-        cluster.clock.after(cluster.random.uniform(4, 10), lambda: setattr(cluster, "crash_in_copy", True))
+        cluster.clock.after(cluster.random.uniform(4, 10), lambda: setattr(cluster, "crash_during_snapshot", True))
     return "a rank will be killed during a snapshot"
 
 
-def memory_copies_altered(cluster: Cluster) -> str | None:
+def corrupt_snapshots(cluster: Cluster) -> str | None:
     """Corrupt a pod's recent snapshots and kill a rank to force a restore, usually during an S3 outage."""
-    running = [actor for actor in _living(cluster) if actor.memory and actor.local.state is AgentState.RUNNING]
+    running = [
+        actor for actor in _list_active_pods(cluster) if actor.memory and actor.local.state is AgentState.RUNNING
+    ]
     if not running:
         return None
     actor = cluster.random.choice(running)
-    committed = [c for c in cluster.store.manifests if cluster.truth.counts(c)]
+    committed = [c for c in cluster.store.manifests if cluster.invariants.is_on_lineage(c)]
     altered = {max(actor.memory)}
     if committed and cluster.random.random() < 0.85:
         altered = {copy for copy in actor.memory if copy >= max(committed)}
         store_outage(cluster)
     actor.memory -= altered
-    actor.uploading.pending -= altered
+    actor.uploader.pending -= altered
     names = ", ".join(str(copy) for copy in sorted(altered))
     return f"snapshots {names} of {actor.uid} corrupted, and {kill_rank(cluster)}"
 
 
 def corrupt_newest(cluster: Cluster) -> str | None:
     """Corrupt the newest checkpoint in S3, unless it is the only valid one."""
-    good = sorted((c for c in cluster.store.manifests - cluster.corrupt if cluster.truth.counts(c)), reverse=True)
+    good = sorted(
+        (c for c in cluster.store.manifests - cluster.corrupt if cluster.invariants.is_on_lineage(c)), reverse=True
+    )
     if len(good) < 2:
         return None
     cluster.corrupt.add(good[0])
-    cluster.hurt(Reason.RESTORE_FAILED)
+    cluster.record_fault(Reason.RESTORE_FAILED)
     return f"{good[0]} corrupted in S3"
 
 
@@ -219,31 +225,31 @@ def samples_poisoned(cluster: Cluster) -> str | None:
         return None
     if cluster.random.random() < 0.7:
         seconds = ahead * STEP_SECONDS + cluster.random.uniform(3, 6)
-        cluster.clock.after(seconds, lambda: strike(cluster, kill_rank))
+        cluster.clock.after(seconds, lambda: inject_fault(cluster, kill_rank))
     cluster.poisoned.add(step)
-    cluster.hurt(Reason.ROLLED_BACK)
+    cluster.record_fault(Reason.ROLLED_BACK)
     return f"the samples of step {step} are poisoned"
 
 
-def node_leaves(cluster: Cluster) -> str | None:
+def terminate_node(cluster: Cluster) -> str | None:
     """Taint a node for termination and later replace it with one of the same name."""
     nodes = sorted({pod.node for pod in cluster.pods.values() if pod.node is not None and not pod.deleting})
     if not nodes:
         return None
     node = cluster.random.choice(nodes)
     if any(pod.node == node and pod.slot != SPARE for pod in cluster.pods.values()):
-        cluster.hurt()
-    cluster.leaving.add(node)
-    cluster.clock.after(cluster.random.uniform(5, 60), lambda: cluster.leaving.discard(node))
+        cluster.record_fault()
+    cluster.terminating_nodes.add(node)
+    cluster.clock.after(cluster.random.uniform(5, 60), lambda: cluster.terminating_nodes.discard(node))
     return f"{node} is terminating"
 
 
-def site_fails(cluster: Cluster) -> str | None:
-    def over() -> None:
-        cluster.site_fails = False
+def fail_other_jobs(cluster: Cluster) -> str | None:
+    def clear_fault() -> None:
+        cluster.correlated_failure = False
 
-    cluster.site_fails = True
-    cluster.clock.after(cluster.random.uniform(1, 90), over)
+    cluster.correlated_failure = True
+    cluster.clock.after(cluster.random.uniform(1, 90), clear_fault)
     return "many other jobs fail"
 
 
@@ -252,7 +258,7 @@ def suspend(cluster: Cluster) -> str | None:
 
     def resume() -> None:
         cluster.suspended = False
-        cluster.note("resumed")
+        cluster.log("resumed")
 
     if cluster.suspended:
         return None
@@ -261,22 +267,22 @@ def suspend(cluster: Cluster) -> str | None:
     return "suspended"
 
 
-def ask_for_a_restart(cluster: Cluster) -> str | None:
-    cluster.hurt()
-    cluster.restart_asked = str(cluster.clock.now)
+def request_restart(cluster: Cluster) -> str | None:
+    cluster.record_fault()
+    cluster.restart_request = str(cluster.clock.now)
     return "restart requested"
 
 
 Fault = Callable[[Cluster], str | None]
 
 
-def strike(cluster: Cluster, fault: Fault, tries: int = 6) -> None:
+def inject_fault(cluster: Cluster, fault: Fault, tries: int = 6) -> None:
     """Inject a fault, trying again later if it has no target yet."""
-    what = fault(cluster)
-    if what is not None:
-        cluster.note(what)
+    description = fault(cluster)
+    if description is not None:
+        cluster.log(description)
     elif tries > 1:
-        cluster.clock.after(AGAIN_SECONDS, lambda: strike(cluster, fault, tries - 1))
+        cluster.clock.after(RETRY_SECONDS, lambda: inject_fault(cluster, fault, tries - 1))
 
 
 FAULTS: tuple[Fault, ...] = (
@@ -290,24 +296,31 @@ FAULTS: tuple[Fault, ...] = (
     operator_dies_around_a_write,
     store_outage,
     store_outage_and_pod_lost,
-    network_cut,
-    network_cut,
-    hub_deaf,
-    pods_apart,
-    pods_apart,
-    pods_apart,
+    disconnect_agent,
+    disconnect_agent,
+    disconnect_all_agents,
+    partition_pods,
+    partition_pods,
+    partition_pods,
     bad_network,
     nodes_unreachable,
     nodes_unreachable,
     nodes_unreachable,
-    crash_in_copy,
-    memory_copies_altered,
-    memory_copies_altered,
-    memory_copies_altered,
-    memory_copies_altered,
+    crash_during_snapshot,
+    corrupt_snapshots,
+    corrupt_snapshots,
+    corrupt_snapshots,
+    corrupt_snapshots,
     corrupt_newest,
     samples_poisoned,
     samples_poisoned,
 )
-FROM_OUTSIDE: tuple[Fault, ...] = (node_leaves, node_leaves, site_fails, suspend, suspend, ask_for_a_restart)
+EXTERNAL_EVENTS: tuple[Fault, ...] = (
+    terminate_node,
+    terminate_node,
+    fail_other_jobs,
+    suspend,
+    suspend,
+    request_restart,
+)
 """These user actions and cluster events can overlap with the job's own faults."""

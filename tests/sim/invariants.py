@@ -16,15 +16,15 @@ from ciuic_operator.core.model import EmitEvent, Plan, World
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
-    from tests.sim.pod import Actor
+    from tests.sim.pod import SimulatedPod
 
-CERTAIN_SECONDS = 5.0
+MIN_UNREACHABLE_SECONDS = 5.0
 """A pod that was reachable within this period must not be declared lost."""
-BACK_SECONDS = 3.0
+RECONNECT_SECONDS = 3.0
 """A heartbeat from a reconnected pod arrives within this period, even with message loss."""
-LATE_SECONDS = 1.0
+OBSERVATION_LAG_SECONDS = 1.0
 """The planner may not yet know about events that are this recent."""
-NEEDED = 2
+MIN_RETAINED = 2
 """This many of the newest checkpoints on the lineage must never be deleted."""
 
 
@@ -39,7 +39,7 @@ class Cause:
     at: float
     attempt: int
     """The attempt during which the fault occurred."""
-    shows_as: frozenset[Reason]
+    reasons: frozenset[Reason]
     """The restart reasons that the fault explains in any attempt. If empty, it affects only its own attempt."""
     is_spent: bool = False
 
@@ -49,25 +49,25 @@ def identity(reference: CheckpointRef | None) -> CheckpointId | None:
 
 
 @dataclass
-class Truth:
-    released: list[tuple[int, CheckpointId | None]] = field(default_factory=list)
+class InvariantChecker:
+    starts: list[tuple[int, CheckpointId | None]] = field(default_factory=list)
     """The attempts that started their ranks, in order, each with the checkpoint it restored."""
-    heard: dict[str, float] = field(default_factory=dict)
+    last_reachable_at: dict[str, float] = field(default_factory=dict)
     """The last time each pod, by UID, could deliver a heartbeat to the operator or a peer."""
     reached_since: dict[str, float] = field(default_factory=dict)
     causes: list[Cause] = field(default_factory=list)
-    released_at: float = 0.0
+    started_at: float = 0.0
 
-    def reach(self, uid: str, reaches: bool, now: float) -> None:
+    def record_reachability(self, uid: str, reaches: bool, now: float) -> None:
         if not reaches:
             self.reached_since.pop(uid, None)
-        elif now - self.reached_since.setdefault(uid, now) >= BACK_SECONDS:
-            self.heard[uid] = now
+        elif now - self.reached_since.setdefault(uid, now) >= RECONNECT_SECONDS:
+            self.last_reachable_at[uid] = now
 
-    def counts(self, checkpoint: CheckpointId) -> bool:
+    def is_on_lineage(self, checkpoint: CheckpointId) -> bool:
         """Return whether a checkpoint is on the current lineage."""
         limit: int | None = None
-        for attempt, restored in reversed(self.released):
+        for attempt, restored in reversed(self.starts):
             if attempt == checkpoint.attempt:
                 return limit is None or checkpoint.step <= limit
             if restored is None:
@@ -90,67 +90,72 @@ class Truth:
                 self.causes += [Cause(cluster.clock.now, after.attempt, frozenset({plan.reason})) for _ in range(2)]
         if plan.reason is Reason.POD_LOST:
             self._check_loss(cluster, world, plan)
-        self._check_account(before, after)
+        self._check_goodput(before, after)
         if after.state is State.FAILED and plan.reason is Reason.CHECKPOINTS_LOST:
-            good = [c for c in cluster.store.manifests - cluster.corrupt if self.counts(c)]
+            good = [c for c in cluster.store.manifests - cluster.corrupt if self.is_on_lineage(c)]
             if good:
                 raise Violation(f"failed although {max(good)} can be restored: {plan.message}")
         if after.ranks_started and not before.ranks_started:
-            self._check_release(cluster, world, plan)
-            if any(pod.node in cluster.leaving for pod in world.current_pods.values()):
+            self._check_selection(cluster, world, plan)
+            if any(pod.node in cluster.terminating_nodes for pod in world.current_pods.values()):
                 # The job restores this pod's snapshot and then drains it, which takes another restart.
                 self.causes.append(Cause(cluster.clock.now, after.attempt, frozenset()))
-            self.released.append((after.attempt, identity(after.restored)))
-            self.released_at = cluster.clock.now
+            self.starts.append((after.attempt, identity(after.restored)))
+            self.started_at = cluster.clock.now
 
     def _check_restart(self, attempt: int, plan: Plan) -> None:
         """Check that a restart is explained by a fault that has not explained an earlier one."""
 
         def explains(cause: Cause) -> bool:
-            if cause.shows_as:
-                return plan.reason in cause.shows_as
-            return cause.attempt == attempt and cause.at > self.released_at - LATE_SECONDS
+            if cause.reasons:
+                return plan.reason in cause.reasons
+            return cause.attempt == attempt and cause.at > self.started_at - OBSERVATION_LAG_SECONDS
 
-        own = next((cause for cause in self.causes if not cause.is_spent and explains(cause)), None)
-        if own is None:
+        explanation = next((cause for cause in self.causes if not cause.is_spent and explains(cause)), None)
+        if explanation is None:
             raise Violation(f"attempt {attempt} ends without a cause of its own: {plan.reason} {plan.message}")
-        own.is_spent = True
+        explanation.is_spent = True
 
     def _check_loss(self, cluster: Cluster, world: World, plan: Plan) -> None:
         """Check that a pod declared lost was unreachable and that most other pods were connected."""
         named = [pod for pod in world.pods if pod.name in plan.message]  # the watch may lag behind
-        if any(cluster.clock.now - self.heard.get(pod.uid, 0.0) < CERTAIN_SECONDS for pod in named) or not named:
+        if (
+            any(cluster.clock.now - self.last_reachable_at.get(pod.uid, 0.0) < MIN_UNREACHABLE_SECONDS for pod in named)
+            or not named
+        ):
             raise Violation(f"a reachable pod was declared lost: {plan.message}")
-        silent = [agent for agent in world.slot_agents.values() if agent.heartbeat_age_seconds > CERTAIN_SECONDS]
+        silent = [
+            agent for agent in world.slot_agents.values() if agent.heartbeat_age_seconds > MIN_UNREACHABLE_SECONDS
+        ]
         if 2 * len(silent) > cluster.spec.nodes:
             raise Violation(f"{len(silent)} of {cluster.spec.nodes} pods are silent, and one is blamed: {plan.message}")
 
-    def _check_account(self, before: JobStatus, after: JobStatus) -> None:
+    def _check_goodput(self, before: JobStatus, after: JobStatus) -> None:
         """Check that goodput stays within elapsed time, lost steps never decrease and lists stay bounded."""
-        account = after.goodput
-        if account is None:
+        goodput = after.goodput
+        if goodput is None:
             return
         for share in (after.ettr, after.ettr_last_hour):
             if share is not None and not 0 <= float(share) <= 1:
-                raise Violation(f"ETTR {share} is out of range: {account}")
-        pairs = list(zip(account.marks, account.marks[1:], strict=False))
+                raise Violation(f"ETTR {share} is out of range: {goodput}")
+        pairs = list(zip(goodput.marks, goodput.marks[1:], strict=False))
         if any(
             b.productive_milliseconds < a.productive_milliseconds
             or b.step < a.step
             or b.productive_milliseconds - a.productive_milliseconds > b.elapsed_milliseconds - a.elapsed_milliseconds
             for a, b in pairs
         ):
-            raise Violation(f"productive time decreased or exceeds elapsed time: {account}")
+            raise Violation(f"productive time decreased or exceeds elapsed time: {goodput}")
         if (
             after.lost_steps < before.lost_steps
             or len(after.failure_history) > MAX_FAILURE_HISTORY
-            or len(account.marks) > 24
+            or len(goodput.marks) > 24
         ):
             raise Violation(
-                f"lost steps decreased or a list is too long: {before.lost_steps} {after.lost_steps} {account}"
+                f"lost steps decreased or a list is too long: {before.lost_steps} {after.lost_steps} {goodput}"
             )
 
-    def _check_release(self, cluster: Cluster, world: World, plan: Plan) -> None:
+    def _check_selection(self, cluster: Cluster, world: World, plan: Plan) -> None:
         """Check that the selected checkpoint is the newest complete, reachable one on the lineage."""
         status, run = plan.status, world.reports[0].run
         if run is None or run.scanned_attempt != status.attempt:
@@ -168,9 +173,9 @@ class Truth:
             newest = self._newest_known(world, limit)
             if newest and chosen.step > limit:
                 raise Violation(f"restored {chosen}, which is suspect beyond {limit}, although there is {newest}")
-        if not self.counts(chosen):
-            raise Violation(f"restored {chosen}, which is on an abandoned branch: {self.released}")
-        self._check_whole(cluster, plan, chosen, run)
+        if not self.is_on_lineage(chosen):
+            raise Violation(f"restored {chosen}, which is on an abandoned branch: {self.starts}")
+        self._check_complete(cluster, plan, chosen, run)
         if chosen.step < newest:
             raise Violation(
                 f"restored {chosen} although step {newest} is known: {run} {world.job.status.last_committed}"
@@ -182,25 +187,25 @@ class Truth:
         if newest or plan.status.last_committed is not None:
             raise Violation(f"started at step 0 despite {run.manifests}, {plan.status.last_committed}")
         warned = any(isinstance(action, EmitEvent) and action.warning for action in plan.actions)
-        if self.released and (plan.reason is not Reason.NO_CHECKPOINT_YET or not warned):
+        if self.starts and (plan.reason is not Reason.NO_CHECKPOINT_YET or not warned):
             raise Violation(f"started at step 0 again without a warning: {plan.reason} {plan.actions}")
 
     def _newest_known(self, world: World, limit: int | None = None) -> int:
         """Return the newest restorable step. During an S3 outage, the last commit is assumed to exist."""
         status, run = world.job.status, world.reports[0].run
         nodes, reports = len(world.reports), world.reports
-        found = set.intersection(
+        candidates = set.intersection(
             *({*reports[n].local_checkpoints, *reports[(n + 1) % nodes].replica_checkpoints} for n in range(nodes))
         )
         if run is not None and run.store is StoreState.OK:
-            found.update(run.manifests)
+            candidates.update(run.manifests)
         elif status.last_committed is not None:
-            found.add(CheckpointId(status.last_committed.step, status.last_committed.attempt))
+            candidates.add(CheckpointId(status.last_committed.step, status.last_committed.attempt))
         bad = {CheckpointId(known.step, known.attempt) for known in status.quarantined}
-        steps = [checkpoint.step for checkpoint in found - bad if self.counts(checkpoint)]
+        steps = [checkpoint.step for checkpoint in candidates - bad if self.is_on_lineage(checkpoint)]
         return max((step for step in steps if limit is None or step <= limit), default=0)
 
-    def _check_whole(self, cluster: Cluster, plan: Plan, chosen: CheckpointId, run: RunState) -> None:
+    def _check_complete(self, cluster: Cluster, plan: Plan, chosen: CheckpointId, run: RunState) -> None:
         for uid, directive in plan.directives.items():
             if not directive.run:
                 continue  # a spare
@@ -212,38 +217,38 @@ class Truth:
             in_memory = restore.tier == Tier.MEMORY and (actor is None or chosen in actor.memory)
             if restore.tier == Tier.PEER and actor is not None:
                 slot = (directive.slot + 1) % cluster.spec.nodes  # A spare may not know its slot yet.
-                in_memory = any(chosen in other.kept for other in cluster.actors.values() if other.slot == slot)
+                in_memory = any(chosen in other.replicas for other in cluster.actors.values() if other.slot == slot)
             if not in_memory and chosen not in cluster.store.manifests:
                 raise Violation(f"{uid} cannot get its shard of {chosen} from {restore.tier}")
 
     # --- agents
 
-    def check_adoption(self, actor: Actor, attempt: int) -> None:
+    def check_adoption(self, actor: SimulatedPod, attempt: int) -> None:
         if actor.leftovers or (actor.ranks is not None and actor.ranks.alive):
             raise Violation(f"{actor.uid} is ready for attempt {attempt} while processes of {actor.ranks} remain")
 
-    def check_start(self, cluster: Cluster, actor: Actor, directive: Directive) -> None:
+    def check_start(self, cluster: Cluster, actor: SimulatedPod, directive: Directive) -> None:
         """Check that a pod starts an attempt once, has its checkpoint and overlaps with no older attempt."""
         wanted = directive.restore.checkpoint if directive.restore else None
         if actor.started >= directive.attempt:
             raise Violation(f"attempt {directive.attempt} is started twice in {actor.uid}")
         if wanted is not None and wanted not in actor.memory:
             raise Violation(f"{actor.uid} starts from {wanted}, which it does not have")
-        if (directive.attempt, wanted) not in self.released:
-            raise Violation(f"{actor.uid} starts {directive.attempt} from {wanted}, released were {self.released}")
+        if (directive.attempt, wanted) not in self.starts:
+            raise Violation(f"{actor.uid} starts {directive.attempt} from {wanted}, released were {self.starts}")
         if actor.uid in cluster.unreachable:
             return  # An unreachable pod cannot know about newer attempts.
         if cluster.status.ranks_started and cluster.status.attempt != directive.attempt:
             raise Violation(f"{actor.uid} starts attempt {directive.attempt}, the job is at {cluster.status.attempt}")
         for uid, other in cluster.actors.items():
-            reachable = uid not in cluster.network.cut and not cluster.pods[uid].deleting and not other.gone
+            reachable = uid not in cluster.network.disconnected and not cluster.pods[uid].deleting and not other.gone
             if reachable and other.ranks is not None and other.ranks.alive and other.ranks.attempt < directive.attempt:
                 raise Violation(f"{uid} still runs attempt {other.ranks.attempt} when {directive.attempt} starts")
 
     def check_deletion(self, cluster: Cluster, uid: str, checkpoint: CheckpointId) -> None:
         """Check that a deleted checkpoint is not needed by the newest attempt."""
-        counting = sorted((c for c in cluster.store.manifests if self.counts(c)), reverse=True)
-        needed = {*counting[:NEEDED], self.released[-1][1]}
+        counting = sorted((c for c in cluster.store.manifests if self.is_on_lineage(c)), reverse=True)
+        needed = {*counting[:MIN_RETAINED], self.starts[-1][1]}
         if checkpoint in needed:
-            raise Violation(f"{uid} deletes {checkpoint}, which attempt {self.released[-1][0]} needs")
+            raise Violation(f"{uid} deletes {checkpoint}, which attempt {self.starts[-1][0]} needs")
         cluster.deleted.append((uid, checkpoint))

@@ -33,20 +33,20 @@ from ciuic_api.wire.messages import (
 from ciuic_api.wire.phases import Phase
 from ciuic_trainer.agent import supervisor
 from ciuic_trainer.agent.supervisor import Facts, SupervisorState
-from tests.sim.uploader import Uploading, within
+from tests.sim.uploader import Uploader, is_on_lineage
 from tests.support import builders
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 STEP_SECONDS = 0.5
-MEMORY_COPIES = 3
+MAX_SNAPSHOTS = 3
 CHECK_SECONDS = 0.3
-COPY_SECONDS = 0.3
+REPLICATION_SECONDS = 0.3
 """The delay before replication to a peer starts, and also its maximum duration."""
 COLLECTIVE = "torch/distributed/distributed_c10d.py:2501 all_reduce"
 """The stack frame in which ranks wait for their peers."""
-LOOK_SECONDS = (0.05, 0.6)
+SCAN_SECONDS = (0.05, 0.6)
 LOAD_SECONDS = (0.5, 1.5)
 
 
@@ -63,7 +63,7 @@ class Ranks:
     phase: Phase = Phase.COMPILE
     """The phase stays COMPILE until all ranks complete the first step."""
     moved_at: float = 0.0
-    left_out: frozenset[Skip] = frozenset()
+    skips: frozenset[Skip] = frozenset()
     """The skipped sample ranges. The simulation uses one sample per step."""
     rollback: Rollback | None = None
     hangs_at: str = ""
@@ -71,7 +71,7 @@ class Ranks:
 
 
 @dataclass
-class Actor:
+class SimulatedPod:
     cluster: Cluster
     uid: str
     slot: int
@@ -81,9 +81,9 @@ class Actor:
     ranks: Ranks | None = None
     leftovers: int = 0
     memory: set[CheckpointId] = field(default_factory=set)
-    kept: set[CheckpointId] = field(default_factory=set)
+    replicas: set[CheckpointId] = field(default_factory=set)
     """Replicas of the previous slot's snapshots."""
-    kept_due: set[CheckpointId] = field(default_factory=set)
+    replicas_to_upload: set[CheckpointId] = field(default_factory=set)
     """Replicas whose upload was still pending when they were made."""
     started: int = 0
     """The last started attempt. It is stored in the memory tier and survives container restarts."""
@@ -94,36 +94,36 @@ class Actor:
     claimed: int = 0
     checked: bool = False
     sequence: int = 0
-    life: int = 0
+    boot_count: int = 0
     gone: bool = False
-    neighbours: dict[int, float] = field(default_factory=dict)
+    peers: dict[int, float] = field(default_factory=dict)
     """The seconds for which each peer, by incarnation, has been unreachable."""
-    told: tuple[object, ...] = ()
-    copy_seconds: tuple[float, float] = (0.0, 0.3)
+    last_reported: tuple[object, ...] = ()
+    snapshot_seconds: tuple[float, float] = (0.0, 0.3)
     """The range of snapshot durations. A fault can occur when only some slots have finished."""
     upload_seconds: tuple[float, float] = field(init=False)
-    uploading: Uploading = field(init=False)
+    uploader: Uploader = field(init=False)
 
     def __post_init__(self) -> None:
         self.upload_seconds = self.cluster.upload_seconds
-        self.uploading = Uploading(self)
+        self.uploader = Uploader(self)
 
     def boot(self) -> None:
         """Start or restart the agent process."""
-        self.life += 1
+        self.boot_count += 1
         self.local = supervisor.boot(self.started, self.cluster.clock.now)
         self.directive, self.ranks, self.run, self.claimed = None, None, None, 0
         self.restored, self.restore_failed, self.restoring, self.sequence = None, None, None, 0
-        self.neighbours = {}
-        self.uploading.reboot()
+        self.peers = {}
+        self.uploader.reboot()
         self._check()
         if self.slot == 0:
-            self.later(self.cluster.random.uniform(*LOOK_SECONDS), lambda: self._look(self.local.attempt))
-        self._tick(self.life)
+            self.later(self.cluster.random.uniform(*SCAN_SECONDS), lambda: self._scan_run(self.local.attempt))
+        self._tick(self.boot_count)
 
     @property
     def boot_id(self) -> str:
-        return f"{self.uid}/{self.life}"
+        return f"{self.uid}/{self.boot_count}"
 
     def _check(self) -> None:
         """Simulate the preflight checks and snapshot verification."""
@@ -134,72 +134,72 @@ class Actor:
 
         self.later(self.cluster.random.uniform(0.1, CHECK_SECONDS), known)
 
-    def later(self, seconds: float, what: Callable[[], None]) -> None:
+    def later(self, seconds: float, callback: Callable[[], None]) -> None:
         """Schedule a callback that is dropped if the agent exits or restarts first."""
-        life = self.life
+        boot_count = self.boot_count
 
         def call() -> None:
-            if not self.gone and self.life == life:
-                what()
+            if not self.gone and self.boot_count == boot_count:
+                callback()
                 self.act()
 
         self.cluster.clock.after(seconds, call)
 
-    def _tick(self, life: int) -> None:
-        if self.gone or self.life != life:
+    def _tick(self, boot_count: int) -> None:
+        if self.gone or self.boot_count != boot_count:
             return
         if self.slot == 0 and self.run is not None:
-            self._look(self.local.attempt)
+            self._scan_run(self.local.attempt)
         self._ping()
         self.act()
         self.send()
-        self.cluster.clock.after(1.0, lambda: self._tick(life))
+        self.cluster.clock.after(1.0, lambda: self._tick(boot_count))
 
     def _ping(self) -> None:
-        reached = {other.incarnation for other in self.cluster.neighbours(self)}
-        given_up = self.uid in self.cluster.unreachable
-        reaches = not given_up and (bool(reached) or self.uid not in self.cluster.network.cut)
-        self.cluster.truth.reach(self.uid, reaches, self.cluster.clock.now)
-        known = self.neighbours
-        self.neighbours = {
-            one.incarnation: 0.0 if one.incarnation in reached else known.get(one.incarnation, 0.0) + 1.0
-            for one in (self.directive.peers if self.directive is not None else ())
-            if one.listener is not None or one.incarnation in known
+        reached = {other.incarnation for other in self.cluster.reachable_peers(self)}
+        evicted = self.uid in self.cluster.unreachable
+        reaches = not evicted and (bool(reached) or self.uid not in self.cluster.network.disconnected)
+        self.cluster.invariants.record_reachability(self.uid, reaches, self.cluster.clock.now)
+        known = self.peers
+        self.peers = {
+            peer.incarnation: 0.0 if peer.incarnation in reached else known.get(peer.incarnation, 0.0) + 1.0
+            for peer in (self.directive.peers if self.directive is not None else ())
+            if peer.listener is not None or peer.incarnation in known
         }
 
-    def _keep_copies(self) -> None:
+    def _replicate(self) -> None:
         """Replicate the previous slot's newest snapshot if both pods run the same attempt."""
-        before, ranks, directive = self.cluster.beside(self, -1), self.ranks, self.directive
+        before, ranks, directive = self.cluster.find_peer(self, -1), self.ranks, self.directive
         if before is None or ranks is None or directive is None or not before.memory:
             return
         newest = max(before.memory)
 
         def copied() -> None:
             if self.ranks is ranks and self.local.attempt == ranks.attempt and newest in before.memory:
-                self.kept = {*sorted(self.kept)[-1:], newest}
-                if newest in before.uploading.pending:
-                    self.kept_due.add(newest)
+                self.replicas = {*sorted(self.replicas)[-1:], newest}
+                if newest in before.uploader.pending:
+                    self.replicas_to_upload.add(newest)
 
         same = before.directive is not None and before.directive.token == directive.token
-        if same and ranks.attempt == directive.attempt and newest not in self.kept:
-            self.later(self.cluster.random.uniform(0.0, COPY_SECONDS), copied)
+        if same and ranks.attempt == directive.attempt and newest not in self.replicas:
+            self.later(self.cluster.random.uniform(0.0, REPLICATION_SECONDS), copied)
 
     # --- directives
 
-    def hear(self, directive: Directive) -> None:
+    def receive_directive(self, directive: Directive) -> None:
         if self.gone or self.slot != SPARE == directive.slot:
             return
         if self.slot != directive.slot == 0:
-            self.later(self.cluster.random.uniform(*LOOK_SECONDS), lambda: self._look(self.local.attempt))
+            self.later(self.cluster.random.uniform(*SCAN_SECONDS), lambda: self._scan_run(self.local.attempt))
         self.slot = directive.slot
         if self.directive is None or directive.attempt >= self.directive.attempt:
             self.directive = directive
             if directive.attempt == self.local.attempt:
-                self.uploading.confirm(directive, self.cluster.clock.now)
-            if self.life > 1:
-                self.uploading.resume(directive, self.local.attempt)
+                self.uploader.confirm(directive, self.cluster.clock.now)
+            if self.boot_count > 1:
+                self.uploader.resume(directive, self.local.attempt)
             if directive.save is not None:
-                self.uploading.save(directive.save)
+                self.uploader.save(directive.save)
         self.act()
 
     def act(self) -> None:
@@ -211,44 +211,44 @@ class Actor:
                 leftovers=self.leftovers,
                 restored=self.restored,
                 restore_failed=self.restore_failed is not None,
-                uploads_done=self.uploading.done,
-                unsaved=self.uploading.unsaved,
+                uploads_done=self.uploader.done,
+                unsaved=self.uploader.unsaved,
             )
             self.local, effects = supervisor.step(self.local, self.directive, facts, self.cluster.clock.now)
             for effect in effects:
-                self.carry_out(effect)
+                self.apply_effect(effect)
             if self.gone or (self.local == before and not effects):
                 break
-        if not self.gone and self._worth_telling() != self.told:
-            self.told = self._worth_telling()
+        if not self.gone and self._urgent_state() != self.last_reported:
+            self.last_reported = self._urgent_state()
             self.send()
 
-    def _worth_telling(self) -> tuple[object, ...]:
+    def _urgent_state(self) -> tuple[object, ...]:
         """Return the state whose changes are reported immediately rather than with the next heartbeat."""
         exit_code = self.ranks.exit_code if self.ranks is not None else None
-        asked = self.directive.diagnostics_request_id if self.directive is not None else 0
-        return self.local, exit_code, self.restore_failed, self.checked, self.run, self.uploading.done, asked
+        requested = self.directive.diagnostics_request_id if self.directive is not None else 0
+        return self.local, exit_code, self.restore_failed, self.checked, self.run, self.uploader.done, requested
 
-    def carry_out(self, effect: supervisor.Effect) -> None:
+    def apply_effect(self, effect: supervisor.Effect) -> None:
         match effect:
             case supervisor.Kill():
                 if self.ranks is not None and self.ranks.alive:
                     self.ranks.alive, self.ranks.exit_code = False, -9
                 self.leftovers = 0
             case supervisor.Terminate():
-                asked = self.ranks
-                self.later(0.4, lambda: self._stop_gracefully(asked))
+                requested = self.ranks
+                self.later(0.4, lambda: self._stop_gracefully(requested))
             case supervisor.Adopt(attempt):
-                self.cluster.truth.check_adoption(self, attempt)
+                self.cluster.invariants.check_adoption(self, attempt)
                 self.ranks, self.restored, self.restore_failed, self.restoring = None, None, None, None
                 self._check()
                 if self.slot == 0:
-                    self.later(self.cluster.random.uniform(*LOOK_SECONDS), lambda: self._look(attempt))
+                    self.later(self.cluster.random.uniform(*SCAN_SECONDS), lambda: self._scan_run(attempt))
             case supervisor.Restore(directive):
-                self._release(directive)
+                self._adopt_lineage(directive)
                 self._restore(directive)
             case supervisor.Start(directive):
-                self._release(directive)
+                self._adopt_lineage(directive)
                 self._start(directive)
             case supervisor.Exit():
                 self.gone = True
@@ -270,7 +270,7 @@ class Actor:
         if len(together) < self.cluster.spec.nodes or len({ranks.step for _, ranks in together}) > 1:
             together = [(self, mine)]
         for actor, ranks in together:
-            actor._copy(ranks, persist=True)
+            actor._write_snapshot(ranks, persist=True)
             ranks.alive, ranks.exit_code = False, 75
         for actor, _ in together:
             if actor is not self:
@@ -288,27 +288,27 @@ class Actor:
             self.claimed = directive.attempt
         return True
 
-    def _look(self, attempt: int) -> None:
+    def _scan_run(self, attempt: int) -> None:
         """Scan the run's checkpoints and owner, as slot 0 does."""
         if attempt != self.local.attempt:
             return
         if self.directive is not None and self.directive.attempt == attempt:
             self.claim()
         if self.local.state is not AgentState.RUNNING or self.run is None:
-            self.run = self.cluster.store.look(attempt, self.claimed)
+            self.run = self.cluster.store.scan(attempt, self.claimed)
 
-    def outdate(self) -> None:
+    def invalidate_scan(self) -> None:
         """Invalidate the last scan of the run after a commit."""
         if self.run is not None:
             self.run = replace(self.run, scanned_attempt=0)
 
     # --- ranks
 
-    def _release(self, directive: Directive) -> None:
-        self.uploading.release(directive, self.cluster.clock.now)
+    def _adopt_lineage(self, directive: Directive) -> None:
+        self.uploader.start_attempt(directive, self.cluster.clock.now)
         limits = find_fork_steps(directive.attempt, directive.lineage)
-        self.memory = {checkpoint for checkpoint in self.memory if within(checkpoint, limits)}
-        self.kept = {checkpoint for checkpoint in self.kept if within(checkpoint, limits)}
+        self.memory = {checkpoint for checkpoint in self.memory if is_on_lineage(checkpoint, limits)}
+        self.replicas = {checkpoint for checkpoint in self.replicas if is_on_lineage(checkpoint, limits)}
 
     def _restore(self, directive: Directive) -> None:
         assert directive.restore is not None
@@ -316,12 +316,12 @@ class Actor:
         if wanted in self.memory:
             self.restored = wanted
         elif directive.restore.tier == Tier.PEER and wanted not in self.cluster.store.manifests:
-            keeper = self.cluster.beside(self, 1)  # An unreachable peer is retried.
-            if keeper is not None and wanted in keeper.kept:
+            peer = self.cluster.find_peer(self, 1)  # An unreachable peer is retried.
+            if peer is not None and wanted in peer.replicas:
                 self.memory.add(wanted)
                 self.restored = wanted
-                if wanted in keeper.kept_due:
-                    self.uploading.add(wanted)
+                if wanted in peer.replicas_to_upload:
+                    self.uploader.add(wanted)
         elif self.restoring != wanted:
             self.restoring = wanted
             self.later(self.cluster.random.uniform(0.3, 2.0), lambda: self._restored_from_store(wanted))
@@ -339,15 +339,13 @@ class Actor:
             self.restore_failed = RestoreFailure(checkpoint=wanted, message="checksum")
 
     def _start(self, directive: Directive) -> None:
-        self.cluster.truth.check_start(self.cluster, self, directive)
+        self.cluster.invariants.check_start(self.cluster, self, directive)
         self.started = directive.attempt
         step = directive.restore.checkpoint.step if directive.restore else 0
-        told = next(link.skips for link in directive.lineage if link.attempt == directive.attempt)
-        known = (
-            self.cluster.left_out.get(directive.restore.checkpoint, frozenset()) if directive.restore else frozenset()
-        )
+        new_skips = next(link.skips for link in directive.lineage if link.attempt == directive.attempt)
+        known = self.cluster.skips.get(directive.restore.checkpoint, frozenset()) if directive.restore else frozenset()
         self.ranks = ranks = Ranks(
-            attempt=directive.attempt, step=step, moved_at=self.cluster.clock.now, left_out=known.union(told)
+            attempt=directive.attempt, step=step, moved_at=self.cluster.clock.now, skips=known.union(new_skips)
         )
         self.leftovers = self.cluster.random.choice((0, 0, 1))
 
@@ -358,15 +356,15 @@ class Actor:
 
         self.later(self.cluster.random.uniform(*LOAD_SECONDS), loaded)
 
-    def leaves_out(self, step: int) -> bool:
-        return self.ranks is not None and any(skip.first <= step < skip.end for skip in self.ranks.left_out)
+    def skips_step(self, step: int) -> bool:
+        return self.ranks is not None and any(skip.first <= step < skip.end for skip in self.ranks.skips)
 
     def diverge(self, step: int) -> None:
         """Request a rollback to before the diverged step and exit the rank."""
         ranks = self.ranks
         assert ranks is not None
-        why = f"the loss diverged at step {step}"
-        ranks.rollback = Rollback(message=why, to_step=max(0, step - 2), skip=Skip(first=step - 1, end=step + 1))
+        message = f"the loss diverged at step {step}"
+        ranks.rollback = Rollback(message=message, to_step=max(0, step - 2), skip=Skip(first=step - 1, end=step + 1))
         ranks.alive, ranks.exit_code = False, 1
         self.act()
 
@@ -378,24 +376,26 @@ class Actor:
         last = step >= self.cluster.steps
         persist = step % self.cluster.persist_every == 0 or last
         if persist or step % self.cluster.memory_every == 0:
-            self.later(self.cluster.random.uniform(*self.copy_seconds), lambda: self._copied(ranks, persist, last))
+            self.later(
+                self.cluster.random.uniform(*self.snapshot_seconds), lambda: self._finish_snapshot(ranks, persist, last)
+            )
 
-    def _copied(self, ranks: Ranks, persist: bool, last: bool) -> None:
+    def _finish_snapshot(self, ranks: Ranks, persist: bool, last: bool) -> None:
         if ranks is self.ranks and ranks.alive:
-            self._copy(ranks, persist)
+            self._write_snapshot(ranks, persist)
             if self.directive is not None and self.directive.token:
-                self.later(COPY_SECONDS, self._keep_copies)
+                self.later(REPLICATION_SECONDS, self._replicate)
             if last:
                 ranks.alive, ranks.exit_code = False, 0
-            self.cluster.copied(self)
+            self.cluster.on_snapshot(self)
 
-    def _copy(self, ranks: Ranks, persist: bool) -> None:
+    def _write_snapshot(self, ranks: Ranks, persist: bool) -> None:
         checkpoint = CheckpointId(ranks.step, ranks.attempt)
-        self.cluster.left_out[checkpoint] = ranks.left_out
+        self.cluster.skips[checkpoint] = ranks.skips
         if checkpoint not in self.memory:
-            self.memory = {*sorted(self.memory)[1 - MEMORY_COPIES :], checkpoint}
+            self.memory = {*sorted(self.memory)[1 - MAX_SNAPSHOTS :], checkpoint}
         if persist:
-            self.uploading.add(checkpoint)
+            self.uploader.add(checkpoint)
 
     # --- faults
 
@@ -448,21 +448,21 @@ class Actor:
                 ranks=ranks,
                 failure=self._failure(),
                 local_checkpoints=tuple(sorted(self.memory, reverse=True)),
-                replica_checkpoints=tuple(sorted(self.kept, reverse=True)),
+                replica_checkpoints=tuple(sorted(self.replicas, reverse=True)),
                 run=self.run,
                 restore_failed=self.restore_failed,
                 preflight=Preflight() if self.checked else None,
                 listener=Listener(address=self.uid, certificate=self.boot_id),
-                peers=tuple(PeerHealth(incarnation=i, unreachable_seconds=s) for i, s in self.neighbours.items()),
-                diagnostics=self._evidence(),
+                peers=tuple(PeerHealth(incarnation=i, unreachable_seconds=s) for i, s in self.peers.items()),
+                diagnostics=self._diagnostics(),
                 rollback=self.ranks.rollback if self.ranks is not None else None,
                 rendezvous=f"{self.uid}:{29500 + self.local.attempt}",
-                upload=UploadState(committed=self.uploading.committed),
-                uploads_done=self.uploading.done,
+                upload=UploadState(committed=self.uploader.committed),
+                uploads_done=self.uploader.done,
             ),
         )
 
-    def _evidence(self) -> Diagnostics | None:
+    def _diagnostics(self) -> Diagnostics | None:
         """Return stack traces if the current directive requests diagnostics."""
         directive, ranks = self.directive, self.ranks
         if (

@@ -16,7 +16,7 @@ class Store:
     """The slots that have uploaded their shard of each checkpoint."""
     manifests: set[CheckpointId] = field(default_factory=set)
 
-    def look(self, attempt: int, claimed: int) -> RunState:
+    def scan(self, attempt: int, claimed: int) -> RunState:
         if not self.up:
             return RunState(
                 store=StoreState.UNREACHABLE, message="down", scanned_attempt=attempt, claimed_attempt=claimed
@@ -30,16 +30,16 @@ class Store:
             claimed_attempt=claimed,
         )
 
-    def claim(self, mine: Owner, take_over: str) -> bool:
+    def claim(self, claimant: Owner, take_over: str) -> bool:
         """Claim the run unless a later attempt owns it, or another job that is not named by `take_over`."""
         known = self.owner
         if not self.up:
             return False
-        if known is not None and known.uid != mine.uid and known.uid != take_over:
+        if known is not None and known.uid != claimant.uid and known.uid != take_over:
             return False
-        if known is not None and known.uid == mine.uid and known.attempt > mine.attempt:
+        if known is not None and known.uid == claimant.uid and known.attempt > claimant.attempt:
             return False
-        self.owner = mine
+        self.owner = claimant
         return True
 
     def put_shard(self, checkpoint: CheckpointId, slot: int) -> bool:
@@ -60,7 +60,7 @@ class Store:
         self.manifests.discard(checkpoint)
         self.shards.pop(checkpoint, None)
 
-    def hold_an_earlier_job(self, steps: Sequence[int], nodes: int) -> None:
+    def add_previous_run(self, steps: Sequence[int], nodes: int) -> None:
         """Add checkpoints at the given steps, as if a deleted job had written them."""
         self.owner = Owner(uid="earlier", namespace="team", cluster="cluster-1", attempt=1)
         self.attempts[1] = Attempt(attempt=1)

@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.sim.cluster import END_SECONDS, START_SECONDS, Cluster
-from tests.sim.scenarios import TIMEOUTS, go_on
-from tests.sim.test_scenarios import begin, delete_pod, hang, kill_rank, slot, trains, wait_until
-from tests.support.recorded_traces import FOLDER, must_be, recorded
+from tests.sim.scenarios import TIMEOUTS, run_to_completion
+from tests.sim.test_scenarios import delete_pod, hang, has_reached_step, kill_rank, slot, start_cluster, wait_until
+from tests.support.recorded_traces import FOLDER, assert_matches_trace, load_trace
 
 
 def suspended_and_resumed(cluster: Cluster) -> None:
@@ -18,40 +18,40 @@ def suspended_and_resumed(cluster: Cluster) -> None:
 
 def node_lost(cluster: Cluster) -> None:
     uid = slot(cluster, 1).uid
-    cluster.network.cut.add(uid)
-    cluster.network.apart.add(frozenset((uid,)))
-    cluster.hurt()
+    cluster.network.disconnected.add(uid)
+    cluster.network.partitions.add(frozenset((uid,)))
+    cluster.record_fault()
 
 
-def trains_on(cluster: Cluster) -> None:
+def wait_for_recovery(cluster: Cluster) -> None:
     """Wait only for training to resume, because the lost pod cannot terminate while its node is down."""
-    wait_until(cluster, lambda: trains(cluster, 25, attempt=2))
+    wait_until(cluster, lambda: has_reached_step(cluster, 25, attempt=2))
 
 
 @pytest.mark.parametrize(
     ("name", "happens", "ends"),
     [
-        ("nothing", lambda cluster: None, go_on),
-        ("killed", lambda cluster: kill_rank(cluster, 1), go_on),
-        ("deleted", lambda cluster: delete_pod(cluster, 1), go_on),
-        ("hung", lambda cluster: hang(cluster, "train/data.py:10 fetch"), go_on),
-        ("suspended", suspended_and_resumed, go_on),
-        ("lost", node_lost, trains_on),
+        ("nothing", lambda cluster: None, run_to_completion),
+        ("killed", lambda cluster: kill_rank(cluster, 1), run_to_completion),
+        ("deleted", lambda cluster: delete_pod(cluster, 1), run_to_completion),
+        ("hung", lambda cluster: hang(cluster, "train/data.py:10 fetch"), run_to_completion),
+        ("suspended", suspended_and_resumed, run_to_completion),
+        ("lost", node_lost, wait_for_recovery),
     ],
 )
 def test_simulation_matches_recorded_trace(
     name: str, happens: Callable[[Cluster], None], ends: Callable[[Cluster], None]
 ) -> None:
-    cluster = begin(memory_every=2, persist_every=10, watchdog={"timeouts": TIMEOUTS})
-    wait_until(cluster, lambda: trains(cluster, 25))
+    cluster = start_cluster(memory_every=2, persist_every=10, watchdog={"timeouts": TIMEOUTS})
+    wait_until(cluster, lambda: has_reached_step(cluster, 25))
     happens(cluster)
     ends(cluster)
-    must_be(name, cluster.events, cluster.lives)
+    assert_matches_trace(name, cluster.events, cluster.pod_transitions)
 
 
 @pytest.mark.parametrize("name", sorted(file.stem for file in FOLDER.glob("*.json")))
 def test_simulated_pod_delays_cover_recorded_delays(name: str) -> None:
-    for life in recorded(name)["pods"].values():
-        took = dict(life)
-        assert took["scheduled"] + took["running"] <= START_SECONDS[1]
-        assert took.get("deleted", 0.0) <= END_SECONDS[1]
+    for history in load_trace(name)["pods"].values():
+        durations = dict(history)
+        assert durations["scheduled"] + durations["running"] <= START_SECONDS[1]
+        assert durations.get("deleted", 0.0) <= END_SECONDS[1]

@@ -4,28 +4,28 @@ import os
 
 import pytest
 
-from tests.sim.scenarios import begin, drawn, shortest, told_short, what_is_wrong
-from tests.sim.test_mutations import silence_is_a_fault
+from tests.sim.scenarios import describe_minimal_failure, find_violation, generate_scenario, shrink, start_scenario
+from tests.sim.test_mutations import treat_disconnect_as_failure
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "500"))
 
 
-def end_well(seeds: range) -> None:
+def assert_seeds_pass(seeds: range) -> None:
     for seed in seeds:
-        wrong = told_short(seed)
-        assert wrong is None, wrong
+        violation = describe_minimal_failure(seed)
+        assert violation is None, violation
 
 
 @pytest.mark.parametrize("block", range(10))
 def test_seeded_scenarios(block: int) -> None:
-    end_well(range(block, SEEDS, 10))
+    assert_seeds_pass(range(block, SEEDS, 10))
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("thousand", range(20))
 def test_many_seeded_scenarios(thousand: int) -> None:
-    end_well(range(1000 * thousand, 1000 * (thousand + 1)))
+    assert_seeds_pass(range(1000 * thousand, 1000 * (thousand + 1)))
 
 
 @pytest.mark.parametrize(
@@ -37,18 +37,22 @@ def test_many_seeded_scenarios(thousand: int) -> None:
     ],
 )
 def test_regression_seed(seed: int) -> None:
-    assert what_is_wrong(begin(seed)) is None
+    assert find_violation(start_scenario(seed)) is None
 
 
 def test_scenario_is_deterministic() -> None:
-    first, second = begin(7), begin(7)
-    assert what_is_wrong(first) is what_is_wrong(second) is None
-    assert first.story == second.story
+    first, second = start_scenario(7), start_scenario(7)
+    assert find_violation(first) is find_violation(second) is None
+    assert first.event_log == second.event_log
 
 
 def test_failing_scenario_is_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a planner that treats any disconnect as a failure, a single fault reproduces the violation."""
-    silence_is_a_fault(monkeypatch)
-    seed = next(seed for seed in range(60) if len(drawn(seed).faults) > 3 and what_is_wrong(begin(seed)) is not None)
-    short = shortest(drawn(seed))
-    assert len(short.faults) == 1 and what_is_wrong(short.begin()) is not None, short
+    treat_disconnect_as_failure(monkeypatch)
+    seed = next(
+        seed
+        for seed in range(60)
+        if len(generate_scenario(seed).faults) > 3 and find_violation(start_scenario(seed)) is not None
+    )
+    short = shrink(generate_scenario(seed))
+    assert len(short.faults) == 1 and find_violation(short.start()) is not None, short

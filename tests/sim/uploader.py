@@ -15,20 +15,20 @@ from ciuic_trainer.checkpointing.manifest import merge_attempts
 from ciuic_trainer.checkpointing.retention import find_expired
 
 if TYPE_CHECKING:
-    from tests.sim.pod import Actor
+    from tests.sim.pod import SimulatedPod
 
-AGAIN_SECONDS = 0.8
+RETRY_SECONDS = 0.8
 
 
-def within(checkpoint: CheckpointId, limits: dict[int, int | None]) -> bool:
+def is_on_lineage(checkpoint: CheckpointId, limits: dict[int, int | None]) -> bool:
     """Return whether a checkpoint is on the lineage described by the given fork steps."""
     limit = limits.get(checkpoint.attempt, -1)
     return limit is None or checkpoint.step <= limit
 
 
 @dataclass
-class Uploading:
-    actor: Actor
+class Uploader:
+    actor: SimulatedPod
     pending: set[CheckpointId] = field(default_factory=set)
     saved: set[CheckpointId] = field(default_factory=set)
     """The snapshots ever marked for upload. Repeated requests for them are ignored."""
@@ -60,29 +60,31 @@ class Uploading:
         tip = directive.attempt if directive.attempt == local_attempt else directive.parent
         if self.attempt or tip is None:
             return
-        self._order(tip, directive)
+        self._set_lineage(tip, directive)
         for checkpoint in sorted(self.pending):  # Sorted, because each upload draws a random duration.
-            self._soon(checkpoint)
+            self._schedule_upload(checkpoint)
 
-    def release(self, directive: Directive, now: float) -> None:
+    def start_attempt(self, directive: Directive, now: float) -> None:
         """Switch to a newly started attempt and drop uploads that are not on its lineage."""
         if self.attempt != directive.attempt:
             self.committed = None
             self.confirmed_at = now
-        self._order(directive.attempt, directive)
+        self._set_lineage(directive.attempt, directive)
 
-    def _order(self, tip: int, directive: Directive) -> None:
+    def _set_lineage(self, tip: int, directive: Directive) -> None:
         self.attempt, self.lineage, self.keep = tip, directive.lineage, directive.keep
         limits = find_fork_steps(tip, directive.lineage)
-        self.pending = {checkpoint for checkpoint in self.pending if within(checkpoint, limits)}
-        self.uncommitted = {checkpoint for checkpoint in self.uncommitted if within(checkpoint, limits)}
+        self.pending = {checkpoint for checkpoint in self.pending if is_on_lineage(checkpoint, limits)}
+        self.uncommitted = {checkpoint for checkpoint in self.uncommitted if is_on_lineage(checkpoint, limits)}
         uploaded = [
-            checkpoint for checkpoint in self.saved & self.actor.memory - self.pending if within(checkpoint, limits)
+            checkpoint
+            for checkpoint in self.saved & self.actor.memory - self.pending
+            if is_on_lineage(checkpoint, limits)
         ]
         if self.actor.slot == 0 and uploaded and max(uploaded) not in self.uncommitted:
             # A restarted agent does not know whether the manifest was written.
             self.uncommitted.add(newest := max(uploaded))
-            self.actor.later(AGAIN_SECONDS, lambda: self._commit(newest))
+            self.actor.later(RETRY_SECONDS, lambda: self._commit(newest))
 
     def confirm(self, directive: Directive, now: float) -> None:
         if directive.attempt == self.attempt:
@@ -90,16 +92,18 @@ class Uploading:
 
     def save(self, checkpoint: CheckpointId) -> None:
         """Mark an existing snapshot for upload."""
-        wanted = checkpoint in self.actor.memory and within(checkpoint, find_fork_steps(self.attempt, self.lineage))
+        wanted = checkpoint in self.actor.memory and is_on_lineage(
+            checkpoint, find_fork_steps(self.attempt, self.lineage)
+        )
         if wanted and checkpoint not in self.saved:
             self.add(checkpoint)
 
     def add(self, checkpoint: CheckpointId) -> None:
         self.saved.add(checkpoint)
         self.pending.add(checkpoint)
-        self._soon(checkpoint)
+        self._schedule_upload(checkpoint)
 
-    def _soon(self, checkpoint: CheckpointId) -> None:
+    def _schedule_upload(self, checkpoint: CheckpointId) -> None:
         seconds = self.actor.cluster.random.uniform(*self.actor.upload_seconds)
         self.actor.later(seconds, lambda: self.upload(checkpoint))
 
@@ -107,7 +111,7 @@ class Uploading:
         if checkpoint not in self.pending:
             return
         if not self.actor.cluster.store.put_shard(checkpoint, self.actor.slot):
-            self.actor.later(AGAIN_SECONDS, lambda: self.upload(checkpoint))
+            self.actor.later(RETRY_SECONDS, lambda: self.upload(checkpoint))
             return
         self.pending.discard(checkpoint)
         newer = self.committed is not None and self.committed.step > checkpoint.step
@@ -121,12 +125,12 @@ class Uploading:
             return
         cluster = self.actor.cluster
         if self.actor.claim() and cluster.store.commit(checkpoint, cluster.spec.nodes, self.lineage):
-            self.actor.outdate()
+            self.actor.invalidate_scan()
             self.committed = max(checkpoint, self.committed or checkpoint)
             self.uncommitted = {other for other in self.uncommitted if other.step > checkpoint.step}
             self._retain()
         else:
-            self.actor.later(AGAIN_SECONDS, lambda: self._commit(checkpoint))
+            self.actor.later(RETRY_SECONDS, lambda: self._commit(checkpoint))
 
     def _retain(self) -> None:
         """Delete expired checkpoints if this attempt owns the run and the operator recently confirmed it."""
@@ -138,5 +142,5 @@ class Uploading:
             return
         attempts = merge_attempts(cluster.store.attempts.values(), self.lineage)
         for checkpoint in find_expired(cluster.store.manifests, self.attempt, attempts, self.keep):
-            cluster.truth.check_deletion(cluster, self.actor.uid, checkpoint)
+            cluster.invariants.check_deletion(cluster, self.actor.uid, checkpoint)
             cluster.store.delete(checkpoint)

@@ -38,7 +38,7 @@ def spec(nodes: int = 2, **fields: Any) -> JobSpec:
 
 
 def job(status: JobStatus | None = None, watchdog: bool = True, **fields: Any) -> Job:
-    own = {name: fields.pop(name) for name in ("problems", "deleting", "take_over") if name in fields}
+    job_fields = {name: fields.pop(name) for name in ("problems", "deleting", "take_over") if name in fields}
     return Job(
         namespace="team",
         name="tiny",
@@ -48,7 +48,7 @@ def job(status: JobStatus | None = None, watchdog: bool = True, **fields: Any) -
         spec=spec(**fields),
         status=status or JobStatus(),
         watchdog=watchdog,
-        **own,
+        **job_fields,
     )
 
 
@@ -90,16 +90,16 @@ def report(slot: int, attempt: int, state: AgentState, **fields: Any) -> Report:
     return Report(**(base | fields))
 
 
-def quiet(slot: int, attempt: int, **fields: Any) -> Report:
+def quiesced_report(slot: int, attempt: int, **fields: Any) -> Report:
     return report(slot, attempt, AgentState.QUIESCED, **fields)
 
 
-def trains(slot: int, attempt: int = 1, step: int = 17, **fields: Any) -> Report:
+def training_report(slot: int, attempt: int = 1, step: int = 17, **fields: Any) -> Report:
     ranks = (RankState(rank=slot, phase=Phase.STEP, step=step),)
     return report(slot, attempt, AgentState.RUNNING, **({"ranks": ranks} | fields))
 
 
-def ended(slot: int, exit_code: int, attempt: int = 1, step: int = 17, **fields: Any) -> Report:
+def exited_report(slot: int, exit_code: int, attempt: int = 1, step: int = 17, **fields: Any) -> Report:
     ranks = (RankState(rank=slot, phase=Phase.EXIT, step=step, exit_code=exit_code),)
     return report(slot, attempt, AgentState.EXITED, **({"ranks": ranks} | fields))
 
@@ -121,14 +121,14 @@ def agent_config(**fields: Any) -> AgentConfig:
     return AgentConfig(**(base | fields))
 
 
-def world(of: Job, pods: tuple[Pod, ...] = (), reports: dict[int, Report] | None = None, **fields: Any) -> World:
+def world(job: Job, pods: tuple[Pod, ...] = (), reports: dict[int, Report] | None = None, **fields: Any) -> World:
     """Build a World. `reports` maps each slot to the report of its newest pod."""
     newest = {p.slot: p for p in sorted(pods, key=lambda p: p.incarnation) if not p.deleting}
     agents = {
         newest[slot].uid: Agent(pod_uid=newest[slot].uid, report=r, connected=True, heartbeat_age_seconds=0.1)
         for slot, r in (reports or {}).items()
     }
-    return World(now=NOW, job=of, pods=pods, agents=agents, cluster=CLUSTER, **fields)
+    return World(now=NOW, job=job, pods=pods, agents=agents, cluster=CLUSTER, **fields)
 
 
 def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool = True, **fields: Any) -> JobStatus:

@@ -13,7 +13,7 @@ def build(source: Path, library: Path) -> None:
     subprocess.run(["gcc", "-shared", "-fPIC", name, "-o", str(library), str(source)], check=True)
 
 
-def answers(file: Path, text: str) -> None:
+def set_response(file: Path, text: str) -> None:
     """Atomically replace the file from which a fake library reads its responses."""
     draft = file.with_suffix(".new")
     draft.write_text(text)

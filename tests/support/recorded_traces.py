@@ -15,28 +15,28 @@ FOLDER = ROOT / "tests/sim/recorded"
 AT_ANY_TIME = "Diagnostics for the failure"
 """This event follows an asynchronous upload, so its position in the trace varies."""
 
-Lives = dict[str, list[tuple[str, float]]]
+PodTransitions = dict[str, list[tuple[str, float]]]
 """Maps "slot-incarnation" to the pod's states, each with the time in seconds at which it was observed."""
 
 
-def must_be(name: str, events: Iterable[tuple[str, str]], lives: Lives) -> None:
+def assert_matches_trace(name: str, events: Iterable[tuple[str, str]], lives: PodTransitions) -> None:
     """Assert that events and pod states match a recorded trace. Durations are recorded but not compared."""
-    told = [str(reason) for reason, message in events if not message.startswith(AT_ANY_TIME)]
+    reasons = [str(reason) for reason, message in events if not message.startswith(AT_ANY_TIME)]
     if os.environ.get("GOLDEN") == "write":
-        took = {
-            pod: [(state, round(at - before, 2)) for (_, before), (state, at) in pairwise(life)]
-            for pod, life in lives.items()
+        durations = {
+            pod: [(state, round(at - before, 2)) for (_, before), (state, at) in pairwise(history)]
+            for pod, history in lives.items()
         }
-        text = json.dumps({"events": told, "pods": took}, indent=1)
+        text = json.dumps({"events": reasons, "pods": durations}, indent=1)
         (FOLDER / f"{name}.json").write_text(text + "\n")
-    known = recorded(name)
-    assert told == known["events"]
-    assert {pod: [state for state, _ in life[1:]] for pod, life in lives.items()} == {
-        pod: [state for state, _ in life] for pod, life in known["pods"].items()
+    expected = load_trace(name)
+    assert reasons == expected["events"]
+    assert {pod: [state for state, _ in history[1:]] for pod, history in lives.items()} == {
+        pod: [state for state, _ in history] for pod, history in expected["pods"].items()
     }
 
 
-def recorded(name: str) -> dict[str, Any]:
+def load_trace(name: str) -> dict[str, Any]:
     """Load a trace, which has the event reasons and the seconds between each pod's states."""
-    found: dict[str, Any] = json.loads((FOLDER / f"{name}.json").read_text())
-    return found
+    trace: dict[str, Any] = json.loads((FOLDER / f"{name}.json").read_text())
+    return trace

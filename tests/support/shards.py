@@ -21,7 +21,7 @@ BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"
 PADDING = 777.0
 
 
-def whole(kind: str, name: str, shape: tuple[int, ...]) -> Array:
+def full_tensor(kind: str, name: str, shape: tuple[int, ...]) -> Array:
     """Return an unpartitioned parameter or optimizer moment whose values are all distinct."""
     begin = 1000 * PARTITIONED.index(kind) + 100 * list(SHAPES).index(name)
     return (np.arange(np.prod(shape), dtype=np.float32) + begin).reshape(shape)
@@ -37,7 +37,7 @@ def shard(
     for kind in PARTITIONED:
         for number, group in enumerate(GROUPS):
             tensors[f"{kind}.{number}"] = np.concatenate(
-                [_part(whole(kind, name, shapes[name]), rank, world_size) for name in group]
+                [_part(full_tensor(kind, name, shapes[name]), rank, world_size) for name in group]
             )
     types = {"float32": "F32", "int64": "I64"}
     specs = [TensorSpec(name, types[tensor.dtype.name], tensor.shape) for name, tensor in tensors.items()]
@@ -47,8 +47,8 @@ def shard(
         "rng": {"of rank": rank},
         "train": {"step": checkpoint.step},
     }
-    made = build_layout(ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=world_size), specs, state)
-    return b"".join(made.chunks(lambda spec: memoryview(tensors[spec.name].tobytes())))
+    layout = build_layout(ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=world_size), specs, state)
+    return b"".join(layout.chunks(lambda spec: memoryview(tensors[spec.name].tobytes())))
 
 
 def _part(parameter: Array, rank: int, world_size: int) -> Array:

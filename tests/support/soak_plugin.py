@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.benchmark_report import code
+from tests.support.benchmark_report import get_code_hash
 
 PASSED = "resuming/passed"
 
@@ -22,7 +22,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     report: pytest.TestReport = yield  # type: ignore[assignment]
     if report.when == "call" and report.passed:
-        _cache(item.config).set(PASSED, {code(): [*_passed(item.config), item.nodeid]})
+        _cache(item.config).set(PASSED, {get_code_hash(): [*_passed(item.config), item.nodeid]})
     return report  # type: ignore[return-value]
 
 
@@ -32,8 +32,8 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
 
 
 def _passed(config: pytest.Config) -> list[str]:
-    found: dict[str, list[str]] = _cache(config).get(PASSED, {})
-    return found.get(code(), [])
+    passed_by_version: dict[str, list[str]] = _cache(config).get(PASSED, {})
+    return passed_by_version.get(get_code_hash(), [])
 
 
 def _cache(config: pytest.Config) -> pytest.Cache:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 T = TypeVar("T")
-PAUSE_SECONDS = 0.02
+POLL_SECONDS = 0.02
 GUARD_SECONDS = 600.0
 """The default timeout is generous so that tests also pass on slow machines."""
 
@@ -16,17 +16,17 @@ def until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + GUARD_SECONDS
     while not condition():
         assert time.monotonic() < deadline, f"not within {GUARD_SECONDS} s"
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 async def eventually(
-    what: str, condition: Callable[[], T], seconds: float = GUARD_SECONDS, pause: float = PAUSE_SECONDS
+    description: str, condition: Callable[[], T], seconds: float = GUARD_SECONDS, pause: float = POLL_SECONDS
 ) -> T:
     """Poll a condition and return its first truthy value."""
     deadline = time.monotonic() + seconds
     while True:
-        found = condition()
-        if found:
-            return found
-        assert time.monotonic() < deadline, f"{what}: not within {seconds} s; last seen: {found!r}"
+        result = condition()
+        if result:
+            return result
+        assert time.monotonic() < deadline, f"{description}: not within {seconds} s; last seen: {result!r}"
         await asyncio.sleep(pause)

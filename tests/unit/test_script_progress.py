@@ -16,7 +16,7 @@ from ciuic_trainer.ipc import flight_recorder
 from ciuic_trainer.ipc.progress import Phase, ProgressReader, create
 from ciuic_trainer.ipc.rank_env import ATTEMPT, PROGRESS_FILE
 from ciuic_trainer.system import ptrace
-from tests.support.builders import quiet
+from tests.support.builders import quiesced_report
 from tests.support.waiting import until
 
 
@@ -50,23 +50,23 @@ def test_non_finite_loss_is_reported(record: Path) -> None:
     seen = ProgressReader(record).read()
     assert seen is not None
     metrics = MetricsTracker(restored_step=0).update(replace(seen, eval_loss=-math.inf), 0.0)
-    heard = decode_report(encode(quiet(0, 1, metrics=metrics)))
-    assert heard.metrics is not None and (heard.metrics.loss, heard.metrics.eval_loss) == ("nan", "-inf")
+    received = decode_report(encode(quiesced_report(0, 1, metrics=metrics)))
+    assert received.metrics is not None and (received.metrics.loss, received.metrics.eval_loss) == ("nan", "-inf")
 
 
 def test_script_without_step_reports_is_not_stalled(record: Path) -> None:
     """A script that uses only the checkpoint API reports phases but no steps."""
 
-    def told() -> tuple[str, bool, bool]:
+    def read_state() -> tuple[str, bool, bool]:
         (rank,) = read_rank_states({0: running}, {0: ProgressReader(record)}, time.monotonic() + 60.0)
         return rank.phase, rank.stalled_seconds > 59.0, rank.no_output_seconds > 59.0
 
     running: Any = SimpleNamespace(exit_code=None, last_output_at=time.monotonic())
     with progress.phase("checkpoint"):
-        assert told() == ("checkpoint", True, False)
-    assert told() == ("script", False, True)
+        assert read_state() == ("checkpoint", True, False)
+    assert read_state() == ("script", False, True)
     progress.step(1)
-    assert told() == ("step", True, False)
+    assert read_state() == ("step", True, False)
 
 
 def test_unforked_script_supports_diagnostics(record: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ from tests.benchmarks.bench import kubectl
 from tests.benchmarks.comparison import peers
 from tests.benchmarks.fault_matrix import __main__
 from tests.support import ROOT
-from tests.support.benchmark_report import commit, machine
+from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs
 
 HERE = Path(__file__).parent
@@ -31,7 +31,7 @@ SHARED = Path("/var/tmp/deepseekjob-comparison")
 ROUNDS = int(os.environ.get("ROUNDS", "5"))
 STEPS_BEFORE = 13
 """The rank is killed after this step, when two checkpoints exist and none is being written."""
-START_SECONDS, PATIENCE_SECONDS = 180.0, 180.0
+START_SECONDS, RECOVERY_TIMEOUT_SECONDS = 180.0, 180.0
 SCHEMES = {
     "deepseekjob": "**DeepSeekJob**, `command`",
     "torchrun": "torchrun, c10d rendezvous, default settings",
@@ -46,7 +46,7 @@ SCHEMES = {
 @dataclass(frozen=True)
 class Step:
     at: float
-    life: float
+    process_started_at: float
     """The start time of the process that completed the step."""
     number: int
 
@@ -63,7 +63,7 @@ def steps(scheme: str) -> list[Step]:
         lines = (SHARED / scheme / "steps").read_text().splitlines()
     except OSError:
         return []
-    return [Step(float(at), int(life) / 1e9, int(number)) for at, life, number in map(str.split, lines)]
+    return [Step(float(at), int(started_ns) / 1e9, int(number)) for at, started_ns, number in map(str.split, lines)]
 
 
 def measure(scheme: str, namespace: str) -> Recovery:
@@ -83,8 +83,8 @@ def measure(scheme: str, namespace: str) -> Recovery:
         try:
             after = jobs.wait_until(
                 "a step",
-                lambda: [step for step in steps(scheme) if step.life > killed],
-                seconds=PATIENCE_SECONDS,
+                lambda: [step for step in steps(scheme) if step.process_started_at > killed],
+                seconds=RECOVERY_TIMEOUT_SECONDS,
             )
         except jobs.Timeout:
             return Recovery(None)
@@ -120,18 +120,18 @@ def describe(namespace: str) -> str:
     return "\n".join((listed, *logs))
 
 
-def hopeless(taken: list[Recovery]) -> bool:
+def never_recovers(samples: list[Recovery]) -> bool:
     """Return whether the first two measurements both timed out."""
-    return len(taken) == 2 and all(one.seconds is None for one in taken)
+    return len(samples) == 2 and all(recovery.seconds is None for recovery in samples)
 
 
-def report(found: dict[str, list[Recovery]]) -> str:
-    ours = statistics.median(one.seconds or PATIENCE_SECONDS for one in found["deepseekjob"])
-    rows = [row(SCHEMES[scheme], taken, ours) for scheme, taken in found.items()]
+def report(results: dict[str, list[Recovery]]) -> str:
+    ours = statistics.median(recovery.seconds or RECOVERY_TIMEOUT_SECONDS for recovery in results["deepseekjob"])
+    rows = [row(SCHEMES[scheme], samples, ours) for scheme, samples in results.items()]
     return f"""# Comparison
 
-Measured with `make comparison` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}.
-One machine without a GPU ran the cluster and both ranks: {machine()}.
+Measured with `make comparison` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}.
+One machine without a GPU ran the cluster and both ranks: {describe_machine()}.
 
 The table shows the time from killing one of two ranks with SIGKILL to the next completed step. Every launcher uses the
 same image and [script](../tests/benchmarks/comparison/train.py), a plain DeepSpeed ZeRO-3 loop that saves to a shared
@@ -142,22 +142,22 @@ Each measurement uses a new job, and the launchers take turns.
 | --- | --- | --- | --- | --- | --- | --- |
 {chr(10).join(rows)}
 
-A launcher that completes no step within {PATIENCE_SECONDS:.0f} s counts as not recovered. The built-in trainer loses
+A launcher that completes no step within {RECOVERY_TIMEOUT_SECONDS:.0f} s counts as not recovered. The built-in trainer loses
 fewer steps because it keeps snapshots in memory. See [failures.md](failures.md) and [benchmarks.md](benchmarks.md).
 """
 
 
-def row(name: str, taken: list[Recovery], ours: float) -> str:
-    seconds = sorted(one.seconds for one in taken if one.seconds is not None)
-    failed = len(taken) - len(seconds)
+def row(name: str, samples: list[Recovery], ours: float) -> str:
+    seconds = sorted(recovery.seconds for recovery in samples if recovery.seconds is not None)
+    failed = len(samples) - len(seconds)
     if not seconds:
-        return f"| {name} | {len(taken)} | does not recover | | | | |"
-    middle = statistics.median(seconds)
+        return f"| {name} | {len(samples)} | does not recover | | | | |"
+    median = statistics.median(seconds)
     note = f" ({failed} not recovered)" if failed else ""
-    lost = max(one.lost_steps for one in taken)
+    lost = max(recovery.lost_steps for recovery in samples)
     return (
-        f"| {name} | {len(taken)}{note} | {middle:.1f} | {seconds[0]:.1f} | {seconds[-1]:.1f} | {lost} |"
-        f" {middle / ours:.1f} times |"
+        f"| {name} | {len(samples)}{note} | {median:.1f} | {seconds[0]:.1f} | {seconds[-1]:.1f} | {lost} |"
+        f" {median / ours:.1f} times |"
     )
 
 
@@ -174,19 +174,19 @@ def main() -> None:
     kubectl("create", "namespace", namespace)
     kubectl("create", "configmap", "baseline", "-n", namespace, f"--from-file={HERE / 'train.py'}")
     is_whole = len(wanted) == len(SCHEMES)
-    found: dict[str, list[Recovery]] = {scheme: [] for scheme in wanted}
+    results: dict[str, list[Recovery]] = {scheme: [] for scheme in wanted}
     try:
         with Progress() as progress:
             task = progress.add_task("", total=ROUNDS * len(wanted))
             for _ in range(ROUNDS):
                 for scheme in wanted:
                     progress.update(task, description=scheme, advance=1)
-                    if hopeless(found[scheme]):
+                    if never_recovers(results[scheme]):
                         continue
-                    found[scheme].append(measure(scheme, namespace))
-                    progress.console.print(scheme, found[scheme][-1])
+                    results[scheme].append(measure(scheme, namespace))
+                    progress.console.print(scheme, results[scheme][-1])
                 if is_whole:  # Save after each round in case the run is interrupted.
-                    TABLE.write_text(report(found))
+                    TABLE.write_text(report(results))
     finally:
         kubectl("delete", "namespace", namespace, "--wait=false", check=False)
         peers.remove()

@@ -49,8 +49,8 @@ def install() -> None:
         binaries.ensure(layout, PROGRAMS.values())
     for image, (program, dockerfile) in IMAGES.items():
         _image(image, layout.store / PROGRAMS[program].key, dockerfile)
-    with tempfile.TemporaryDirectory() as folder:
-        jobset, trainer = (source(module, Path(folder)) for module in (JOBSET, TRAINER))
+    with tempfile.TemporaryDirectory() as directory:
+        jobset, trainer = (download_source(module, Path(directory)) for module in (JOBSET, TRAINER))
         _install("jobset", jobset / "charts/jobset", "image.repository=comparison/jobset", "image.tag=dev")
         registry = ("image.registry=docker.io", "image.repository=comparison/trainer", "image.tag=dev")
         _install("trainer", trainer / "charts/kubeflow-trainer", *registry, "jobset.install=false")
@@ -67,18 +67,18 @@ def remove() -> None:
 
 
 def _image(name: str, context: Path, dockerfile: str) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "Dockerfile"
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "Dockerfile"
         file.write_text(dockerfile)
         localcluster = [sys.executable, str(ROOT / "deploy/localcluster"), "build-image", name]
         subprocess.run([*localcluster, "--file", str(file), "--context", str(context)], check=True)
 
 
-def source(module: tuple[str, str], folder: Path) -> Path:
+def download_source(module: tuple[str, str], directory: Path) -> Path:
     """Download a Go module into a temporary module cache and return its source directory."""
-    environment = os.environ | {"GOMODCACHE": str(folder / "mod"), "GOFLAGS": "-modcacherw"}
+    environment = os.environ | {"GOMODCACHE": str(directory / "mod"), "GOFLAGS": "-modcacherw"}
     command = ["go", "mod", "download", "-json", f"{module[0]}@v{module[1]}"]
-    done = subprocess.run(command, check=True, capture_output=True, text=True, cwd=folder, env=environment)
+    done = subprocess.run(command, check=True, capture_output=True, text=True, cwd=directory, env=environment)
     return Path(json.loads(done.stdout)["Dir"])
 
 
@@ -96,7 +96,7 @@ def _install(name: str, chart: Path, *values: str) -> None:
     settings = [part for value in ("image.pullPolicy=IfNotPresent", *values) for part in ("--set", value)]
     helm = [str(CACHE / "bin/current/helm"), "template", name, str(copy), "--include-crds", "-n", f"baseline-{name}"]
     done = subprocess.run([*helm, *settings], check=True, capture_output=True, text=True)
-    objects = [_with_in_place(one) for one in yaml.safe_load_all(done.stdout) if one]
+    objects = [_with_in_place(document) for document in yaml.safe_load_all(done.stdout) if document]
     _manifest(name).write_text(yaml.safe_dump_all(objects))
     kubectl("create", "namespace", f"baseline-{name}", check=False)
     kubectl("apply", "--server-side", "--force-conflicts", "-f", str(_manifest(name)))

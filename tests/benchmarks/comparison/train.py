@@ -18,7 +18,7 @@ SAVE_EVERY = 5
 FOLDER = Path(os.environ.get("SHARED_DIR", "/shared"))
 CHECKPOINTS = FOLDER / "checkpoints"
 
-life = time.time_ns()
+started_ns = time.time_ns()
 deepspeed.init_distributed("gloo")
 rank = dist.get_rank()
 Path("/proc/self/comm").write_text(f"baseline-{rank}")  # The benchmark finds the process by this name.
@@ -67,7 +67,7 @@ for step in range(first, STEPS + 1):
     engine.step()
     if rank == 0:
         with (FOLDER / "steps").open("a") as lines:
-            lines.write(f"{time.time():.3f} {life} {step}\n")
+            lines.write(f"{time.time():.3f} {started_ns} {step}\n")
     if step % SAVE_EVERY == 0:
         engine.save_checkpoint(CHECKPOINTS, tag=f"step-{step}", client_state={"step": step})
         dist.barrier()  # DeepSpeed updates `latest` before all shards are written.

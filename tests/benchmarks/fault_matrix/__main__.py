@@ -26,20 +26,20 @@ from ciuic_api.conditions import WARNINGS, ConditionKind
 from ciuic_api.status.goodput import STAGES
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
 from tests.benchmarks.bench import CACHE, kubectl
-from tests.benchmarks.fault_matrix.cases import RANK, Case, by_chaos, holding
+from tests.benchmarks.fault_matrix.cases import RANK, Case, get_true_conditions, make_injector
 from tests.benchmarks.fault_matrix.environments import (
-    operator_anew,
-    pretended_gpus,
+    fake_gpus,
+    restart_operator,
     three_ranks,
-    three_ranks_that_read,
-    two_ranks_afresh,
-    two_ranks_apart,
+    three_ranks_with_data_timeout,
+    two_ranks_for_partitions,
+    two_ranks_for_rollbacks,
     two_ranks_in_new_pods,
 )
-from tests.benchmarks.fault_matrix.outages import Trouble
+from tests.benchmarks.fault_matrix.outages import Outage
 from tests.benchmarks.fault_matrix.report import ALL, Injection, Record, report
 from tests.support import ROOT
-from tests.support.benchmark_report import code, commit, machine
+from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
 
@@ -47,11 +47,16 @@ INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
 RECORD = ROOT / "docs" / "failures.json"
 STEPS_BETWEEN = {True: 12, False: 4}
 """The steps between faults, by whether a pod is replaced. They ensure that a checkpoint or snapshot exists."""
-MOST_OF_A_JOB = {two_ranks_afresh: ROLLBACKS_ALLOWED, two_ranks_apart: 1, two_ranks_in_new_pods: 1, pretended_gpus: 1}
+MAX_INJECTIONS_PER_JOB = {
+    two_ranks_for_rollbacks: ROLLBACKS_ALLOWED,
+    two_ranks_for_partitions: 1,
+    two_ranks_in_new_pods: 1,
+    fake_gpus: 1,
+}
 """The injection limit per job in environments where repeated faults change the recovery policy."""
-MOSTLY_WAIT = (three_ranks, three_ranks_that_read, two_ranks_apart)
+MOSTLY_IDLE = (three_ranks, three_ranks_with_data_timeout, two_ranks_for_partitions)
 """Jobs in these environments are mostly idle, so two can run concurrently."""
-OF_THE_SITE = {*WARNINGS} - {ConditionKind.STEPS_SKIPPED}
+OUTAGE_WARNINGS = {*WARNINGS} - {ConditionKind.STEPS_SKIPPED}
 """The warnings that an outage can cause. The tiny model also skips steps without any fault."""
 RECOVERY_SECONDS = 300
 
@@ -60,69 +65,77 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
     attempt, uids = int(job.status()["attempt"]), job.uids()
     last = attempt + case.restarts - 1
     try:
-        at, slot = case.strike(job)
-        if case.told is None:
-            status = job.wait("the job recovers", lambda status: _is_over(status, last), RECOVERY_SECONDS)
+        at, slot = case.inject(job)
+        if case.condition is None:
+            status = job.wait("the job recovers", lambda status: _has_recovered(status, last), RECOVERY_SECONDS)
     finally:
         case.after()
-    nothing = Injection(failure=case.name, reason=case.told or "", hurt=slot)
-    if (told := case.told) is not None:
-        status = job.wait(f"{told} is reported", lambda status: told in holding(status), RECOVERY_SECONDS)
+    base = Injection(failure=case.name, reason=case.condition or "", target=slot)
+    if (condition := case.condition) is not None:
+        status = job.wait(
+            f"{condition} is reported", lambda status: condition in get_true_conditions(status), RECOVERY_SECONDS
+        )
         assert at is not None
-        seen, message = time.time() - at, holding(status)[told]
-        by_chaos(Chaos.KILL)(job)  # Restarting the rank clears the fault.
+        seen, message = time.time() - at, get_true_conditions(status)[condition]
+        make_injector(Chaos.KILL)(job)  # Restarting the rank clears the fault.
         job.wait(
             "the condition clears",
-            lambda status: _is_over(status, attempt) and told not in holding(status),
+            lambda status: _has_recovered(status, attempt) and condition not in get_true_conditions(status),
             RECOVERY_SECONDS,
         )
         blamed = slot if job.pod_name(RANK) in message else None
-        return replace(nothing, blamed=blamed, detected=round(seen, 3), wrong=int(status["attempt"]) - attempt)
-    entries = [one for one in status["failureHistory"] if attempt <= one["attempt"] <= last]
+        return replace(base, blamed=blamed, detected=round(seen, 3), wrong=int(status["attempt"]) - attempt)
+    entries = [item for item in status["failureHistory"] if attempt <= item["attempt"] <= last]
     first, stages = entries[0], _stages(entries[-1])
-    struck_at = at or moment(first["failedAt"])
-    decided_at = moment(first["failedAt"]) + sum(_stages(first)[:2])
-    last_failed_at = moment(entries[-1]["failedAt"])
+    injected_at = at or parse_timestamp(first["failedAt"])
+    decided_at = parse_timestamp(first["failedAt"]) + sum(_stages(first)[:2])
+    last_failed_at = parse_timestamp(entries[-1]["failedAt"])
     replaced = {other for other, uid in job.uids().items() if uids[other] != uid}
     return replace(
-        nothing,
-        reason=", ".join(dict.fromkeys(one["reason"] for one in entries)),
+        base,
+        reason=", ".join(dict.fromkeys(item["reason"] for item in entries)),
         blamed=first.get("rank", first.get("slot")),
-        detected=round(decided_at - struck_at, 3),
+        detected=round(decided_at - injected_at, 3),
         running=round(last_failed_at + sum(stages[:6]) - decided_at, 3),
-        next_step=round(last_failed_at + sum(stages) - struck_at, 3),
-        lost_steps=sum(int(one.get("lostSteps", 0)) for one in entries),  # Not counted for custom scripts.
+        next_step=round(last_failed_at + sum(stages) - injected_at, 3),
+        lost_steps=sum(int(item.get("lostSteps", 0)) for item in entries),  # Not counted for custom scripts.
         tier=entries[-1].get("tier", ""),
         replaced=len(replaced),
         wrong=int(status["attempt"]) - last - 1 + len(replaced - ({slot} if case.replaces else set())),
     )
 
 
-def endure(job: jobs.TrainingJob, trouble: Trouble) -> Injection:
+def inject_outage(job: jobs.TrainingJob, outage: Outage) -> Injection:
     """Inject an outage and observe the job until it reports new steps afterward."""
-    attempt, uids, told = int(job.status()["attempt"]), job.uids(), trouble.told
+    attempt, uids, condition = int(job.status()["attempt"]), job.uids(), outage.condition
 
     def is_noticed(status: dict[str, Any]) -> bool:
-        return told in holding(status) or int(status["attempt"]) > attempt
+        return condition in get_true_conditions(status) or int(status["attempt"]) > attempt
 
-    said: dict[str, str] = {}
-    with trouble.lasting(job):
-        began = time.monotonic()
-        if told is None:
-            jobs.wait_until("the outage period ends", lambda: time.monotonic() > began + trouble.seconds)
+    conditions: dict[str, str] = {}
+    with outage.inject(job):
+        started_at = time.monotonic()
+        if condition is None:
+            jobs.wait_until("the outage period ends", lambda: time.monotonic() > started_at + outage.seconds)
         else:
-            said = holding(job.wait(f"{told} or a restart", is_noticed, RECOVERY_SECONDS))
-        seen = time.monotonic() - began
-    warnings = {one: message for one, message in (said or holding(job.status())).items() if one in OF_THE_SITE}
+            conditions = get_true_conditions(job.wait(f"{condition} or a restart", is_noticed, RECOVERY_SECONDS))
+        seen = time.monotonic() - started_at
+    warnings = {
+        item: message
+        for item, message in (conditions or get_true_conditions(job.status())).items()
+        if item in OUTAGE_WARNINGS
+    }
     job.wait_step(job.reach(0) + STEPS_BETWEEN[True])
-    status = job.wait("the warnings clear", lambda status: not {*warnings} & {*holding(status)}, RECOVERY_SECONDS)
+    status = job.wait(
+        "the warnings clear", lambda status: not {*warnings} & {*get_true_conditions(status)}, RECOVERY_SECONDS
+    )
     replaced = sum(uids[slot] != uid for slot, uid in job.uids().items())
     return Injection(
-        failure=trouble.name,
+        failure=outage.name,
         reason=", ".join(warnings),
-        hurt=trouble.slot,
-        blamed=trouble.slot if job.pod_name(RANK) in "".join(warnings.values()) else None,
-        detected=round(seen, 3) if told is not None else 0.0,
+        target=outage.slot,
+        blamed=outage.slot if job.pod_name(RANK) in "".join(warnings.values()) else None,
+        detected=round(seen, 3) if condition is not None else 0.0,
         replaced=replaced,
         wrong=int(status["attempt"]) - attempt + replaced,
     )
@@ -133,12 +146,12 @@ def _stages(entry: dict[str, Any]) -> list[float]:
     return [int(entry["stages"].get(name, 0)) / 1000 for name in map(camel, STAGES)]
 
 
-def _paces(status: dict[str, Any]) -> set[str]:
-    return {one["phase"] for one in status.get("internal", {}).get("phaseDurations", ())}
+def _measured_phases(status: dict[str, Any]) -> set[str]:
+    return {item["phase"] for item in status.get("internal", {}).get("phaseDurations", ())}
 
 
-def _is_over(status: dict[str, Any], attempt: int) -> bool:
-    return any(one["attempt"] == attempt and one.get("recovered") for one in status.get("failureHistory", ()))
+def _has_recovered(status: dict[str, Any], attempt: int) -> bool:
+    return any(item["attempt"] == attempt and item.get("recovered") for item in status.get("failureHistory", ()))
 
 
 def camel(name: str) -> str:
@@ -146,82 +159,93 @@ def camel(name: str) -> str:
     return head + "".join(word.title() for word in rest)
 
 
-def moment(text: str) -> float:
+def parse_timestamp(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
-def recorded() -> Record:
+def load_record() -> Record:
     record: Record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
     return record
 
 
-def add(record: Record, one: Injection, made: dict[str, str]) -> None:
+def add(record: Record, injection: Injection, provenance: dict[str, str]) -> None:
     """Record an injection with its provenance, discarding this class's results for other code versions."""
-    if record.get(one.failure, {}).get("code") != made["code"]:
-        record[one.failure] = made | {"injections": []}
-    record[one.failure]["injections"].append(asdict(one))
+    if record.get(injection.failure, {}).get("code") != provenance["code"]:
+        record[injection.failure] = provenance | {"injections": []}
+    record[injection.failure]["injections"].append(asdict(injection))
 
 
-def to_do(record: Record, code: str, wanted: set[str]) -> list[Case | Trouble]:
+def list_pending(record: Record, code: str, wanted: set[str]) -> list[Case | Outage]:
     """Return one entry for each injection that is still missing for this code version."""
 
-    def done(case: Case | Trouble) -> int:
-        of = record.get(case.name, {})
-        return len(of["injections"]) if of.get("code") == code else 0
+    def done(case: Case | Outage) -> int:
+        results = record.get(case.name, {})
+        return len(results["injections"]) if results.get("code") == code else 0
 
     return [case for case in ALL if case.name in wanted for _ in range(INJECTIONS - done(case))]
 
 
 def write(record: Record) -> None:
     classes = []
-    for failure, of in record.items():
-        head = json.dumps({name: value for name, value in of.items() if name != "injections"})[:-1]
-        lines = ",\n".join(f"  {json.dumps(one)}" for one in of["injections"])
+    for failure, results in record.items():
+        head = json.dumps({name: value for name, value in results.items() if name != "injections"})[:-1]
+        lines = ",\n".join(f"  {json.dumps(item)}" for item in results["injections"])
         classes.append(f'"{failure}": {head}, "injections": [\n{lines}\n]}}')
     RECORD.write_text("{\n" + ",\n".join(classes) + "\n}\n")
     (ROOT / "docs" / "failures.md").write_text(report(record))
 
 
 def main() -> None:
-    record = recorded()
-    made = {"commit": commit(), "code": code(), "date": f"{datetime.now(UTC):%Y-%m-%d}", "machine": machine()}
+    record = load_record()
+    provenance = {
+        "commit": get_commit(),
+        "code": get_code_hash(),
+        "date": f"{datetime.now(UTC):%Y-%m-%d}",
+        "machine": describe_machine(),
+    }
     wanted = os.environ.get("CLASSES")
-    left = to_do(record, made["code"], set(wanted.split(",")) if wanted else {case.name for case in ALL})
+    left = list_pending(record, provenance["code"], set(wanted.split(",")) if wanted else {case.name for case in ALL})
     localcluster("up")  # An interrupted run may have left a component stopped.
     install()
     with Progress() as progress:
         task = progress.add_task("start", total=len(left))
         writing = threading.Lock()
 
-        def hurt(changes: dict[str, Any], cases: list[Case | Trouble]) -> None:
-            with hurt_job(changes) as job:
+        def run_cases(changes: dict[str, Any], cases: list[Case | Outage]) -> None:
+            with target_job(changes) as job:
                 for case in cases:
-                    job.wait("the step duration is known", lambda status: "step" in _paces(status))
+                    job.wait("the step duration is known", lambda status: "step" in _measured_phases(status))
                     between = STEPS_BETWEEN[isinstance(case, Case) and case.replaces]
                     job.wait_step(int(job.status().get("progress", {}).get("highestStep") or 0) + between)
-                    done = endure(job, case) if isinstance(case, Trouble) else inject(job, case)
+                    done = inject_outage(job, case) if isinstance(case, Outage) else inject(job, case)
                     with writing:
-                        add(record, done, made)
+                        add(record, done, provenance)
                         write(record)
                     progress.update(task, advance=1, description=case.name)
 
-        for site in dict.fromkeys(case.site for case in left):
-            cases = [case for case in left if case.site is site]
-            at_once = 2 if site in MOSTLY_WAIT else 1
-            several = ceil(len(cases) / MOST_OF_A_JOB[site]) if site in MOST_OF_A_JOB else at_once
-            with site() as changes, ThreadPoolExecutor(at_once) as threads:
-                for found in [threads.submit(hurt, changes, cases[first::several]) for first in range(several)]:
-                    found.result()
+        for environment in dict.fromkeys(case.environment for case in left):
+            cases = [case for case in left if case.environment is environment]
+            concurrency = 2 if environment in MOSTLY_IDLE else 1
+            job_count = (
+                ceil(len(cases) / MAX_INJECTIONS_PER_JOB[environment])
+                if environment in MAX_INJECTIONS_PER_JOB
+                else concurrency
+            )
+            with environment() as changes, ThreadPoolExecutor(concurrency) as threads:
+                for future in [
+                    threads.submit(run_cases, changes, cases[first::job_count]) for first in range(job_count)
+                ]:
+                    future.result()
     print((ROOT / "docs" / "failures.md").read_text())
 
 
 @contextmanager
-def hurt_job(changes: dict[str, Any]) -> Iterator[jobs.TrainingJob]:
+def target_job(changes: dict[str, Any]) -> Iterator[jobs.TrainingJob]:
     """Run a job that trains until the context exits."""
     namespace = f"failures-{uuid.uuid4().hex[:8]}"
     kubectl("create", "namespace", namespace)
-    for beside in (jobs.SECRET, jobs.SCRIPTS):
-        kubectl("apply", "-n", namespace, "-f", "-", stdin=beside)
+    for resource in (jobs.SECRET, jobs.SCRIPTS):
+        kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
     body = jobs.tiny("target", namespace, steps=10_000_000, watchdog={"restarts": {"max": 1000}})
     body["spec"] = jobs.merge(body["spec"], changes)
     kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
@@ -233,10 +257,10 @@ def hurt_job(changes: dict[str, Any]) -> Iterator[jobs.TrainingJob]:
 
 def install() -> None:
     """Install the chart with fault injection enabled and the latest operator image."""
-    words = ["upgrade", "--install", "deepseekjob", str(ROOT / "charts/deepseekjob"), "-n", "deepseekjob-system"]
+    arguments = ["upgrade", "--install", "deepseekjob", str(ROOT / "charts/deepseekjob"), "-n", "deepseekjob-system"]
     helm = [
         str(CACHE / "bin/current/helm"),
-        *words,
+        *arguments,
         "--create-namespace",
         "--take-ownership",
         "--set",
@@ -245,7 +269,7 @@ def install() -> None:
     ]
     environment = os.environ | {"KUBECONFIG": os.environ.get("KUBECONFIG") or str(CACHE / "run" / "admin.conf")}
     subprocess.run(helm, check=True, capture_output=True, env=environment)
-    operator_anew()  # The tag may point to a newer image.
+    restart_operator()  # The tag may point to a newer image.
 
 
 if __name__ == "__main__":

@@ -15,26 +15,26 @@ from ciuic_operator.planner.recovery.hang import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.benchmarks.bench import KILL, WIPE, kubectl
 from tests.benchmarks.fault_matrix.environments import (
     IMAGE,
-    gpu_says,
-    gpus_are_well,
-    pretended_gpus,
+    fake_gpus,
+    reset_gpus,
+    set_gpu_response,
     three_ranks,
-    three_ranks_that_read,
+    three_ranks_with_data_timeout,
     two_ranks,
-    two_ranks_afresh,
     two_ranks_and_a_spare,
-    two_ranks_apart,
+    two_ranks_for_partitions,
+    two_ranks_for_rollbacks,
     two_ranks_in_new_pods,
-    two_ranks_of_an_image,
+    two_ranks_with_removable_image,
 )
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import localcluster
-from tests.support.cluster.faults import apart, image_gone, not_of_ports, ports_of
-from tests.support.cluster.training_nodes import FIRST, OTHERS, training_nodes
+from tests.support.cluster.faults import exclude_ports, image_unavailable, list_listening_ports, partition_pods
+from tests.support.cluster.training_nodes import FIRST_NODE, OTHER_NODES, training_nodes
 
 RANK = 1
-IN_THE_POD = """
+SCRIPT_PRELUDE = """
 import os, pathlib, signal, sys, time
 from ciuic_trainer import chaos
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
@@ -43,7 +43,7 @@ newest = max(folders, key=lambda folder: int(folder.name.partition('-')[2]))
 record = ProgressReader(newest / f'progress-{int(sys.argv[2]):05d}')
 until = time.monotonic() + 60
 """
-HURT = f"""{IN_THE_POD}
+INJECT_IN_STEP = f"""{SCRIPT_PRELUDE}
 before = now = Phase.STEP
 while (before, now) != (Phase.DATA, Phase.STEP) and time.monotonic() < until:
     before, now = now, record.read().phase
@@ -52,7 +52,7 @@ chaos.main(sys.argv[1:], os.environ)
 print(now)
 """
 """This script injects a fault as a rank enters the step phase, since the data phase has a much longer timeout."""
-STARVE = f"""{IN_THE_POD}
+INJECT_IN_DATA = f"""{SCRIPT_PRELUDE}
 while time.monotonic() < until:
     seen = record.read()
     if seen.phase is Phase.DATA:
@@ -69,7 +69,7 @@ print(now)
 """This script injects a fault during a rank's short data phase."""
 
 
-class Blow(NamedTuple):
+class InjectedFault(NamedTuple):
     at: float | None
     """The time of the injection, or None to measure from the rank's exit."""
     slot: int | None = RANK
@@ -79,17 +79,17 @@ class Blow(NamedTuple):
 @dataclass(frozen=True)
 class Case:
     name: str
-    what: str
-    strike: Callable[[jobs.TrainingJob], Blow]
-    site: Callable[[], AbstractContextManager[dict[str, Any]]]
+    description: str
+    inject: Callable[[jobs.TrainingJob], InjectedFault]
+    environment: Callable[[], AbstractContextManager[dict[str, Any]]]
     replaces: bool = False
     """Whether recovery must replace the pod."""
     after: Callable[[], object] = lambda: None
-    told: ConditionKind | None = None
+    condition: ConditionKind | None = None
     """The expected condition, for faults that are reported without a restart."""
     restarts: int = 1
     """The expected number of restarts."""
-    seen_within_seconds: float = 3.0
+    detection_target_seconds: float = 3.0
     """The target for the p95 detection time."""
     kills: bool = False
     """Whether the fault only kills a rank, in which case the next-step target applies."""
@@ -97,122 +97,128 @@ class Case:
     """Whether recovery waits for an unavailable resource, in which case no restart target applies."""
 
 
-def holding(status: dict[str, Any]) -> dict[str, str]:
+def get_true_conditions(status: dict[str, Any]) -> dict[str, str]:
     """Return the messages of all true conditions, by type."""
-    return {one["type"]: one["message"] for one in status["conditions"] if one["status"] == "True"}
+    return {item["type"]: item["message"] for item in status["conditions"] if item["status"] == "True"}
 
 
-def by_chaos(what: Chaos, slot: int | None = RANK) -> Callable[[jobs.TrainingJob], Blow]:
-    return lambda job: Blow(float(job.execute(RANK, "python", "-c", HURT, what.value, str(RANK))), slot)
+def make_injector(action: Chaos, slot: int | None = RANK) -> Callable[[jobs.TrainingJob], InjectedFault]:
+    return lambda job: InjectedFault(
+        float(job.execute(RANK, "python", "-c", INJECT_IN_STEP, action.value, str(RANK))), slot
+    )
 
 
-def starved(job: jobs.TrainingJob) -> Blow:
-    return Blow(float(job.execute(RANK, "python", "-c", STARVE, Chaos.INPUT.value, str(RANK))))
+def block_data_loading(job: jobs.TrainingJob) -> InjectedFault:
+    return InjectedFault(float(job.execute(RANK, "python", "-c", INJECT_IN_DATA, Chaos.INPUT.value, str(RANK))))
 
 
-def memory_taken(job: jobs.TrainingJob) -> Blow:
-    by_chaos(Chaos.MEMORY)(job)
-    return Blow(None)
+def exhaust_memory(job: jobs.TrainingJob) -> InjectedFault:
+    make_injector(Chaos.MEMORY)(job)
+    return InjectedFault(None)
 
 
-def agent_killed(job: jobs.TrainingJob) -> Blow:
+def agent_killed(job: jobs.TrainingJob) -> InjectedFault:
     agent = job.ranks(RANK).agent()
     now = time.time()
     os.kill(agent, Signals.SIGKILL)
-    return Blow(now)
+    return InjectedFault(now)
 
 
-def pod_deleted(job: jobs.TrainingJob) -> Blow:
+def pod_deleted(job: jobs.TrainingJob) -> InjectedFault:
     now = time.time()
     job.delete_pod(RANK)
-    return Blow(now)
+    return InjectedFault(now)
 
 
-def pod_deleted_beside_a_spare(job: jobs.TrainingJob) -> Blow:
+def pod_deleted_with_spare(job: jobs.TrainingJob) -> InjectedFault:
     job.wait("the spare is ready", lambda status: status.get("spares") == "1/1")
     return pod_deleted(job)
 
 
-def pod_evicted(job: jobs.TrainingJob) -> Blow:
+def pod_evicted(job: jobs.TrainingJob) -> InjectedFault:
     name = job.pod_name(RANK)
     body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name, "namespace": job.namespace}}
     now = time.time()
     kubectl("create", "--raw", f"/api/v1/namespaces/{job.namespace}/pods/{name}/eviction", "-f", "-", stdin=body)
-    return Blow(now)
+    return InjectedFault(now)
 
 
-def node_lost(job: jobs.TrainingJob) -> Blow:
+def node_lost(job: jobs.TrainingJob) -> InjectedFault:
     """Stop a node other than the first one, which hosts S3 and the operator."""
-    slot, node = next((slot, node) for slot, pod in job.pods().items() if (node := pod["spec"]["nodeName"]) != FIRST)
+    slot, node = next(
+        (slot, node) for slot, pod in job.pods().items() if (node := pod["spec"]["nodeName"]) != FIRST_NODE
+    )
     now = time.time()
     localcluster("stop", node)
-    return Blow(now, slot)
+    return InjectedFault(now, slot)
 
 
-def nodes_back() -> None:
-    for node in OTHERS:
+def restart_nodes() -> None:
+    for node in OTHER_NODES:
         localcluster("start", node)
     kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=120s")
 
 
-def killed_without_s3(job: jobs.TrainingJob) -> Blow:
+def killed_without_s3(job: jobs.TrainingJob) -> InjectedFault:
     localcluster("stop", "s3")
-    return by_chaos(Chaos.KILL)(job)
+    return make_injector(Chaos.KILL)(job)
 
 
-def killed_without_operator(job: jobs.TrainingJob) -> Blow:
+def killed_without_operator(job: jobs.TrainingJob) -> InjectedFault:
     where = ("-n", "deepseekjob-system", "-l", "app.kubernetes.io/name=deepseekjob")
     kubectl("delete", "pod", *where, "--wait=false", "--grace-period=0", "--force")
-    return by_chaos(Chaos.KILL)(job)
+    return make_injector(Chaos.KILL)(job)
 
 
-def killed_without_memory(job: jobs.TrainingJob) -> Blow:
+def killed_without_memory(job: jobs.TrainingJob) -> InjectedFault:
     """Erase all snapshots and kill a rank, which forces a restore from S3."""
     job.wait_committed(1)
     job.execute(0, "python", "-c", WIPE)
-    return Blow(float(job.execute(RANK, "python", "-c", KILL.replace("WIPE", WIPE))))
+    return InjectedFault(float(job.execute(RANK, "python", "-c", KILL.replace("WIPE", WIPE))))
 
 
-def killed_with_a_damaged_shard(job: jobs.TrainingJob) -> Blow:
+def killed_with_a_damaged_shard(job: jobs.TrainingJob) -> InjectedFault:
     """Corrupt the newest checkpoint and force a restore. Training is paused so that no newer one appears."""
     step = (job.reach(0) // 10 + 1) * 10
-    job.hold(step + 2)  # the checkpoint is written after its step is completed
+    job.pause_ranks(step + 2)  # the checkpoint is written after its step is completed
     job.wait_committed(step)
     store = S3()
-    store.alter_shard(job.namespace, store.manifests(job.namespace)[-1], RANK)
+    store.corrupt_shard(job.namespace, store.manifests(job.namespace)[-1], RANK)
     return killed_without_memory(job)
 
 
-def pods_apart(job: jobs.TrainingJob, *packets: str) -> Blow:
+def pods_partitioned(job: jobs.TrainingJob, *packets: str) -> InjectedFault:
     attempt, pods = int(job.status()["attempt"]), job.pods()
     now = time.time()
-    with apart(pods[0]["status"]["podIP"], pods[1]["status"]["podIP"], *packets):
+    with partition_pods(pods[0]["status"]["podIP"], pods[1]["status"]["podIP"], *packets):
         job.wait("a restart", lambda status: int(status["attempt"]) > attempt)
-    return Blow(now, slot=None)
+    return InjectedFault(now, slot=None)
 
 
-def only_ranks_apart(job: jobs.TrainingJob) -> Blow:
+def ranks_partitioned(job: jobs.TrainingJob) -> InjectedFault:
     """Block traffic between ranks but not between agents, which causes a hang without a suspect rank."""
-    return pods_apart(job, *not_of_ports(port for slot in job.pods() for port in ports_of(job.ranks(slot).agent())))
+    return pods_partitioned(
+        job, *exclude_ports(port for slot in job.pods() for port in list_listening_ports(job.ranks(slot).agent()))
+    )
 
 
-def pod_deleted_without_image(job: jobs.TrainingJob) -> Blow:
-    with image_gone(IMAGE):
-        blow = pod_deleted(job)
+def pod_deleted_without_image(job: jobs.TrainingJob) -> InjectedFault:
+    with image_unavailable(IMAGE):
+        fault = pod_deleted(job)
         job.wait_reason("ImageUnavailable")
-    return blow
+    return fault
 
 
-def gpu_broken(job: jobs.TrainingJob) -> Blow:
+def gpu_broken(job: jobs.TrainingJob) -> InjectedFault:
     """Inject a permanent GPU fault, then kill the other pod's rank as a failed collective would."""
     now = time.time()
-    gpu_says(job.pods()[RANK]["spec"]["nodeName"], "0 95")
-    job.wait("the GPU fault is reported", lambda status: ConditionKind.GPU_FAULT in holding(status))
+    set_gpu_response(job.pods()[RANK]["spec"]["nodeName"], "0 95")
+    job.wait("the GPU fault is reported", lambda status: ConditionKind.GPU_FAULT in get_true_conditions(status))
     job.signal_ranks(0)
-    return Blow(now)
+    return InjectedFault(now)
 
 
-ENDS = {
+CRASHES = {
     Chaos.KILL: "receives SIGKILL",
     Chaos.SEGFAULT: "receives SIGSEGV",
     Chaos.EXIT: "exits with code 1 and no output",
@@ -227,8 +233,11 @@ HANGS = {
     Chaos.COLLECTIVE: "calls a mismatched collective",
 }
 CASES = (
-    *(Case(what.value, f"a rank {words}", by_chaos(what), two_ranks, kills=True) for what, words in ENDS.items()),
-    Case("memory", "a rank exceeds the container's memory limit", memory_taken, two_ranks, kills=True),
+    *(
+        Case(action.value, f"a rank {description}", make_injector(action), two_ranks, kills=True)
+        for action, description in CRASHES.items()
+    ),
+    Case("memory", "a rank exceeds the container's memory limit", exhaust_memory, two_ranks, kills=True),
     Case("kill-without-memory", "SIGKILL with all snapshots lost", killed_without_memory, two_ranks, kills=True),
     Case(
         "s3-corrupt",
@@ -253,52 +262,64 @@ CASES = (
         "SIGKILL just after the operator's pod is force-deleted",
         killed_without_operator,
         two_ranks,
-        seen_within_seconds=15,
+        detection_target_seconds=15,
     ),
     Case(
         "nan",
         "the loss diverges permanently",
-        by_chaos(Chaos.NAN, slot=None),
-        two_ranks_afresh,
+        make_injector(Chaos.NAN, slot=None),
+        two_ranks_for_rollbacks,
     ),
-    Case("disk", "/dev/shm of a pod is full", by_chaos(Chaos.DISK), two_ranks, told=ConditionKind.RESOURCE_PRESSURE),
+    Case(
+        "disk",
+        "/dev/shm of a pod is full",
+        make_injector(Chaos.DISK),
+        two_ranks,
+        condition=ConditionKind.RESOURCE_PRESSURE,
+    ),
     Case(
         "spare",
         "a pod is deleted while a spare is ready",
-        pod_deleted_beside_a_spare,
+        pod_deleted_with_spare,
         two_ranks_and_a_spare,
         replaces=True,
     ),
     *(
-        Case(what.value, f"a rank {words}", by_chaos(what), three_ranks, seen_within_seconds=MIN_TIMEOUT_SECONDS + 5)
-        for what, words in HANGS.items()
+        Case(
+            action.value,
+            f"a rank {description}",
+            make_injector(action),
+            three_ranks,
+            detection_target_seconds=MIN_TIMEOUT_SECONDS + 5,
+        )
+        for action, description in HANGS.items()
     ),
     Case(
         "data",
         "a rank blocks on data loading, with `watchdog.timeouts.dataSeconds` set to 30",
-        starved,
-        three_ranks_that_read,
-        seen_within_seconds=MIN_TIMEOUT_SECONDS + 5,
+        block_data_loading,
+        three_ranks_with_data_timeout,
+        detection_target_seconds=MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "pods-apart",
         "network partition between two pods",
-        pods_apart,
-        two_ranks_apart,
-        seen_within_seconds=MIN_TIMEOUT_SECONDS + 5,
+        pods_partitioned,
+        two_ranks_for_partitions,
+        detection_target_seconds=MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "ranks-apart",
         "traffic is blocked between ranks but not between agents",
-        only_ranks_apart,
-        two_ranks_apart,
-        seen_within_seconds=UNATTRIBUTED_TIMEOUT_FACTOR * MIN_TIMEOUT_SECONDS + 5,
+        ranks_partitioned,
+        two_ranks_for_partitions,
+        detection_target_seconds=UNATTRIBUTED_TIMEOUT_FACTOR * MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "image-gone",
         "a pod is deleted while its image is unavailable (`ImageUnavailable`)",
         pod_deleted_without_image,
-        two_ranks_of_an_image,
+        two_ranks_with_removable_image,
         replaces=True,
         waits=True,
     ),
@@ -306,18 +327,24 @@ CASES = (
         "gpu",
         "a GPU fails permanently (fake NVML) and a rank on another node exits",
         gpu_broken,
-        pretended_gpus,
+        fake_gpus,
         replaces=True,
-        after=gpus_are_well,
+        after=reset_gpus,
     ),
-    Case("slow", "a straggler runs 20% of the time", by_chaos(Chaos.SLOW), two_ranks, told=ConditionKind.SLOW_RANK),
+    Case(
+        "slow",
+        "a straggler runs 20% of the time",
+        make_injector(Chaos.SLOW),
+        two_ranks,
+        condition=ConditionKind.SLOW_RANK,
+    ),
     Case(
         "lose-node",
         "a node loses power",
         node_lost,
         training_nodes,
         replaces=True,
-        after=nodes_back,
-        seen_within_seconds=20,
+        after=restart_nodes,
+        detection_target_seconds=20,
     ),
 )

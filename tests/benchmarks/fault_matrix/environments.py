@@ -13,78 +13,78 @@ from tests.benchmarks.bench import kubectl
 from tests.support import ROOT, c_library
 from tests.support.cluster import jobs
 from tests.support.cluster.faults import LAYOUT, tagged
-from tests.support.cluster.training_nodes import FIRST, OTHERS, training_nodes
+from tests.support.cluster.training_nodes import FIRST_NODE, OTHER_NODES, training_nodes
 
-Site = dict[str, Any]
+SpecFields = dict[str, Any]
 OPERATOR = ("deployment/deepseekjob", "-n", "deepseekjob-system")
-PLAYED = LAYOUT.run / "fakes"
+FAKES_DIR = LAYOUT.run / "fakes"
 """This host directory holds the fake driver and clock libraries and their response files."""
 GPUS = ("/status/capacity/nvidia.com~1gpu", "/status/allocatable/nvidia.com~1gpu")
 IMAGE = "ciuic/soon-gone:test"
 
 
 @contextmanager
-def two_ranks() -> Iterator[Site]:
+def two_ranks() -> Iterator[SpecFields]:
     """Use two ranks with a memory limit, so that an OOM does not affect the host."""
     container = {"name": "trainer", "resources": {"limits": {"memory": "4Gi"}}}
     yield {"podTemplate": {"spec": {"containers": [container]}}}
 
 
 @contextmanager
-def two_ranks_afresh() -> Iterator[Site]:
+def two_ranks_for_rollbacks() -> Iterator[SpecFields]:
     """Use short-lived jobs, because repeated rollbacks make a job fail as diverged."""
     yield {}
 
 
 @contextmanager
-def two_ranks_in_new_pods() -> Iterator[Site]:
+def two_ranks_in_new_pods() -> Iterator[SpecFields]:
     """Use a new job for each injection to avoid the kubelet's container restart backoff."""
     yield {}
 
 
 @contextmanager
-def two_ranks_and_a_spare() -> Iterator[Site]:
+def two_ranks_and_a_spare() -> Iterator[SpecFields]:
     yield {"watchdog": {"spares": 1}}
 
 
 @contextmanager
-def three_ranks() -> Iterator[Site]:
+def three_ranks() -> Iterator[SpecFields]:
     """Use three ranks, because identifying a suspect rank needs a majority."""
     yield {"nodes": 3}
 
 
 @contextmanager
-def three_ranks_that_read() -> Iterator[Site]:
+def three_ranks_with_data_timeout() -> Iterator[SpecFields]:
     """Use three ranks with a short data timeout instead of the ten-minute default."""
     yield {"nodes": 3, "watchdog": {"timeouts": {"dataSeconds": int(MIN_TIMEOUT_SECONDS)}}}
 
 
 @contextmanager
-def two_ranks_apart() -> Iterator[Site]:
+def two_ranks_for_partitions() -> Iterator[SpecFields]:
     """Use short timeouts for all phases, because a network partition can begin in any of them."""
     yield {"training": {"eval": {"everySteps": 0}}, "watchdog": {"timeouts": {"checkpointSeconds": 30}}}
 
 
 @contextmanager
-def two_ranks_of_an_image() -> Iterator[Site]:
+def two_ranks_with_removable_image() -> Iterator[SpecFields]:
     """Use an image tag that can be removed from the node."""
     with tagged("ciuic/deepseek-train:latest", IMAGE):
         yield {"image": IMAGE}
 
 
 @contextmanager
-def pretended_gpus() -> Iterator[Site]:
+def fake_gpus() -> Iterator[SpecFields]:
     """Give each of three nodes a fake GPU and run the counting script, which needs no real one, on two of them."""
-    PLAYED.mkdir(exist_ok=True)
-    c_library.build(ROOT / "tests/support/fakes/nvml_recording.c", PLAYED / "libnvidia-ml.so.1")
-    gpus_are_well()
-    with training_nodes() as there:
-        spec = jobs.counting("target", "", steps=10_000_000, image=there["image"])["spec"]
+    FAKES_DIR.mkdir(exist_ok=True)
+    c_library.build(ROOT / "tests/support/fakes/nvml_recording.c", FAKES_DIR / "libnvidia-ml.so.1")
+    reset_gpus()
+    with training_nodes() as node_fields:
+        spec = jobs.counting("target", "", steps=10_000_000, image=node_fields["image"])["spec"]
         spec["command"] = ["env", f"{ACCELERATOR}=cpu", *spec["command"]]  # Keep the state on the CPU.
-        pod, trains = spec["podTemplate"]["spec"], there["podTemplate"]["spec"]
-        (container,), (with_torch,) = pod["containers"], trains["containers"]
-        pod["affinity"] = trains["affinity"]
-        pod["volumes"] += [*trains["volumes"], {"name": "fakes", "hostPath": {"path": str(PLAYED)}}]
+        pod, training_pod = spec["podTemplate"]["spec"], node_fields["podTemplate"]["spec"]
+        (container,), (with_torch,) = pod["containers"], training_pod["containers"]
+        pod["affinity"] = training_pod["affinity"]
+        pod["volumes"] += [*training_pod["volumes"], {"name": "fakes", "hostPath": {"path": str(FAKES_DIR)}}]
         container["volumeMounts"] += [*with_torch["volumeMounts"], {"name": "fakes", "mountPath": "/fakes"}]
         container["env"] = [
             {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
@@ -98,61 +98,61 @@ def pretended_gpus() -> Iterator[Site]:
             _patch_nodes([{"op": "remove", "path": path} for path in GPUS])
 
 
-def gpus_are_well() -> None:
-    for node in (FIRST, *OTHERS):
-        gpu_says(node, "0 0")
+def reset_gpus() -> None:
+    for node in (FIRST_NODE, *OTHER_NODES):
+        set_gpu_response(node, "0 0")
 
 
-def gpu_says(node: str, words: str) -> None:
+def set_gpu_response(node: str, response: str) -> None:
     """Set a node's fake NVML response, in the format described in nvml_recording.c."""
-    c_library.answers(PLAYED / node, words)
+    c_library.set_response(FAKES_DIR / node, response)
 
 
 def _patch_nodes(changes: list[dict[str, str]]) -> None:
     """Patch the status of all nodes, which advertises extended resources without a device plugin."""
-    for node in (FIRST, *OTHERS):
+    for node in (FIRST_NODE, *OTHER_NODES):
         kubectl("patch", "node", node, "--subresource=status", "--type=json", "-p", json.dumps(changes))
 
 
 @contextmanager
-def two_ranks_and_a_clock() -> Iterator[Site]:
+def two_ranks_and_a_clock() -> Iterator[SpecFields]:
     """Run the operator with a clock that `set_clock` can change."""
-    PLAYED.mkdir(exist_ok=True)
-    c_library.build(ROOT / "tests/support/fakes/clock_offset.c", PLAYED / "clock_off.so")
-    c_library.answers(PLAYED / "off", "0")
+    FAKES_DIR.mkdir(exist_ok=True)
+    c_library.build(ROOT / "tests/support/fakes/clock_offset.c", FAKES_DIR / "clock_off.so")
+    c_library.set_response(FAKES_DIR / "off", "0")
     environment = {"LD_PRELOAD": "/fakes/clock_off.so", "CLOCK_OFF": "/fakes/off"}
     container = {
         "name": "operator",
         "env": [{"name": name, "value": value} for name, value in environment.items()],
         "volumeMounts": [{"name": "fakes", "mountPath": "/fakes"}],
     }
-    volume = {"name": "fakes", "hostPath": {"path": str(PLAYED)}}
+    volume = {"name": "fakes", "hostPath": {"path": str(FAKES_DIR)}}
     body = {"spec": {"template": {"spec": {"containers": [container], "volumes": [volume]}}}}
     kubectl("patch", *OPERATOR, "-p", json.dumps(body))
     try:
-        operator_runs()
+        wait_for_operator()
         yield {}
     finally:
         kubectl("rollout", "undo", *OPERATOR)
-        operator_runs()
+        wait_for_operator()
 
 
 def set_clock(seconds_off: int) -> None:
     """Offset the operator's clock and wait until its Lease shows the new time."""
-    c_library.answers(PLAYED / "off", str(seconds_off))
+    c_library.set_response(FAKES_DIR / "off", str(seconds_off))
 
     def is_set() -> bool:
-        words = ("lease", LEASE_NAME, "-n", LEASE_NAMESPACE, "-o", "jsonpath={.spec.renewTime}")
-        renewed = datetime.fromisoformat(kubectl("get", *words).stdout)
+        arguments = ("lease", LEASE_NAME, "-n", LEASE_NAMESPACE, "-o", "jsonpath={.spec.renewTime}")
+        renewed = datetime.fromisoformat(kubectl("get", *arguments).stdout)
         return abs((renewed - datetime.now(UTC)).total_seconds() - seconds_off) < 60
 
     jobs.wait_until(f"the operator's clock is {seconds_off} s off", is_set)
 
 
-def operator_anew() -> None:
+def restart_operator() -> None:
     kubectl("rollout", "restart", *OPERATOR)
-    operator_runs()
+    wait_for_operator()
 
 
-def operator_runs() -> None:
+def wait_for_operator() -> None:
     kubectl("rollout", "status", *OPERATOR, "--timeout=120s")

@@ -10,7 +10,7 @@ from ciuic_operator.kube.informer import IDLE_TIMEOUT_SECONDS
 from localcluster.layout import BRIDGE_IP, S3_PORT
 from tests.benchmarks.fault_matrix.cases import RANK
 from tests.benchmarks.fault_matrix.environments import (
-    operator_anew,
+    restart_operator,
     set_clock,
     three_ranks,
     two_ranks,
@@ -18,7 +18,7 @@ from tests.benchmarks.fault_matrix.environments import (
 )
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
-from tests.support.cluster.faults import cut_off, frozen, silent_watches, slow
+from tests.support.cluster.faults import disconnect_agent, frozen, stall_watches, throttled
 from tests.support.fakes.overloaded_s3 import overloaded
 
 HOUR_SECONDS = 3600
@@ -27,12 +27,12 @@ SILENT_WATCH_SECONDS = IDLE_TIMEOUT_SECONDS + 20.0
 
 
 @dataclass(frozen=True)
-class Trouble:
+class Outage:
     name: str
-    what: str
-    lasting: Callable[[jobs.TrainingJob], AbstractContextManager[None]]
-    site: Callable[[], AbstractContextManager[dict[str, Any]]]
-    told: ConditionKind | None = None
+    description: str
+    inject: Callable[[jobs.TrainingJob], AbstractContextManager[None]]
+    environment: Callable[[], AbstractContextManager[dict[str, Any]]]
+    condition: ConditionKind | None = None
     """If set, the outage lasts until this condition is reported, which takes about a minute."""
     slot: int | None = None
     """The slot whose pod the condition must name."""
@@ -41,7 +41,7 @@ class Trouble:
 
 
 def pod_cut_off(job: jobs.TrainingJob) -> AbstractContextManager[None]:
-    return cut_off(job.pods()[RANK]["status"]["podIP"])
+    return disconnect_agent(job.pods()[RANK]["status"]["podIP"])
 
 
 @contextmanager
@@ -57,7 +57,7 @@ def s3_overloaded(job: jobs.TrainingJob) -> Iterator[None]:
 @contextmanager
 def api_server_stopped(job: jobs.TrainingJob) -> Iterator[None]:
     """Freeze the API server. The operator will exit, so its pod is replaced first to reset the restart backoff."""
-    operator_anew()
+    restart_operator()
     with frozen("apiserver"):
         yield
 
@@ -71,8 +71,8 @@ def clock_put_forward(job: jobs.TrainingJob) -> Iterator[None]:
         set_clock(0)
 
 
-TROUBLES = (
-    Trouble(
+OUTAGES = (
+    Outage(
         "cut-off",
         "an agent cannot reach the operator",
         pod_cut_off,
@@ -80,15 +80,15 @@ TROUBLES = (
         ConditionKind.AGENT_UNREACHABLE,
         slot=RANK,
     ),
-    Trouble("s3-503", "S3 returns 503", s3_overloaded, two_ranks, ConditionKind.CHECKPOINT_STALE),
-    Trouble("s3-slow", "S3 runs 5% of the time", lambda job: slow("s3"), two_ranks),
-    Trouble("api-server", "the API server does not respond", api_server_stopped, two_ranks),
-    Trouble(
+    Outage("s3-503", "S3 returns 503", s3_overloaded, two_ranks, ConditionKind.CHECKPOINT_STALE),
+    Outage("s3-slow", "S3 runs 5% of the time", lambda job: throttled("s3"), two_ranks),
+    Outage("api-server", "the API server does not respond", api_server_stopped, two_ranks),
+    Outage(
         "watch",
         "the operator's watches stay open but deliver no events",
-        lambda job: silent_watches(),
+        lambda job: stall_watches(),
         two_ranks,
         seconds=SILENT_WATCH_SECONDS,
     ),
-    Trouble("clock", "the operator's clock jumps forward one hour and back", clock_put_forward, two_ranks_and_a_clock),
+    Outage("clock", "the operator's clock jumps forward one hour and back", clock_put_forward, two_ranks_and_a_clock),
 )

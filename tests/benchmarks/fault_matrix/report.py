@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.benchmarks.fault_matrix.cases import CASES, RANK, Case
-from tests.benchmarks.fault_matrix.outages import TROUBLES, Trouble
+from tests.benchmarks.fault_matrix.outages import OUTAGES, Outage
 
-ALL: tuple[Case | Trouble, ...] = (*CASES, *TROUBLES)
+ALL: tuple[Case | Outage, ...] = (*CASES, *OUTAGES)
 RUNNING_SECONDS = 10.0
 """The target time from the restart decision until the ranks are running."""
 NEXT_STEP_SECONDS = {"memory": 3.0, "s3": 5.0}
 """The target median time from a killed rank to the next step, by restore tier."""
-NAMED = 0.9
+MIN_ATTRIBUTION_RATE = 0.9
 """The minimum fraction of injections that must be attributed to the correct rank."""
 Record = dict[str, dict[str, Any]]
 """Maps each fault class to its injections and their commit, code hash, date and machine."""
@@ -25,7 +25,7 @@ class Injection:
 
     failure: str
     reason: str
-    hurt: int | None
+    target: int | None
     """The affected rank or slot, or None if no single one is at fault."""
     blamed: int | None = None
     """The rank or slot that the operator identified."""
@@ -48,71 +48,86 @@ def table(record: Record) -> str:
         "| fault | n | detection, p50 / p95 | correct attribution | reason | action | restart, p50 / p95"
         " | next step, p50 / p95 | restored from | max lost steps | wrong actions | target | commit |"
     )
-    rows = [row(case, injections(of), of["commit"]) for case in ALL if (of := record.get(case.name))]
+    rows = [row(case, injections(results), results["commit"]) for case in ALL if (results := record.get(case.name))]
     return "\n".join([head, "|" + " --- |" * 13, *rows])
 
 
-def injections(of: dict[str, Any]) -> list[Injection]:
-    return [Injection(**one) for one in of["injections"]]
+def injections(results: dict[str, Any]) -> list[Injection]:
+    return [Injection(**injection) for injection in results["injections"]]
 
 
-def row(case: Case | Trouble, taken: list[Injection], commit: str) -> str:
+def row(case: Case | Outage, samples: list[Injection], commit: str) -> str:
     restarts = is_restarted(case)
-    right = f"{sum(one.blamed == one.hurt for one in taken)} of {len(taken)}" if taken[0].hurt is not None else ""
+    right = (
+        f"{sum(injection.blamed == injection.target for injection in samples)} of {len(samples)}"
+        if samples[0].target is not None
+        else ""
+    )
     cells = (
-        f"`{case.name}`: {case.what}",
-        len(taken),
-        spread([one.detected for one in taken]) if restarts or case.told else "",
+        f"`{case.name}`: {case.description}",
+        len(samples),
+        format_percentiles([injection.detected for injection in samples]) if restarts or case.condition else "",
         right,
-        ", ".join(sorted({one.reason for one in taken} - {""})),
-        action(case, taken),
-        spread([one.running for one in taken]) if restarts else "",
-        spread([one.next_step for one in taken]) if restarts else "",
-        ", ".join(sorted({one.tier for one in taken})),
-        max(one.lost_steps for one in taken),
-        sum(one.wrong for one in taken),
-        missed(case, taken),
+        ", ".join(sorted({injection.reason for injection in samples} - {""})),
+        action(case, samples),
+        format_percentiles([injection.running for injection in samples]) if restarts else "",
+        format_percentiles([injection.next_step for injection in samples]) if restarts else "",
+        ", ".join(sorted({injection.tier for injection in samples})),
+        max(injection.lost_steps for injection in samples),
+        sum(injection.wrong for injection in samples),
+        describe_missed_targets(case, samples),
         commit,
     )
     return f"| {' | '.join(str(cell) for cell in cells)} |"
 
 
-def is_restarted(case: Case | Trouble) -> bool:
+def is_restarted(case: Case | Outage) -> bool:
     """Return whether the fault is expected to cause a restart."""
-    return isinstance(case, Case) and case.told is None
+    return isinstance(case, Case) and case.condition is None
 
 
-def action(case: Case | Trouble, taken: list[Injection]) -> str:
+def action(case: Case | Outage, samples: list[Injection]) -> str:
     if is_restarted(case):
-        return ", ".join(sorted({"pod replaced" if one.replaced else "ranks restarted in their pods" for one in taken}))
-    told = "reported, " if any(one.reason for one in taken) else ""
-    return told + ("restarted" if any(one.wrong for one in taken) else "nothing restarted")
+        return ", ".join(
+            sorted({"pod replaced" if injection.replaced else "ranks restarted in their pods" for injection in samples})
+        )
+    prefix = "reported, " if any(injection.reason for injection in samples) else ""
+    return prefix + ("restarted" if any(injection.wrong for injection in samples) else "nothing restarted")
 
 
-def missed(case: Case | Trouble, taken: list[Injection]) -> str:
+def describe_missed_targets(case: Case | Outage, samples: list[Injection]) -> str:
     """Describe the missed targets, or return "met" if there are none."""
-    named = sum(one.blamed == one.hurt for one in taken) / len(taken)
-    late = {f"correct attribution in {NAMED:.0%}": named < NAMED, "no wrong action": any(one.wrong for one in taken)}
-    if isinstance(case, Case) and case.told is None:
-        seen, running = p95([one.detected for one in taken]), p95([one.running for one in taken])
-        late[f"detection within {case.seen_within_seconds:g} s"] = seen > case.seen_within_seconds
+    named = sum(injection.blamed == injection.target for injection in samples) / len(samples)
+    late = {
+        f"correct attribution in {MIN_ATTRIBUTION_RATE:.0%}": named < MIN_ATTRIBUTION_RATE,
+        "no wrong action": any(injection.wrong for injection in samples),
+    }
+    if isinstance(case, Case) and case.condition is None:
+        seen, running = (
+            p95([injection.detected for injection in samples]),
+            p95([injection.running for injection in samples]),
+        )
+        late[f"detection within {case.detection_target_seconds:g} s"] = seen > case.detection_target_seconds
         late[f"restart within {RUNNING_SECONDS:g} s"] = running > RUNNING_SECONDS and not case.waits
         for tier, seconds in NEXT_STEP_SECONDS.items() if case.kills else ():
-            took = [one.next_step for one in taken if one.tier == tier]
+            took = [injection.next_step for injection in samples if injection.tier == tier]
             late[f"next step within {seconds:g} s from {tier}"] = bool(took) and statistics.median(took) > seconds
-    return "; ".join(f"missed: {what}" for what, is_late in late.items() if is_late) or "met"
+    return "; ".join(f"missed: {description}" for description, is_late in late.items() if is_late) or "met"
 
 
-def spread(taken: list[float]) -> str:
-    return f"{statistics.median(taken):.2f} / {p95(taken):.2f}"
+def format_percentiles(samples: list[float]) -> str:
+    return f"{statistics.median(samples):.2f} / {p95(samples):.2f}"
 
 
-def p95(taken: list[float]) -> float:
-    return sorted(taken)[math.ceil(0.95 * len(taken)) - 1]
+def p95(samples: list[float]) -> float:
+    return sorted(samples)[math.ceil(0.95 * len(samples)) - 1]
 
 
 def report(record: Record) -> str:
-    provenance = {of["commit"]: f"- {of['commit']} on {of['date']}: {of['machine']}" for of in record.values()}
+    provenance = {
+        results["commit"]: f"- {results['commit']} on {results['date']}: {results['machine']}"
+        for results in record.values()
+    }
     commits = "\n".join(provenance.values())
     return f"""# Fault injection results
 

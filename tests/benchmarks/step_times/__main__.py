@@ -23,13 +23,13 @@ from rich.progress import track
 from ciuic_api.training.spec import Training
 from tests.benchmarks.step_times.forked import call
 from tests.support import benchmark_report
-from tests.support.benchmark_report import commit, interval, machine
+from tests.support.benchmark_report import bootstrap_ratio, describe_machine, get_commit
 
 RANKS = 2
 ROUNDS = int(os.environ.get("ROUNDS", "40"))
 WARM_UP = 3
 TRAINING = "training.json"
-CONTENDERS = {
+LOOPS = {
     "this trainer": "ciuic",
     "DeepSpeed in a bare loop": "bare",
     "DeepSpeed with this trainer's settings": "tuned",
@@ -40,16 +40,16 @@ CONTENDERS = {
 
 
 @dataclass
-class Contender:
+class TrainingLoop:
     name: str
     folder: Path
     context: ForkServerContext
     stage: int = 0
-    held: int = 0
-    whole: int = 0
+    local_parameters: int = 0
+    total_parameters: int = 0
     losses: list[float] = field(default_factory=list)
     """The loss of each step, averaged over the ranks."""
-    _gates: list[Any] = field(default_factory=list)
+    _pipes: list[Any] = field(default_factory=list)
     _processes: list[ForkServerProcess] = field(default_factory=list)
 
     def start(self) -> None:
@@ -63,37 +63,41 @@ class Contender:
             ours, theirs = self.context.Pipe()
             process = self.context.Process(
                 target=call,
-                args=("run", CONTENDERS[self.name], environ, log, self.folder / TRAINING, theirs),
+                args=("run", LOOPS[self.name], environ, log, self.folder / TRAINING, theirs),
                 daemon=True,
             )
             process.start()
             theirs.close()
-            self._gates.append(ours)
+            self._pipes.append(ours)
             self._processes.append(process)
 
     def wait(self) -> None:
         """Wait until every rank has completed its step."""
         losses = []
-        for rank, gate in enumerate(self._gates):
-            while "loss" not in (said := self._hear(rank, gate)):
-                self.stage, self.held, self.whole = said["stage"], said["held"], said["whole"]
-            losses.append(said["loss"])
+        for rank, pipe in enumerate(self._pipes):
+            while "loss" not in (message := self._receive(rank, pipe)):
+                self.stage, self.local_parameters, self.total_parameters = (
+                    message["stage"],
+                    message["held"],
+                    message["whole"],
+                )
+            losses.append(message["loss"])
         self.losses.append(statistics.mean(losses))
 
-    def _hear(self, rank: int, gate: Any) -> Any:
+    def _receive(self, rank: int, pipe: Any) -> Any:
         try:
-            return gate.recv()
+            return pipe.recv()
         except EOFError:
             log = (self.folder / f"{self.name}-{rank}.log").read_text(errors="replace")
             raise SystemExit(f"{log[-3000:]}\n{self.name}: rank {rank} exited unexpectedly") from None
 
     def step(self) -> float:
         """Let the ranks run one step and return its duration in seconds."""
-        began = time.perf_counter()
-        for gate in self._gates:
-            gate.send("go")
+        started_at = time.perf_counter()
+        for pipe in self._pipes:
+            pipe.send("go")
         self.wait()
-        return time.perf_counter() - began
+        return time.perf_counter() - started_at
 
     def end(self) -> None:
         for process in self._processes:
@@ -101,20 +105,20 @@ class Contender:
             process.join()
 
 
-def section(training: Training, contenders: list[Contender], seconds: dict[str, list[float]], load: float) -> str:
-    first = contenders[0].name
+def section(training: Training, loops: list[TrainingLoop], seconds: dict[str, list[float]], load: float) -> str:
+    first = loops[0].name
     rows = []
-    for one in contenders:
-        mean, low, high = interval(seconds[one.name], [1.0] * ROUNDS)
-        times, less, more = interval(seconds[one.name], seconds[first])
-        beside = "1" if one.name == first else f"{times:.3f} ({less:.3f} to {more:.3f})"
-        rows.append(f"| {one.name} | {mean:.3f} ({low:.3f} to {high:.3f}) | {beside} | {one.losses[0]:.4f} |")
+    for loop in loops:
+        mean, low, high = bootstrap_ratio(seconds[loop.name], [1.0] * ROUNDS)
+        times, less, more = bootstrap_ratio(seconds[loop.name], seconds[first])
+        relative = "1" if loop.name == first else f"{times:.3f} ({less:.3f} to {more:.3f})"
+        rows.append(f"| {loop.name} | {mean:.3f} ({low:.3f} to {high:.3f}) | {relative} | {loop.losses[0]:.4f} |")
     table = "\n".join(rows)
-    whole, held = (round(number / 1e6) for number in (contenders[0].whole, contenders[0].held))
+    whole, held = (round(number / 1e6) for number in (loops[0].total_parameters, loops[0].local_parameters))
     batch = f"{training.micro_batch_size} samples of {training.get_sequence_length()} tokens per rank"
     return f"""## Step time compared with other training loops
 
-Measured with `make step-times` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()}.
+Measured with `make step-times` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}, on {describe_machine()}.
 The load average was {load:.1f}. Results are means of {ROUNDS} steps with 95% confidence intervals.
 Each loop trains a DeepSeek-V3 model with {whole} million parameters on {RANKS} single-threaded ranks over Gloo.
 It uses fp32, activation checkpointing and {batch}.
@@ -129,39 +133,39 @@ defaults unless noted.
 """
 
 
-def measure(folder: Path) -> str:
+def measure(directory: Path) -> str:
     os.environ |= {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
     os.environ["LOCAL_SIZE"] = str(RANKS)  # DeepSpeed would look for numactl in every step
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.benchmarks.step_times.contenders"])
-    preparing = context.Process(target=call, args=("prepare", folder / TRAINING))
+    preparing = context.Process(target=call, args=("prepare", directory / TRAINING))
     preparing.start()
     preparing.join()
-    training = Training.model_validate_json((folder / TRAINING).read_bytes())
-    contenders = [Contender(name, folder, context) for name in CONTENDERS]
-    seconds: dict[str, list[float]] = {name: [] for name in CONTENDERS}
+    training = Training.model_validate_json((directory / TRAINING).read_bytes())
+    loops = [TrainingLoop(name, directory, context) for name in LOOPS]
+    seconds: dict[str, list[float]] = {name: [] for name in LOOPS}
     try:
-        for one in contenders:  # Start sequentially to limit peak memory.
-            one.start()
-            one.wait()
-        if any(one.stage != 3 or one.held >= one.whole for one in contenders):
-            raise SystemExit(f"Not all loops use ZeRO-3: {contenders}")
+        for loop in loops:  # Start sequentially to limit peak memory.
+            loop.start()
+            loop.wait()
+        if any(loop.stage != 3 or loop.local_parameters >= loop.total_parameters for loop in loops):
+            raise SystemExit(f"Not all loops use ZeRO-3: {loops}")
         for number in track(range(-WARM_UP, ROUNDS), "rounds"):
-            for one in random.sample(contenders, len(contenders)):
-                taken = one.step()
+            for loop in random.sample(loops, len(loops)):
+                samples = loop.step()
                 if number >= 0:
-                    seconds[one.name].append(taken)
-        return section(training, contenders, seconds, os.getloadavg()[1])
+                    seconds[loop.name].append(samples)
+        return section(training, loops, seconds, os.getloadavg()[1])
     finally:
-        for one in contenders:
-            one.end()
+        for loop in loops:
+            loop.end()
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory(prefix="step-times-") as folder:
-        written = measure(Path(folder))
-    benchmark_report.write(written)
-    print(written)
+    with tempfile.TemporaryDirectory(prefix="step-times-") as directory:
+        markdown = measure(Path(directory))
+    benchmark_report.write(markdown)
+    print(markdown)
 
 
 if __name__ == "__main__":

@@ -51,13 +51,13 @@ MODEL = {
 }
 
 
-class Gate:
+class StepBarrier:
     """Blocks a rank after each step until the driver starts its next one."""
 
     def __init__(self, driver: Connection) -> None:
         self._driver = driver
 
-    def show(self, engine: Any) -> None:
+    def report_partitioning(self, engine: Any) -> None:
         """Send the ZeRO stage and parameter counts to the driver, which verifies the partitioning."""
         parameters = list(engine.module.parameters())
         held, whole = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
@@ -80,20 +80,20 @@ class Samples(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
     def __len__(self) -> int:
         return ENDLESS
 
-    def __getitem__(self, place: int) -> dict[str, torch.Tensor]:
-        tokens = torch.from_numpy(read_batch(self._split, self._order, place, 1))
+    def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
+        tokens = torch.from_numpy(read_batch(self._split, self._order, index, 1))
         inputs, targets = tokens[:, :-1], tokens[0, 1:]
-        places = compute_position_ids(inputs, self._end_token)  # The built-in trainer separates documents.
-        return {"input_ids": inputs[0], "position_ids": places[0], "labels": targets, "shift_labels": targets}
+        position_ids = compute_position_ids(inputs, self._end_token)  # The built-in trainer separates documents.
+        return {"input_ids": inputs[0], "position_ids": position_ids[0], "labels": targets, "shift_labels": targets}
 
 
 def prepare(file: Path) -> None:
     """Write the training configuration, the token shards and the shared initial weights."""
-    folder = file.parent
+    directory = file.parent
     fields: dict[str, Any] = {
         "steps": 10**6,
-        "model": {**MODEL, "pretrained": str(folder / "weights")},
-        "data": {"path": str(corpus.tokens(folder, MODEL["vocabSize"]))},
+        "model": {**MODEL, "pretrained": str(directory / "weights")},
+        "data": {"path": str(corpus.tokens(directory, MODEL["vocabSize"]))},
         "sequenceLength": 256,
         "microBatchSize": SAMPLES,
         "learningRate": {"peak": 1e-4},
@@ -103,46 +103,46 @@ def prepare(file: Path) -> None:
     torch.manual_seed(0)
     sizes = training.model.model_copy(update={"pretrained": None})
     config = build_transformers_config(sizes, training.get_sequence_length())
-    AutoModelForCausalLM.from_config(config).save_pretrained(folder / "weights")
+    AutoModelForCausalLM.from_config(config).save_pretrained(directory / "weights")
     file.write_text(json.dumps(training.to_json()))
 
 
-def ciuic(training: Training, file: Path, gate: Gate) -> None:
+def ciuic(training: Training, file: Path, barrier: StepBarrier) -> None:
     """Run the built-in trainer with a pause after each step."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build_engine, train_step = loop.build_engine, loop.Trainer.train_step
 
     def build(*arguments: Any) -> Any:
         engine = build_engine(*arguments)
-        gate.show(engine.wrapped)
+        barrier.report_partitioning(engine.wrapped)
         return engine
 
     def step_and_wait(trainer: Any) -> Any:
         result = train_step(trainer)
-        gate.wait(result.loss)
+        barrier.wait(result.loss)
         return result
 
     loop.build_engine, loop.Trainer.train_step = build, step_and_wait
     sys.exit(train([str(file)], os.environ))
 
 
-def bare(training: Training, file: Path, gate: Gate) -> None:
+def bare(training: Training, file: Path, barrier: StepBarrier) -> None:
     """Run a plain DeepSpeed loop with default settings."""
     settings = {**_settings(training), "train_micro_batch_size_per_gpu": SAMPLES}
-    _loop(training, gate, settings, fused=False)
+    _loop(training, barrier, settings, fused=False)
 
 
-def tuned(training: Training, file: Path, gate: Gate) -> None:
+def tuned(training: Training, file: Path, barrier: StepBarrier) -> None:
     """Run a plain DeepSpeed loop with the built-in trainer's settings and optimizer."""
     settings = engine_settings(training, torch.float32, Device(torch.device("cpu"), torch.cpu, "gloo"))
-    _loop(training, gate, {**settings, "managed_gradient_accumulation": True}, fused=True)
+    _loop(training, barrier, {**settings, "managed_gradient_accumulation": True}, fused=True)
 
 
-def _loop(training: Training, gate: Gate, settings: dict[str, Any], *, fused: bool) -> None:
+def _loop(training: Training, barrier: StepBarrier, settings: dict[str, Any], *, fused: bool) -> None:
     deepspeed.init_distributed("gloo")
     model = _model(training)
     engine, *_ = deepspeed.initialize(model=model, optimizer=_optimizer(model, training, fused), config=settings)
-    gate.show(engine)
+    barrier.report_partitioning(engine)
     samples = Samples(training)
     ranks = torch.distributed.get_world_size()
     sampler: Any = torch.utils.data.DistributedSampler(samples, ranks, torch.distributed.get_rank(), shuffle=False)
@@ -150,10 +150,10 @@ def _loop(training: Training, gate: Gate, settings: dict[str, Any], *, fused: bo
         loss = engine(**inputs).loss
         engine.backward(loss)
         engine.step()
-        gate.wait(loss.item())
+        barrier.wait(loss.item())
 
 
-def accelerate(training: Training, file: Path, gate: Gate) -> None:
+def accelerate(training: Training, file: Path, barrier: StepBarrier) -> None:
     settings = {**_settings(training), "train_micro_batch_size_per_gpu": SAMPLES}
     model = _model(training)
     accelerator = Accelerator(
@@ -162,24 +162,24 @@ def accelerate(training: Training, file: Path, gate: Gate) -> None:
     )
     loader = torch.utils.data.DataLoader(Samples(training), SAMPLES)
     engine, optimizer, loader = accelerator.prepare(model, _optimizer(model, training), loader)
-    gate.show(engine)
+    barrier.report_partitioning(engine)
     for inputs in loader:
         loss = engine(**inputs).loss
         accelerator.backward(loss)
         optimizer.step()
         optimizer.zero_grad()
-        gate.wait(loss.item())
+        barrier.wait(loss.item())
 
 
-def trainer(training: Training, file: Path, gate: Gate) -> None:
+def trainer(training: Training, file: Path, barrier: StepBarrier) -> None:
     """Run the Hugging Face Trainer."""
 
-    class Told(TrainerCallback):  # type: ignore[misc]
+    class BarrierCallback(TrainerCallback):  # type: ignore[misc]
         def on_train_begin(self, *_: Any, **__: Any) -> None:
-            gate.show(made.model_wrapped)
+            barrier.report_partitioning(hf_trainer.model_wrapped)
 
         def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **_: Any) -> None:
-            gate.wait(float(logs["loss"]))
+            barrier.wait(float(logs["loss"]))
 
     model = _model(training)
     os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
@@ -202,8 +202,8 @@ def trainer(training: Training, file: Path, gate: Gate) -> None:
         save_strategy="no",
         report_to="none",
     )
-    made = Trainer(model=model, args=arguments, train_dataset=Samples(training), callbacks=[Told()])
-    made.train()
+    hf_trainer = Trainer(model=model, args=arguments, train_dataset=Samples(training), callbacks=[BarrierCallback()])
+    hf_trainer.train()
 
 
 def _settings(training: Training) -> dict[str, Any]:
@@ -227,9 +227,9 @@ def _optimizer(model: Any, training: Training, fused: bool = False) -> torch.opt
     return torch.optim.AdamW(model.parameters(), RATE, BETAS, EPSILON, decay, fused=fused or None)
 
 
-def run(contender: str, environ: Mapping[str, str], log: Path, training: Path, driver: Connection) -> None:
+def run(loop_name: str, environ: Mapping[str, str], log: Path, training: Path, driver: Connection) -> None:
     descriptor = os.open(log, os.O_WRONLY | os.O_CREAT, 0o600)
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
     os.environ |= environ
-    globals()[contender](Training.model_validate_json(training.read_bytes()), training, Gate(driver))
+    globals()[loop_name](Training.model_validate_json(training.read_bytes()), training, StepBarrier(driver))

@@ -10,11 +10,11 @@ import pytest
 
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from tests.support.builders import agent_config
-from tests.support.fakes.hub import Hub
+from tests.support.fakes.hub import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, RANK_SCRIPT, AgentProcess
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.runs import new_run
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import GUARD_SECONDS
 
 
@@ -26,16 +26,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture
-def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", GUARD_SECONDS)  # the server can stall under load
-    gateway = Gateway(tmp_path / "s3")
+    gateway = S3Server(tmp_path / "s3")
     gateway.start()
     yield gateway
     gateway.stop()
 
 
 @pytest.fixture
-def credentials(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def credentials(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
@@ -43,13 +43,13 @@ def credentials(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def run(s3: Gateway, credentials: None) -> CheckpointRepository:
+def run(s3: S3Server, credentials: None) -> CheckpointRepository:
     return new_run(s3)
 
 
 @pytest.fixture
-async def hub() -> AsyncIterator[Hub]:
-    server = Hub(port=free_ports(1)[0])
+async def hub() -> AsyncIterator[FakeAgentServer]:
+    server = FakeAgentServer(port=free_ports(1)[0])
     await server.start()
     yield server
     await server.stop()
@@ -65,7 +65,7 @@ def prefork() -> bool:
 
 
 @pytest.fixture
-def new_agent(hub: Hub, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
+def new_agent(hub: FakeAgentServer, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
     """Provide a factory for agent processes. By default, the job has one pod with one rank."""
     agents: list[AgentProcess] = []
 

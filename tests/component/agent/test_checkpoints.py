@@ -15,9 +15,9 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
 from ciuic_operator.planner.checkpoints.selection import Selection, Verdict, select_checkpoint
 from tests.component.agent.conftest import NewAgent
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import AgentProcess, attempt_link, go, quiet, rank_command
-from tests.support.processes.s3_server import Gateway
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import AgentProcess, attempt_link, quiesce_directive, rank_command, start_directive
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 SLOTS = (0, 1)
@@ -27,10 +27,10 @@ SLOTS = (0, 1)
 class Job:
     """A job with one rank per slot, for which the test acts as the operator and controls the ranks through files."""
 
-    hub: Hub
+    hub: FakeAgentServer
     new_agent: NewAgent
     directory: Path
-    s3: Gateway | None = None
+    s3: S3Server | None = None
     slots: tuple[int, ...] = SLOTS
     lineage: tuple[Attempt, ...] = ()
     agents: tuple[AgentProcess, ...] = ()
@@ -62,7 +62,7 @@ class Job:
             draft.rename(self.get_control_file(slot))
 
     async def wait_for_report(self, slot: int, description: str, condition: Any) -> Report:
-        return await self.hub.told(self.agents[slot].incarnation, f"slot {slot}: {description}", condition)
+        return await self.hub.wait_for_report(self.agents[slot].incarnation, f"slot {slot}: {description}", condition)
 
     async def train_to(self, *steps: int) -> None:
         """Let each rank train to its step, and wait until it has a snapshot of that step."""
@@ -90,10 +90,10 @@ class Job:
 
         reports = {}
         for slot, agent in enumerate(self.agents):
-            directive = quiet(
+            directive = quiesce_directive(
                 attempt, slot, parent=parent, lineage=self.lineage, **self.get_extra_fields(attempt, slot)
             )
-            await self.hub.say(agent.incarnation, directive)
+            await self.hub.send_directive(agent.incarnation, directive)
         for slot in self.slots:
             reports[slot] = await self.wait_for_report(
                 slot, f"attempt {attempt} is quiesced", lambda r, s=slot: ready(r, s)
@@ -113,8 +113,10 @@ class Job:
         assert first is not None
         for slot, agent in enumerate(self.agents):
             extra = self.get_extra_fields(attempt, slot)
-            directive = go(attempt, first.rendezvous, slot, restore, tiers[slot], self.lineage, parent=parent, **extra)
-            await self.hub.say(agent.incarnation, directive)
+            directive = start_directive(
+                attempt, first.rendezvous, slot, restore, tiers[slot], self.lineage, parent=parent, **extra
+            )
+            await self.hub.send_directive(agent.incarnation, directive)
         step = restore.step if restore is not None else 0
         lines = [f"rank {slot} starts at step {step} of attempt {attempt}\n" for slot in self.slots]
         await eventually(
@@ -134,7 +136,9 @@ def _to_status_link(link: Attempt) -> LineageLink:
     return LineageLink(attempt=link.attempt, parent=link.parent, restored=restored)
 
 
-async def test_shards_of_different_attempts_are_not_combined(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_shards_of_different_attempts_are_not_combined(
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     """One pod has step 16 from attempt 2 and the other from attempt 3, which does not make a checkpoint."""
     job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.start_pods()
@@ -160,7 +164,9 @@ async def test_shards_of_different_attempts_are_not_combined(hub: Hub, new_agent
     assert all(agent.in_memory(slot)[0] == CheckpointId(17, 4) for slot, agent in enumerate(job.agents))
 
 
-async def test_snapshots_are_reported_during_verification(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_snapshots_are_reported_during_verification(
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     """The operator could delete a pod that appears to hold no snapshots."""
     job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.start_pods()
@@ -174,7 +180,7 @@ async def test_snapshots_are_reported_during_verification(hub: Hub, new_agent: N
 
 
 async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     """The agent has no pending upload, but waits briefly for the operator to request one."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"memory_every_steps": 1, "checkpoint_every_steps": 100})
@@ -189,7 +195,9 @@ async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
     drained.process.terminate()
     await job.wait_for_report(1, "the pod is terminating", lambda r: r.terminating)
     for slot, agent in enumerate(job.agents):
-        await hub.say(agent.incarnation, quiet(2, slot, parent=1, lineage=job.lineage, save=CheckpointId(3, 1)))
+        await hub.send_directive(
+            agent.incarnation, quiesce_directive(2, slot, parent=1, lineage=job.lineage, save=CheckpointId(3, 1))
+        )
     await eventually("step 3 is committed", lambda: "manifests/3.a1.json" in s3.objects())
     assert await eventually(
         "the agent exits", lambda: drained.process is not None and drained.process.poll() is not None
@@ -198,7 +206,7 @@ async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
 
 @pytest.mark.parametrize("shards", [1, 2])
 async def test_shards_without_a_manifest_are_not_restored(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, shards: int
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, shards: int
 ) -> None:
     """The previous checkpoint is restored from S3, because all snapshots are lost too."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
@@ -230,7 +238,9 @@ async def test_shards_without_a_manifest_are_not_restored(
     assert "manifests/4.a1.json" not in s3.objects()
 
 
-async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path) -> None:
+async def test_a_spare_takes_the_slot_of_a_lost_pod(
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+) -> None:
     """The spare replaces slot 0, which must also scan the run. It adopts the attempt before it gets the slot."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
     job.start_pods()
@@ -240,22 +250,22 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgen
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())
 
     first, spare = job.agents[0], job.start_agent(7)
-    spare_directive = quiet(1, SPARE, claim=False)
-    await hub.say(7, spare_directive)
-    await hub.told(7, "the preflight checks pass", lambda r: r.attempt == 1 and r.preflight is not None)
+    spare_directive = quiesce_directive(1, SPARE, claim=False)
+    await hub.send_directive(7, spare_directive)
+    await hub.wait_for_report(7, "the preflight checks pass", lambda r: r.attempt == 1 and r.preflight is not None)
     first.kill()
-    await hub.say(7, quiet(2, SPARE, claim=False))
-    ready = await hub.told(7, "attempt 2 is quiesced", lambda r: r.attempt == 2 and r.preflight is not None)
+    await hub.send_directive(7, quiesce_directive(2, SPARE, claim=False))
+    ready = await hub.wait_for_report(7, "attempt 2 is quiesced", lambda r: r.attempt == 2 and r.preflight is not None)
     assert ready.run is None and ready.local_checkpoints == ()
     job.agents = (spare, *job.agents[1:])
     choice = await job.quiesce(2)
-    await hub.say(7, spare_directive)  # a delayed directive from before the promotion
+    await hub.send_directive(7, spare_directive)  # a delayed directive from before the promotion
     assert choice.checkpoint == CheckpointId(2, 1), choice
     await job.start_attempt(2, choice.checkpoint, tiers=("s3", "s3"))
-    await spare.says("this pod is a spare and is waiting for a slot\n")
-    await spare.says("slot 0 of 2\n")
+    await spare.wait_for_log("this pod is a spare and is waiting for a slot\n")
+    await spare.wait_for_log("slot 0 of 2\n")
 
 
-def list_uploaded_ranks(s3: Gateway) -> list[int]:
+def list_uploaded_ranks(s3: S3Server) -> list[int]:
     """Return the ranks whose shard and shard record for checkpoint 4.a1 are in S3."""
     return [rank for rank in SLOTS if f"steps/4.a1/rank-{rank:05d}.json" in s3.objects()]

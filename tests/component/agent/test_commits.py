@@ -9,23 +9,23 @@ from ciuic_api.wire.messages import Owner
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store, StoreUnreachableError, WriteConflictError
 from tests.support.processes.agents import attempt_link
-from tests.support.processes.runs import FIRST, file, look, new_run, owner, put, save
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.runs import FIRST, file, new_run, owner, put, save, scan_run
+from tests.support.processes.s3_server import S3Server
 
 
-def test_checkpoint_is_visible_only_after_commit(s3: Gateway, run: CheckpointRepository) -> None:
+def test_checkpoint_is_visible_only_after_commit(s3: S3Server, run: CheckpointRepository) -> None:
     old = save(run, 10, FIRST)
     new = CheckpointId(20, 1)
     put(run, new, 0)
     assert run.commit(new, (FIRST,)) == [1]
     put(run, new, 1)
-    assert look(s3, run).manifests == (old,)  # as after a crash between the last shard and the manifest
+    assert scan_run(s3, run).manifests == (old,)  # as after a crash between the last shard and the manifest
     assert run.commit(new, (FIRST,)) == []
-    assert look(s3, run).manifests == (new, old)
+    assert scan_run(s3, run).manifests == (new, old)
     assert run.commit(new, (FIRST,)) == []  # a retry, as after a lost response
 
 
-def test_shard_without_a_record_counts_as_missing(s3: Gateway, run: CheckpointRepository) -> None:
+def test_shard_without_a_record_counts_as_missing(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = CheckpointId(10, 1)
     put(run, checkpoint, 0)
     put(run, checkpoint, 1)
@@ -33,7 +33,7 @@ def test_shard_without_a_record_counts_as_missing(s3: Gateway, run: CheckpointRe
     assert run.commit(checkpoint, (FIRST,)) == [1]
 
 
-def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: Gateway, run: CheckpointRepository) -> None:
+def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: S3Server, run: CheckpointRepository) -> None:
     save(run, 10, attempt_link(1))
     other = new_run(s3)
     checkpoint = CheckpointId(20, 1)
@@ -41,27 +41,27 @@ def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: Gatewa
     put(other, checkpoint, 1)
     with pytest.raises(WriteConflictError):
         other.commit(checkpoint, (attempt_link(1, parent=0, restored=CheckpointId(5, 0)),))
-    assert look(s3, run).manifests == (CheckpointId(10, 1),)
+    assert scan_run(s3, run).manifests == (CheckpointId(10, 1),)
 
 
-def test_existing_manifest_is_not_overwritten(s3: Gateway, run: CheckpointRepository) -> None:
+def test_existing_manifest_is_not_overwritten(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(WriteConflictError):
-        new_run(s3, contract="another").commit(checkpoint, (FIRST,))
+        new_run(s3, compatibility_key="another").commit(checkpoint, (FIRST,))
 
 
-def test_ancestors_without_checkpoints_are_recorded(s3: Gateway, run: CheckpointRepository) -> None:
+def test_ancestors_without_checkpoints_are_recorded(s3: S3Server, run: CheckpointRepository) -> None:
     """Attempt 2 has no checkpoint, but only its record shows that attempt 3 descends from attempt 1."""
     base = save(run, 10, FIRST)
     second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
     newest = save(run, 20, third, lineage=(FIRST, second))
     assert run.list_attempts() == [FIRST, second, third]
     file(s3, "manifests/20.a3.json").unlink()
-    assert look(s3, new_run(s3), attempt=0).manifests == (base,)
+    assert scan_run(s3, new_run(s3), attempt=0).manifests == (base,)
     assert newest.attempt == 3
 
 
-def test_commit_accepts_a_compacted_lineage(s3: Gateway, run: CheckpointRepository) -> None:
+def test_commit_accepts_a_compacted_lineage(s3: S3Server, run: CheckpointRepository) -> None:
     """The operator merges the oldest lineage links if many attempts have run since the last commit."""
     base = save(run, 10, FIRST)
     second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
@@ -99,7 +99,7 @@ def test_claim_is_retryable_after_a_write_conflict(run: CheckpointRepository, mo
 
 
 @pytest.mark.parametrize("before", [None, "dead"])
-def test_exactly_one_concurrent_claim_succeeds(s3: Gateway, run: CheckpointRepository, before: str | None) -> None:
+def test_exactly_one_concurrent_claim_succeeds(s3: S3Server, run: CheckpointRepository, before: str | None) -> None:
     if before is not None:
         run.claim(owner(1, before), "")
     stores = [new_run(s3) for _ in range(6)]

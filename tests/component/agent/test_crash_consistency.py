@@ -29,9 +29,9 @@ from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.support.builders import agent_config
-from tests.support.processes.agents import attempt_link, quiet
+from tests.support.processes.agents import attempt_link, quiesce_directive
 from tests.support.processes.runs import owner
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 SLOTS = (0, 1)
 FIRST = attempt_link(1)
@@ -105,7 +105,7 @@ class Pods:
         for slot in slots:
             run = self.open_repository()
             scanner = RunScanner(CONFIG, "boot", run)
-            scanner.directive = quiet(2, slot)
+            scanner.directive = quiesce_directive(2, slot)
             agent = Uploader(
                 repository=run,
                 world_size=len(SLOTS),
@@ -138,7 +138,7 @@ def content(checkpoint: CheckpointId, rank: int) -> bytes:
 
 
 @pytest.fixture
-def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], Pods]]:
+def new_pods(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], Pods]]:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
@@ -172,7 +172,7 @@ def find_restorable(run: CheckpointRepository, known_attempts: Sequence[Attempt]
     return filter_by_lineage(run.list_checkpoints(), attempts[-1].attempt, attempts)[0]
 
 
-def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str], Pods], s3: Gateway) -> None:
+def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str], Pods], s3: S3Server) -> None:
     pods = new_pods("whole")
     pods.store.budget = budget = RequestBudget()
     pods.train()

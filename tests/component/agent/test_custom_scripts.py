@@ -16,9 +16,9 @@ from ciuic_trainer.checkpointing.shard_format import parse_shard
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support import ROOT, WORKLOADS
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import AgentProcess, attempt_link, go
-from tests.support.processes.s3_server import Gateway
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import AgentProcess, attempt_link, start_directive
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 EXAMPLES = ROOT / "deploy/examples"
@@ -54,7 +54,7 @@ def prefork() -> bool:
 
 
 def start_pod(
-    new_agent: NewAgent, s3: Gateway, command: Sequence[str], every_steps: int, ranks: int = 2
+    new_agent: NewAgent, s3: S3Server, command: Sequence[str], every_steps: int, ranks: int = 2
 ) -> AgentProcess:
     return new_agent(
         incarnation=ranks,
@@ -66,19 +66,21 @@ def start_pod(
     )
 
 
-async def start(hub: Hub, agent: AgentProcess, attempt: int, restore: CheckpointId | None = None) -> None:
+async def start(hub: FakeAgentServer, agent: AgentProcess, attempt: int, restore: CheckpointId | None = None) -> None:
     parent = restore.attempt if restore is not None else None
     lineage = (attempt_link(1),) if parent else ()
     ready = await quiesce(hub, agent, attempt, parent=parent, lineage=lineage)
     lineage = (*lineage, attempt_link(attempt, parent, restore))
-    await hub.say(agent.incarnation, go(attempt, ready.rendezvous, restore=restore, lineage=lineage, parent=parent))
+    await hub.send_directive(
+        agent.incarnation, start_directive(attempt, ready.rendezvous, restore=restore, lineage=lineage, parent=parent)
+    )
 
 
-async def wait_for_exit(hub: Hub, agent: AgentProcess, attempt: int) -> Report:
+async def wait_for_exit(hub: FakeAgentServer, agent: AgentProcess, attempt: int) -> Report:
     def is_finished(report: Report) -> bool:
         return (report.attempt, report.state) == (attempt, AgentState.EXITED) and report.uploads_done
 
-    return await hub.told(agent.incarnation, f"the end of attempt {attempt}", is_finished)
+    return await hub.wait_for_report(agent.incarnation, f"the end of attempt {attempt}", is_finished)
 
 
 def get_exit_codes(report: Report) -> list[int | None]:
@@ -98,7 +100,7 @@ def read_training_state(agent: AgentProcess, checkpoint: CheckpointId) -> list[b
 
 @pytest.mark.parametrize("example", ["accelerate", "hf-trainer"])
 async def test_resumed_example_matches_an_uninterrupted_run(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, example: str
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, example: str
 ) -> None:
     script = tmp_path / "train.py"
     script.write_text(next(yaml.safe_load_all((EXAMPLES / f"{example}.yaml").read_text()))["data"]["train.py"])
@@ -107,7 +109,7 @@ async def test_resumed_example_matches_an_uninterrupted_run(
     report = await wait_for_exit(hub, agent, 1)
     assert get_exit_codes(report) == [0, 0] and [rank.step for rank in report.ranks] == [6, 6], agent.log
     assert report.metrics is not None and report.metrics.loss is not None and float(report.metrics.loss) < 5.5
-    await agent.says("ZeRO stage 3: this rank holds")
+    await agent.wait_for_log("ZeRO stage 3: this rank holds")
     assert "started by exec" not in agent.log
     local_count, total_count = map(
         int, re.findall(r"ZeRO stage 3: this rank holds (\d+) of (\d+) parameters", agent.log)[0]
@@ -122,7 +124,7 @@ async def test_resumed_example_matches_an_uninterrupted_run(
 
 
 async def test_plain_pytorch_script_stops_on_sigterm_and_resumes_at_another_world_size(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     script = tmp_path / "train.py"
     script.write_text(PLAIN)

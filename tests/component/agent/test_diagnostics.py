@@ -24,9 +24,9 @@ from ciuic_trainer.agent.diagnostics.recorder import MAX_LOCAL_FILES, Diagnostic
 from ciuic_trainer.agent.ranks.group import RankInfo
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, start_ranks
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import go, rank_command
-from tests.support.processes.s3_server import Gateway
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import rank_command, start_directive
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 
@@ -35,9 +35,9 @@ def prefork() -> bool:
     return True
 
 
-async def request_diagnostics(hub: Hub, running: Report, number: int = 1) -> Diagnostics:
-    await hub.say(0, go(running.attempt, running.rendezvous, diagnostics_request_id=number))
-    report = await hub.told(
+async def request_diagnostics(hub: FakeAgentServer, running: Report, number: int = 1) -> Diagnostics:
+    await hub.send_directive(0, start_directive(running.attempt, running.rendezvous, diagnostics_request_id=number))
+    report = await hub.wait_for_report(
         0, "the diagnostics", lambda r: r.diagnostics is not None and r.diagnostics.request_id == number
     )
     assert report.diagnostics is not None
@@ -58,7 +58,7 @@ def get_innermost_function(stack: Stack) -> str:
     ],
 )
 async def test_stack_shows_where_a_rank_is_stalled(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path, how: str, function: str, state: str, busy: bool
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, how: str, function: str, state: str, busy: bool
 ) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
@@ -71,7 +71,7 @@ async def test_stack_shows_where_a_rank_is_stalled(
     assert len(agent.ranks()) == 1, "the rank survives the inspection"
 
 
-async def test_stack_of_a_stopped_rank_is_readable(hub: Hub, new_agent: NewAgent) -> None:
+async def test_stack_of_a_stopped_rank_is_readable(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     running = await start_ranks(hub, agent)
     await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
@@ -80,11 +80,13 @@ async def test_stack_of_a_stopped_rank_is_readable(hub: Hub, new_agent: NewAgent
     assert (stack.process_state, get_innermost_function(stack)) == ("T", "forever")
 
 
-async def test_rank_is_inspected_instead_of_its_wrapper_shell(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_rank_is_inspected_instead_of_its_wrapper_shell(
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     """The process that writes the progress record is the one to inspect."""
     agent = new_agent(command=("sh", "-c", f"{shlex.join(rank_command('train', tmp_path / 'until'))}; exit $?"))
     await start_ranks(hub, agent)
-    running = await hub.told(
+    running = await hub.wait_for_report(
         0, "the rank is training", lambda report: bool(report.ranks) and report.ranks[0].phase == "step"
     )
     os.kill(agent.ranks()[-1], signal.SIGSTOP)
@@ -230,7 +232,7 @@ def test_unreadable_processes_do_not_exceed_the_diagnostics_timeout(
     assert {stack.cpu_share for stack in summaries} == {0.5}
 
 
-async def test_non_python_rank_has_an_empty_stack(hub: Hub, new_agent: NewAgent) -> None:
+async def test_non_python_rank_has_an_empty_stack(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=("sh", "-c", "sleep 600"))
     running = await start_ranks(hub, agent)
     (stack,) = (await request_diagnostics(hub, running)).stacks
@@ -238,11 +240,15 @@ async def test_non_python_rank_has_an_empty_stack(hub: Hub, new_agent: NewAgent)
     assert agent.ranks() != []
 
 
-async def test_diagnostics_are_collected_once_per_request(hub: Hub, new_agent: NewAgent, s3: Gateway) -> None:
+async def test_diagnostics_are_collected_once_per_request(
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server
+) -> None:
     agent = new_agent(command=rank_command("sleep"), store=s3.config("runs/tiny"), environment=s3.environment())
     running = await start_ranks(hub, agent)
     await request_diagnostics(hub, running)
-    await hub.told(0, "the diagnostics are uploaded", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
+    await hub.wait_for_report(
+        0, "the diagnostics are uploaded", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
+    )
     (stored,) = s3.bucket_path.rglob("evidence/**/*.json")
     written = stored.stat().st_mtime_ns
     await request_diagnostics(hub, running)
@@ -250,15 +256,19 @@ async def test_diagnostics_are_collected_once_per_request(hub: Hub, new_agent: N
     assert stored.stat().st_mtime_ns == written
 
 
-async def test_failure_diagnostics_are_uploaded(hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path) -> None:
+async def test_failure_diagnostics_are_uploaded(
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+) -> None:
     trigger = tmp_path / "crash"
     lines = [*(f"step {step}" for step in range(1, 300)), "KeyError: 'x'"]
     command = rank_command("crash-on", trigger, *lines)
     agent = new_agent(command=command, store=s3.config("runs/tiny"), environment=s3.environment())
     await start_ranks(hub, agent)
     trigger.touch()
-    await hub.told(0, "the rank exits", has_exited)
-    report = await hub.told(0, "the diagnostics URI", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
+    await hub.wait_for_report(0, "the rank exits", has_exited)
+    report = await hub.wait_for_report(
+        0, "the diagnostics URI", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
+    )
     assert report.diagnostics is not None
     assert report.diagnostics.uri == f"s3://{s3.bucket}/runs/tiny/evidence/a1/slot-00000.json"
     stored: dict[str, Any] = json.loads((s3.bucket_path / "runs/tiny/evidence/a1/slot-00000.json").read_text())
@@ -270,7 +280,7 @@ async def test_failure_diagnostics_are_uploaded(hub: Hub, new_agent: NewAgent, s
 
 
 async def test_diagnostics_are_available_in_the_pod_without_a_store(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """`kubectl deepseek diagnostics` reads the attempt's newest file from the pod."""
     trigger = tmp_path / "crash"

@@ -16,8 +16,8 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_diagnostics import get_innermost_function, request_diagnostics
 from tests.component.agent.test_hangs import SCRIPT
 from tests.component.agent.test_ranks import has_exited, quiesce, start_ranks
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import AgentProcess, go, rank_command
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import AgentProcess, rank_command, start_directive
 from tests.support.waiting import eventually
 
 EXIT_CODES = {Chaos.KILL: -9, Chaos.SEGFAULT: -11, Chaos.EXIT: 1, Chaos.ERROR: 1}
@@ -46,11 +46,11 @@ def inject_fault(agent: AgentProcess, fault: Chaos, rank: int = 0) -> subprocess
     return subprocess.run(command, env=environment, capture_output=True, text=True)
 
 
-async def wait_for_exit(hub: Hub, attempt: int) -> Report:
-    return await hub.told(0, "the ranks exit", lambda r: r.attempt == attempt and has_exited(r))
+async def wait_for_exit(hub: FakeAgentServer, attempt: int) -> Report:
+    return await hub.wait_for_report(0, "the ranks exit", lambda r: r.attempt == attempt and has_exited(r))
 
 
-async def test_crash_faults_give_the_expected_exit_code(hub: Hub, new_agent: NewAgent) -> None:
+async def test_crash_faults_give_the_expected_exit_code(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (fault, code) in enumerate(EXIT_CODES.items(), start=1):
         await start_ranks(hub, agent, attempt)
@@ -58,14 +58,14 @@ async def test_crash_faults_give_the_expected_exit_code(hub: Hub, new_agent: New
         assert inject_fault(agent, fault).stdout == f"process {pid}\n"
         report = await wait_for_exit(hub, attempt)
         assert [rank.exit_code for rank in report.ranks] == [code], fault
-    await agent.says("ChaosError: fault injected by kubectl deepseek chaos")
+    await agent.wait_for_log("ChaosError: fault injected by kubectl deepseek chaos")
 
 
 def is_stalled_in(pid: int, function: str) -> bool:
     return function in str(stacks.read_stacks(pid))
 
 
-async def test_hang_faults_stall_in_the_expected_function(hub: Hub, new_agent: NewAgent) -> None:
+async def test_hang_faults_stall_in_the_expected_function(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (fault, function) in enumerate(STALL_FUNCTIONS.items(), start=1):
         running = await start_ranks(hub, agent, attempt)
@@ -76,11 +76,11 @@ async def test_hang_faults_stall_in_the_expected_function(hub: Hub, new_agent: N
         assert [get_innermost_function(stack) for stack in diagnostics.stacks] == [function]
 
 
-async def test_mismatched_collective_is_attributed_to_its_rank(hub: Hub, new_agent: NewAgent) -> None:
+async def test_mismatched_collective_is_attributed_to_its_rank(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=(sys.executable, str(SCRIPT), "well", "gloo"), ranks_per_node=3, chaos=True)
     ready = await quiesce(hub, agent, 1)
-    await hub.say(0, go(1, ready.rendezvous))
-    await hub.told(0, "steps", lambda r: len(r.ranks) == 3 and all(s.step >= 3 for s in r.ranks))
+    await hub.send_directive(0, start_directive(1, ready.rendezvous))
+    await hub.wait_for_report(0, "steps", lambda r: len(r.ranks) == 3 and all(s.step >= 3 for s in r.ranks))
     assert inject_fault(agent, Chaos.COLLECTIVE, rank=1).returncode == 0
 
     def is_stalled(newest: Report) -> bool:
@@ -88,7 +88,7 @@ async def test_mismatched_collective_is_attributed_to_its_rank(hub: Hub, new_age
         steps = {tuple(state.step for state in report.ranks) for report in hub.reports[0][-3:]}
         return len(steps) == 1 and all(state.stalled_seconds > 1.0 for state in newest.ranks)
 
-    running = await hub.told(0, "all ranks stall", is_stalled)
+    running = await hub.wait_for_report(0, "all ranks stall", is_stalled)
     diagnostics = await request_diagnostics(hub, running)
     verdict = hang_attribution.find_suspect(
         diagnostics.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
@@ -96,7 +96,7 @@ async def test_mismatched_collective_is_attributed_to_its_rank(hub: Hub, new_age
     assert verdict is not None and (verdict.rank, verdict.location.rpartition(" ")[2]) == (1, "barrier")
 
 
-async def test_injection_requires_permission_and_a_running_rank(hub: Hub, new_agent: NewAgent) -> None:
+async def test_injection_requires_permission_and_a_running_rank(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     await start_ranks(hub, agent)
     refused = inject_fault(agent, Chaos.KILL)
@@ -112,7 +112,7 @@ async def test_injection_requires_permission_and_a_running_rank(hub: Hub, new_ag
     assert len(agent.ranks()) == 1
 
 
-async def test_exec_started_rank_supports_only_signal_faults(hub: Hub, new_agent: NewAgent) -> None:
+async def test_exec_started_rank_supports_only_signal_faults(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=("sleep", "60"), chaos=True)
     await start_ranks(hub, agent)
     assert inject_fault(agent, Chaos.LOOP).stderr == (

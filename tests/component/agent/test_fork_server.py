@@ -10,8 +10,8 @@ import pytest
 from ciuic_api.wire.messages import AgentState
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import name_of, rank_command
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import get_process_name, rank_command
 from tests.support.waiting import eventually
 
 
@@ -32,7 +32,9 @@ def prepend_python_path(directory: Path) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join([str(directory), os.environ["PYTHONPATH"]])}
 
 
-async def test_forked_ranks_draw_different_random_numbers(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_forked_ranks_draw_different_random_numbers(
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     drawn = []
     for attempt in (1, 2):
         output_file = tmp_path / "seen.json"
@@ -46,7 +48,7 @@ async def test_forked_ranks_draw_different_random_numbers(hub: Hub, new_agent: N
     assert drawn[0][1] != drawn[1][1]
 
 
-async def test_dead_fork_server_is_replaced_without_affecting_ranks(hub: Hub, new_agent: NewAgent) -> None:
+async def test_dead_fork_server_is_replaced_without_affecting_ranks(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     await start_ranks(hub, agent)
     ranks, server = agent.ranks(), agent.fork_server()
@@ -56,18 +58,18 @@ async def test_dead_fork_server_is_replaced_without_affecting_ranks(hub: Hub, ne
     assert hub.reports[0][-1].state is AgentState.RUNNING
     await start_ranks(hub, agent, attempt=2)
     assert agent.fork_server() != server
-    assert [name_of(pid) for pid in agent.ranks()] == ["rank-00000"]
+    assert [get_process_name(pid) for pid in agent.ranks()] == ["rank-00000"]
 
 
-async def test_unresponsive_fork_server_falls_back_to_exec(hub: Hub, new_agent: NewAgent) -> None:
+async def test_unresponsive_fork_server_falls_back_to_exec(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     """A delayed fork must not start a duplicate rank."""
     agent = new_agent(command=rank_command("sleep"))
     await start_ranks(hub, agent)
     os.kill(agent.fork_server(), signal.SIGSTOP)
     await start_ranks(hub, agent, attempt=2)
-    await agent.says("rank 0 is started by exec: the fork server did not respond")
+    await agent.wait_for_log("rank 0 is started by exec: the fork server did not respond")
     assert len(agent.ranks()) == 1
-    assert name_of(agent.ranks()[0]).startswith("python")
+    assert get_process_name(agent.ranks()[0]).startswith("python")
 
 
 @pytest.mark.parametrize(
@@ -85,7 +87,7 @@ async def test_unresponsive_fork_server_falls_back_to_exec(hub: Hub, new_agent: 
     ],
 )
 async def test_fork_unsafe_import_falls_back_to_exec(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path, package: Path, imported: str, obstacle: str
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path, imported: str, obstacle: str
 ) -> None:
     (package / "accelerate" / "__init__.py").write_text(imported)
     script = tmp_path / "own.py"
@@ -93,23 +95,25 @@ async def test_fork_unsafe_import_falls_back_to_exec(
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
     await start_ranks(hub, agent)
     await eventually("the rank runs", lambda: "[rank 0] runs" in agent.log)
-    await agent.says(f"rank 0 is started by exec: the fork server {obstacle}")
+    await agent.wait_for_log(f"rank 0 is started by exec: the fork server {obstacle}")
 
 
 async def test_import_error_is_reported_as_a_rank_failure(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path, package: Path
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
 ) -> None:
     (package / "accelerate" / "__init__.py").write_text("raise ImportError('no such device')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate\n")
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
     await request_start(hub, agent)
-    report = await hub.told(0, "the rank exits", has_exited)
+    report = await hub.wait_for_report(0, "the rank exits", has_exited)
     assert report.failure is not None
     assert report.failure.cause == "ImportError: no such device"
 
 
-async def test_exit_handlers_can_pickle_script_classes(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_exit_handlers_can_pickle_script_classes(
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     """A script may save its final checkpoint in an exit handler."""
     script, saved = tmp_path / "train.py", tmp_path / "saved"
     script.write_text(
@@ -117,12 +121,12 @@ async def test_exit_handlers_can_pickle_script_classes(hub: Hub, new_agent: NewA
         f"atexit.register(lambda: pathlib.Path({str(saved)!r}).write_bytes(pickle.dumps(Config())))\n"
     )
     await request_start(hub, new_agent(command=("python", str(script))))
-    report = await hub.told(0, "the rank exits", has_exited)
+    report = await hub.wait_for_report(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == 0 and b"Config" in saved.read_bytes()
 
 
 async def test_forked_script_supports_symlinks_chdir_and_excepthook(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """Exit code 7 shows that the script's exception hook has run."""
     repository = tmp_path / "repository"
@@ -134,30 +138,30 @@ async def test_forked_script_supports_symlinks_chdir_and_excepthook(
     )
     (tmp_path / "linked.py").symlink_to(repository / "train.py")
     await request_start(hub, new_agent(command=("python", str(tmp_path / "linked.py"))))
-    report = await hub.told(0, "the rank exits", has_exited)
+    report = await hub.wait_for_report(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == 7, report.failure
 
 
 async def test_a_script_that_was_edited_does_not_get_stale_imports(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path, package: Path
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
 ) -> None:
     (package / "accelerate" / "__init__.py").write_text("import os\nmode = os.getenv('MODE')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate, signal\nprint('mode', accelerate.mode)\nsignal.pause()\n")
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
     await start_ranks(hub, agent)
-    await agent.says("[rank 0] mode None")
+    await agent.wait_for_log("[rank 0] mode None")
     script.write_text("import os\nos.environ['MODE'] = 'edited'\n" + script.read_text())
     await start_ranks(hub, agent, attempt=2)
-    await agent.says("[rank 0] mode edited")
+    await agent.wait_for_log("[rank 0] mode edited")
 
 
-async def test_a_traceback_begins_with_the_script(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_a_traceback_begins_with_the_script(hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path) -> None:
     script = tmp_path / "own.py"
     script.write_text("import numpy\n\ndef deep():\n    raise KeyError('x')\n\ndeep()\n")
     agent = new_agent(command=("python", str(script), "--flag"))
     await request_start(hub, agent)
-    report = await hub.told(0, "the rank exits", has_exited)
+    report = await hub.wait_for_report(0, "the rank exits", has_exited)
     assert report.failure is not None
     assert report.failure.exit_code == 1
     frames = [line for line in agent.log.splitlines() if "  File " in line]
@@ -165,7 +169,7 @@ async def test_a_traceback_begins_with_the_script(hub: Hub, new_agent: NewAgent,
 
 
 async def test_preloaded_objects_are_finalized_at_exit(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path, package: Path
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
 ) -> None:
     """Otherwise bindings such as Triton's print leak warnings that hide the rank's last log line."""
     (package / "accelerate" / "__init__.py").write_text(
@@ -176,6 +180,6 @@ async def test_preloaded_objects_are_finalized_at_exit(
     script.write_text("import accelerate\n")
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
     await request_start(hub, agent)
-    await hub.told(0, "the rank exits", has_exited)
+    await hub.wait_for_report(0, "the rank exits", has_exited)
     assert "started by exec" not in agent.log
-    await agent.says("[rank 0] finalized")
+    await agent.wait_for_log("[rank 0] finalized")

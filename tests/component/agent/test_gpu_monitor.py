@@ -9,7 +9,7 @@ from ciuic_api.wire.messages import GpuFault, Report
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce, start_ranks
 from tests.support import FAKES, c_library
-from tests.support.fakes.hub import Hub
+from tests.support.fakes.hub import FakeAgentServer
 from tests.support.processes.agents import rank_command
 from tests.support.waiting import eventually
 
@@ -28,15 +28,15 @@ def install_driver(directory: Path) -> None:
 def set_driver_state(driver: Path, *lines: str) -> dict[str, str]:
     """Set the fake driver's state, one line per GPU, and return the environment that loads the driver."""
     recording = driver / "recording"
-    c_library.answers(recording, "\n".join(lines))
+    c_library.set_response(recording, "\n".join(lines))
     return {"LD_LIBRARY_PATH": str(driver), "NVML_RECORDING": str(recording)}
 
 
-async def wait_for_faults(hub: Hub, *faults: GpuFault) -> Report:
-    return await hub.told(0, f"{faults}", lambda report: report.gpu_faults == faults)
+async def wait_for_faults(hub: FakeAgentServer, *faults: GpuFault) -> Report:
+    return await hub.wait_for_report(0, f"{faults}", lambda report: report.gpu_faults == faults)
 
 
-async def test_driver_faults_are_reported(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_driver_faults_are_reported(hub: FakeAgentServer, new_agent: NewAgent, driver: Path) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0"))
     await wait_for_faults(hub)
     set_driver_state(driver, "0 0", "1 95")
@@ -45,7 +45,9 @@ async def test_driver_faults_are_reported(hub: Hub, new_agent: NewAgent, driver:
     await wait_for_faults(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, xid=95, recovery=1))
 
 
-async def test_hung_driver_is_reported_until_it_responds(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_hung_driver_is_reported_until_it_responds(
+    hub: FakeAgentServer, new_agent: NewAgent, driver: Path
+) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "1 95"))
     await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1))
     set_driver_state(driver, "hangs 0", "1 0")
@@ -55,13 +57,13 @@ async def test_hung_driver_is_reported_until_it_responds(hub: Hub, new_agent: Ne
 
 
 async def test_unavailable_gpu_is_reported_lost_and_others_are_monitored(
-    hub: Hub, new_agent: NewAgent, driver: Path
+    hub: FakeAgentServer, new_agent: NewAgent, driver: Path
 ) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "absent 0", "1 0"))
     await wait_for_faults(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, recovery=1))
 
 
-async def test_every_xid_is_reported(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_every_xid_is_reported(hub: FakeAgentServer, new_agent: NewAgent, driver: Path) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0"))
     await wait_for_faults(hub)
     set_driver_state(driver, "0 0", "fails 95")
@@ -70,10 +72,14 @@ async def test_every_xid_is_reported(hub: Hub, new_agent: NewAgent, driver: Path
     await wait_for_faults(hub, GpuFault(gpu=1, xid=95), GpuFault(gpu=1, xid=31))
     set_driver_state(driver, "0 0", "hangs 119")
     faults = tuple(GpuFault(gpu=1, xid=xid) for xid in (95, 31, 119))
-    await hub.told(0, f"{faults}", lambda report: report.gpu_faults[: len(faults)] == faults)  # a hang may follow
+    await hub.wait_for_report(
+        0, f"{faults}", lambda report: report.gpu_faults[: len(faults)] == faults
+    )  # a hang may follow
 
 
-async def test_new_attempt_clears_xids_but_keeps_recovery_actions(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_new_attempt_clears_xids_but_keeps_recovery_actions(
+    hub: FakeAgentServer, new_agent: NewAgent, driver: Path
+) -> None:
     agent = new_agent(
         command=rank_command("sleep"), accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0")
     )
@@ -85,7 +91,7 @@ async def test_new_attempt_clears_xids_but_keeps_recovery_actions(hub: Hub, new_
 
 
 async def test_gpu_state_is_included_in_failure_diagnostics(
-    hub: Hub, new_agent: NewAgent, driver: Path, tmp_path: Path
+    hub: FakeAgentServer, new_agent: NewAgent, driver: Path, tmp_path: Path
 ) -> None:
     trigger = tmp_path / "crash"
     agent = new_agent(

@@ -21,8 +21,8 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_diagnostics import request_diagnostics
 from tests.component.agent.test_ranks import quiesce
 from tests.support import FAKES, WORKLOADS, c_library
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import go
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import start_directive
 from tests.support.recorded_hangs import FOLDER, Hang
 
 HEALTHY_STEPS, SUSPECT_RANK = 25, 1
@@ -71,13 +71,13 @@ soak = pytest.mark.soak
     ],
 )
 async def test_hang_is_attributed_to_the_blocking_rank(
-    hub: Hub, new_agent: NewAgent, request: pytest.FixtureRequest, backend: str, how: str, place: str
+    hub: FakeAgentServer, new_agent: NewAgent, request: pytest.FixtureRequest, backend: str, how: str, place: str
 ) -> None:
     environment = {} if backend == "gloo" else request.getfixturevalue("fake_gpus")
     command = (sys.executable, str(SCRIPT), how, backend)
     agent = new_agent(command=command, environment=environment, ranks_per_node=3)
     ready = await quiesce(hub, agent, 1)
-    await hub.say(0, go(1, ready.rendezvous))
+    await hub.send_directive(0, start_directive(1, ready.rendezvous))
     phases = {0: Phase.STEP, SUSPECT_RANK: Phase.CHECKPOINT if how == "stopped" else Phase.STEP, 2: Phase.STEP}
 
     def is_stalled(report: Report) -> bool:
@@ -87,7 +87,7 @@ async def test_hang_is_attributed_to_the_blocking_rank(
         stalled = all(state.step == steps[state.rank] and state.stalled_seconds > 1.0 for state in report.ranks)
         return stalled and {state.rank: state.phase for state in report.ranks} == phases
 
-    running = await hub.told(0, "all ranks stall", is_stalled)
+    running = await hub.wait_for_report(0, "all ranks stall", is_stalled)
     assert {state.no_output_seconds for state in running.ranks} == {0.0}, "ranks that report progress need not print"
     diagnostics = await request_diagnostics(hub, running)
     assert {duration.phase for duration in update_phase_durations((), [running])} >= {*phases.values()}

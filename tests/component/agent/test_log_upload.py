@@ -11,9 +11,9 @@ from ciuic_trainer.agent.log_upload import LogUploader
 from ciuic_trainer.storage.s3 import Store
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
-from tests.support.fakes.hub import Hub
+from tests.support.fakes.hub import FakeAgentServer
 from tests.support.processes.agents import rank_command
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually, until
 
 KEY = "runs/team/tiny/logs/attempt-1/rank-00000.jsonl"
@@ -24,7 +24,7 @@ def flush(uploader: LogUploader) -> None:
 
 
 @pytest.fixture
-def file(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def file(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     path = tmp_path / "logs" / "attempt-1" / "rank-00000.jsonl"
@@ -33,7 +33,7 @@ def file(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_flush_uploads_the_final_content(s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_flush_uploads_the_final_content(s3: S3Server, file: Path, caplog: pytest.LogCaptureFixture) -> None:
     uploader = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     uploader.start()
     flush(uploader)
@@ -61,7 +61,7 @@ def test_flush_uploads_the_final_content(s3: Gateway, file: Path, caplog: pytest
     assert len(caplog.messages) == 1 and "cannot upload log files to S3" in caplog.messages[0]
 
 
-def test_appended_line_is_uploaded_periodically(s3: Gateway, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_appended_line_is_uploaded_periodically(s3: S3Server, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A lost pod never gets to flush its logs."""
     monkeypatch.setattr(log_upload, "UPLOAD_INTERVAL_SECONDS", 0.0)
     file.write_text("a line\n" * 1000)
@@ -73,7 +73,7 @@ def test_appended_line_is_uploaded_periodically(s3: Gateway, file: Path, monkeyp
     until(lambda: uploaded.read_text().endswith("one more\n"))
 
 
-def test_database_is_uploaded_without_its_open_transaction(s3: Gateway, file: Path, tmp_path: Path) -> None:
+def test_database_is_uploaded_without_its_open_transaction(s3: S3Server, file: Path, tmp_path: Path) -> None:
     """SQLite would treat an uploaded journal as an interrupted transaction and roll it back."""
     database = file.with_name("mlflow.db")
     writer = sqlite3.connect(database, isolation_level=None)
@@ -91,7 +91,7 @@ def test_database_is_uploaded_without_its_open_transaction(s3: Gateway, file: Pa
     writer.close()
 
 
-def test_unreadable_file_does_not_block_others(s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unreadable_file_does_not_block_others(s3: S3Server, file: Path, caplog: pytest.LogCaptureFixture) -> None:
     file.with_name("mlflow.db").write_text("no database")
     uploader = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     uploader.start()
@@ -100,7 +100,9 @@ def test_unreadable_file_does_not_block_others(s3: Gateway, file: Path, caplog: 
     assert len(caplog.messages) == 1 and "cannot upload mlflow.db to S3" in caplog.messages[0]
 
 
-async def test_logs_are_uploaded_before_uploads_done_is_reported(s3: Gateway, hub: Hub, new_agent: NewAgent) -> None:
+async def test_logs_are_uploaded_before_uploads_done_is_reported(
+    s3: S3Server, hub: FakeAgentServer, new_agent: NewAgent
+) -> None:
     agent = new_agent(
         environment=s3.environment(),
         store=s3.config(),
@@ -108,12 +110,12 @@ async def test_logs_are_uploaded_before_uploads_done_is_reported(s3: Gateway, hu
         command=rank_command("log", "a step"),
     )
     await request_start(hub, agent)
-    await hub.told(0, "all uploads finish", lambda report: has_exited(report) and report.uploads_done)
+    await hub.wait_for_report(0, "all uploads finish", lambda report: has_exited(report) and report.uploads_done)
     assert (s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps").read_text() == "a step"
 
 
 async def test_final_log_upload_does_not_wait_for_checkpoints(
-    s3: Gateway, hub: Hub, new_agent: NewAgent, tmp_path: Path
+    s3: S3Server, hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """Other pods' shards may never arrive, and a finishing agent has only a limited grace period."""
     trigger, uploaded = tmp_path / "trigger", s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps"
@@ -127,13 +129,13 @@ async def test_final_log_upload_does_not_wait_for_checkpoints(
     await start_ranks(hub, agent)
     await eventually("the first line", uploaded.exists)
     trigger.touch()
-    report = await hub.told(0, "the rank exits", has_exited)
+    report = await hub.wait_for_report(0, "the rank exits", has_exited)
     assert not report.uploads_done
     await eventually("the last line", lambda: uploaded.read_text().endswith("why it failed\n"))
 
 
 async def test_profiler_trace_is_uploaded_before_uploads_done_is_reported(
-    s3: Gateway, hub: Hub, new_agent: NewAgent, tmp_path: Path
+    s3: S3Server, hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """The upload must survive a brief S3 outage, because the trace is lost with the pod."""
     trigger = tmp_path / "trigger"
@@ -141,7 +143,7 @@ async def test_profiler_trace_is_uploaded_before_uploads_done_is_reported(
     await start_ranks(hub, agent)
     s3.stop()
     trigger.touch()
-    assert not (await hub.told(0, "the rank exits", has_exited)).uploads_done
+    assert not (await hub.wait_for_report(0, "the rank exits", has_exited)).uploads_done
     s3.start()
-    await hub.told(0, "all uploads finish", lambda report: report.uploads_done)
+    await hub.wait_for_report(0, "all uploads finish", lambda report: report.uploads_done)
     assert (s3.bucket_path / "runs/team/tiny/evidence/profiles/trace").read_text() == "of two steps"

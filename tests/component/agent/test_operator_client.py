@@ -8,8 +8,8 @@ import pytest
 from ciuic_api.wire.messages import Directive
 from ciuic_trainer.agent import operator_client
 from ciuic_trainer.agent.operator_client import OperatorClient
-from tests.support.builders import agent_config, trains
-from tests.support.fakes.hub import Hub
+from tests.support.builders import agent_config, training_report
+from tests.support.fakes.hub import FakeAgentServer
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import eventually
 
@@ -17,13 +17,15 @@ from tests.support.waiting import eventually
 async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(operator_client, "MAX_REPORT_DELAY_SECONDS", 3600.0)
-    hub = Hub(free_ports(1)[0])
+    hub = FakeAgentServer(free_ports(1)[0])
     await hub.start()
 
     def count_reports() -> int:
         return len(hub.reports.get(0, ()))
 
-    client = OperatorClient(agent_config(server_url=hub.url), Path("no token"), lambda: trains(0), lambda _: None)
+    client = OperatorClient(
+        agent_config(server_url=hub.url), Path("no token"), lambda: training_report(0), lambda _: None
+    )
     task = asyncio.create_task(client.run())
     try:
         for expected in (1, 2):
@@ -31,7 +33,7 @@ async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monke
             await asyncio.sleep(0.3)  # 30 report intervals
             assert count_reports() == expected
             client.request_report()
-        await hub.say(0, Directive(attempt=1, run=True, slot=0))
+        await hub.send_directive(0, Directive(attempt=1, run=True, slot=0))
         await eventually("periodic reports resume", lambda: count_reports() > 20)
     finally:
         task.cancel()

@@ -5,21 +5,21 @@ import signal
 
 from ciuic_api.wire.messages import Listener, Peer, Report
 from tests.component.agent.conftest import NewAgent
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import AgentProcess, quiet
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import AgentProcess, quiesce_directive
 
 
-async def connect_peers(hub: Hub, *agents: AgentProcess) -> list[Listener]:
+async def connect_peers(hub: FakeAgentServer, *agents: AgentProcess) -> list[Listener]:
     """Make two agents peers of each other and return their listeners."""
     listeners = []
     for agent in agents:
-        report = await hub.told(agent.incarnation, "a listener", lambda r: r.listener)
+        report = await hub.wait_for_report(agent.incarnation, "a listener", lambda r: r.listener)
         assert report.listener is not None
         listeners.append(report.listener)
     for slot, agent in enumerate(agents):
         other = 1 - slot
         peer = Peer(slot=other, incarnation=agents[other].incarnation, listener=listeners[other])
-        await hub.say(agent.incarnation, quiet(1, slot, peers=(peer,)))
+        await hub.send_directive(agent.incarnation, quiesce_directive(1, slot, peers=(peer,)))
     return listeners
 
 
@@ -27,37 +27,37 @@ def get_unreachable_seconds(report: Report) -> dict[int, float]:
     return {peer.incarnation: peer.unreachable_seconds for peer in report.peers}
 
 
-async def test_paused_peer_is_unreachable_until_it_resumes(hub: Hub, new_agent: NewAgent) -> None:
+async def test_paused_peer_is_unreachable_until_it_resumes(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
     await connect_peers(hub, first, second)
-    await hub.told(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
-    await hub.told(1, "the peer responds", lambda r: get_unreachable_seconds(r) == {0: 0.0})
+    await hub.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    await hub.wait_for_report(1, "the peer responds", lambda r: get_unreachable_seconds(r) == {0: 0.0})
     second.pause()
-    await hub.told(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 3.0)
+    await hub.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 3.0)
     second.unpause()
-    late = await hub.told(
+    late = await hub.wait_for_report(
         1, "the paused agent resumes", lambda r: r.sequence > 0 and get_unreachable_seconds(r)[0] == 0.0
     )
     assert late.listener is not None
-    await hub.told(0, "the peer responds again", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    await hub.wait_for_report(0, "the peer responds again", lambda r: get_unreachable_seconds(r) == {1: 0.0})
 
 
-async def test_peer_with_the_wrong_certificate_is_unreachable(hub: Hub, new_agent: NewAgent) -> None:
+async def test_peer_with_the_wrong_certificate_is_unreachable(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
     listener = (await connect_peers(hub, first, second))[1]
-    await hub.told(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    await hub.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
     other = Listener(address=listener.address, certificate="00" * 32)
-    await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=1, listener=other),)))
-    await hub.told(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
+    await hub.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=1, listener=other),)))
+    await hub.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
 
 
-async def test_peer_listed_without_an_address_keeps_its_previous_one(hub: Hub, new_agent: NewAgent) -> None:
+async def test_peer_listed_without_an_address_keeps_its_previous_one(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
     await connect_peers(hub, first, second)
-    await hub.told(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
-    await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=1),)))
+    await hub.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    await hub.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=1),)))
     assert second.process is not None
     os.kill(second.process.pid, signal.SIGKILL)
-    await hub.told(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
-    await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=2),)))
-    await hub.told(0, "the replaced peer is forgotten", lambda r: get_unreachable_seconds(r) == {})
+    await hub.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
+    await hub.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=2),)))
+    await hub.wait_for_report(0, "the replaced peer is forgotten", lambda r: get_unreachable_seconds(r) == {})

@@ -18,9 +18,9 @@ from ciuic_trainer.ipc import data_requests
 from ciuic_trainer.ipc.data_requests import DataFile
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start
-from tests.support.fakes.hub import Hub
+from tests.support.fakes.hub import FakeAgentServer
 from tests.support.processes.agents import rank_command
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.processes.volumes import small_volume
 from tests.support.waiting import until
 
@@ -35,7 +35,7 @@ def shard(number: int) -> DataFile:
 
 
 @pytest.fixture
-def source(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Path:
+def source(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Write the token shards into the bucket's backing directory and return it."""
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
@@ -49,7 +49,7 @@ def source(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Path:
 class Pod:
     """A prefetcher as its ranks see it: they request files, which then appear in a directory."""
 
-    def __init__(self, s3: Gateway, root: Path, disk: Path, limit_bytes: int = 0) -> None:
+    def __init__(self, s3: S3Server, root: Path, disk: Path, limit_bytes: int = 0) -> None:
         self.directory = root
         self.directory.mkdir()
         self.cache = ShardCache(disk, limit_bytes, min_free_fraction=0.0)
@@ -70,7 +70,7 @@ class Pod:
 
 
 def test_shards_are_downloaded_and_reused_from_the_cache(
-    s3: Gateway, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     first = Pod(s3, tmp_path / "first", tmp_path / "disk")
@@ -90,7 +90,7 @@ def test_shards_are_downloaded_and_reused_from_the_cache(
 
 
 def test_corrupt_shards_are_not_used(
-    s3: Gateway, source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    s3: S3Server, source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = tmp_path / "disk"
     disk.mkdir()
@@ -106,7 +106,7 @@ def test_corrupt_shards_are_not_used(
     until(lambda: (problem := pod.problem(1)) is not None and "is not in" in problem.message)
 
 
-def test_only_unused_shards_are_evicted(s3: Gateway, source: Path, tmp_path: Path) -> None:
+def test_only_unused_shards_are_evicted(s3: S3Server, source: Path, tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     first, second = (Pod(s3, tmp_path / name, disk, limit_bytes=3 * SIZE_BYTES) for name in ("one", "other"))
     first.request(0)
@@ -189,7 +189,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_cache_recovers_when_the_disk_fills_during_a_download(
-    s3: Gateway, source: Path, tmp_path: Path, small_disk: Path
+    s3: S3Server, source: Path, tmp_path: Path, small_disk: Path
 ) -> None:
     """Two pods download one shard each, but only one of them fits."""
     pod = Pod(s3, tmp_path / "pod", small_disk)
@@ -210,7 +210,7 @@ def test_cache_recovers_when_the_disk_fills_during_a_download(
 
 
 async def test_rank_receives_data_without_credentials(
-    s3: Gateway, hub: Hub, source: Path, new_agent: NewAgent, tmp_path: Path
+    s3: S3Server, hub: FakeAgentServer, source: Path, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     file = shard(4)
     agent = new_agent(
@@ -219,11 +219,11 @@ async def test_rank_receives_data_without_credentials(
         command=rank_command("data", file.url, file.size_bytes, file.crc32),
     )
     await request_start(hub, agent)
-    await hub.told(0, "the rank exits", has_exited)
-    await agent.says(f"has {SIZE_BYTES} bytes and keys []")
+    await hub.wait_for_report(0, "the rank exits", has_exited)
+    await agent.wait_for_log(f"has {SIZE_BYTES} bytes and keys []")
 
 
-def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tmp_path: Path) -> None:
+def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: S3Server, tmp_path: Path) -> None:
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
     with Stubber(pod.prefetcher._get_store("checkpoints")._client) as stubber:
         for _ in range(20):
@@ -236,7 +236,9 @@ def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tm
 
 
 @pytest.mark.parametrize(("code", "status"), [("NoSuchKey", 404), ("AccessDenied", 403)])
-def test_missing_optional_file_appears_empty(source: Path, s3: Gateway, tmp_path: Path, code: str, status: int) -> None:
+def test_missing_optional_file_appears_empty(
+    source: Path, s3: S3Server, tmp_path: Path, code: str, status: int
+) -> None:
     """S3 returns 403 for a missing object if the credentials may not list the bucket."""
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
     with Stubber(pod.prefetcher._get_store("models")._client) as stubber:

@@ -8,8 +8,8 @@ from ciuic_trainer.agent.ranks.exit_cause import LINE_CHARACTERS
 from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
-from tests.support.fakes.hub import Hub
-from tests.support.processes.agents import go
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.agents import start_directive
 from tests.support.waiting import eventually
 
 # The padding puts the token across the positions at which quoted lines are truncated.
@@ -26,17 +26,19 @@ sys.exit(error.ljust({LINE_CHARACTERS - 8}, ".") + token)
 """
 
 
-async def test_secrets_do_not_leave_the_pod(hub: Hub, new_agent: NewAgent) -> None:
+async def test_secrets_do_not_leave_the_pod(hub: FakeAgentServer, new_agent: NewAgent) -> None:
     token = "HIDDEN-0123456789-token"
     environment = {"TOKEN": token, f"{REDACT_ENV_PREFIX}TOKEN": token, "AWS_SECRET_ACCESS_KEY": "HIDDEN-store-key"}
     agent = new_agent(command=(sys.executable, "-c", SCRIPT), environment=environment)
     ready = await quiesce(hub, agent, 1)
-    await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="login", pattern="9-token"),)))
-    report = await hub.told(0, "the failure", lambda report: report.failure is not None)
+    await hub.send_directive(
+        0, start_directive(1, ready.rendezvous, log_patterns=(LogPattern(name="login", pattern="9-token"),))
+    )
+    report = await hub.wait_for_report(0, "the failure", lambda report: report.failure is not None)
     diagnostics = agent.scratch / "evidence" / "a1-0.json"
     await eventually("the diagnostics file exists", diagnostics.exists)
-    await agent.says("[agent] WARNING rank 0: Login: denied for ***")
-    await agent.says("[rank 0] RuntimeError")
+    await agent.wait_for_log("[agent] WARNING rank 0: Login: denied for ***")
+    await agent.wait_for_log("[rank 0] RuntimeError")
 
     assert report.log[0].line.endswith(".***"), "log rules match the original line and quote the redacted one"
     assert report.warnings[0].message == "denied for ***"

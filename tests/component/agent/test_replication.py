@@ -20,8 +20,8 @@ from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config
-from tests.support.fakes.hub import Hub
-from tests.support.processes.s3_server import Gateway
+from tests.support.fakes.hub import FakeAgentServer
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 
@@ -55,7 +55,7 @@ def has_replica(step: int) -> Any:
 
 
 async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
     job = ReplicatedJob(hub, new_agent, tmp_path, s3, settings=settings)
@@ -80,7 +80,7 @@ async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
     tiers = [select_tier(choice.checkpoint, slot, reports, len(SLOTS)) for slot in SLOTS]
     assert tiers == ["memory", "peer"]
     await job.start_attempt(2, choice.checkpoint, tiers)
-    await job.agents[1].says("fetched checkpoint 8.a1 from the peer's memory")
+    await job.agents[1].wait_for_log("fetched checkpoint 8.a1 from the peer's memory")
     await eventually("the replacement uploads the lost pod's shard", lambda: "manifests/8.a1.json" in s3.objects())
     await job.train_to(9, 9)
     for slot in SLOTS:
@@ -88,7 +88,7 @@ async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
 
 
 async def test_slots_restore_from_memory_s3_and_peer(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     """Slot 0 survives and holds the replica of slot 2. The replica of slot 1 is lost with slot 2."""
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
@@ -111,12 +111,14 @@ async def test_slots_restore_from_memory_s3_and_peer(
     assert tiers == ["memory", "s3", "peer"]
     await job.start_attempt(2, choice.checkpoint, tiers)
     for agent in job.agents[1:]:
-        await agent.says("fetched checkpoint 4.a1 from ")
+        await agent.wait_for_log("fetched checkpoint 4.a1 from ")
     sources = [re.findall(r"fetched checkpoint 4.a1 from (.*)", agent.log) for agent in job.agents]
     assert sources == [[], ["S3"], ["the peer's memory"]]
 
 
-async def test_shard_request_requires_the_current_token(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_shard_request_requires_the_current_token(
+    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     job = ReplicatedJob(hub, new_agent, tmp_path, settings={"memory_every_steps": 1, "memory_peers": 1})
     job.start_pods()
     await job.wait_for_listeners()

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.component.agent.conftest import NewAgent
-from tests.support.fakes.hub import Hub
+from tests.support.fakes.hub import FakeAgentServer
 from tests.support.processes.volumes import small_volume
 
 SIZE_BYTES = 8 * 2**20
@@ -18,14 +18,16 @@ def volume(tmp_path: Path) -> Iterator[Path]:
         yield path
 
 
-async def test_full_volume_is_reported_until_space_is_freed(hub: Hub, new_agent: NewAgent, volume: Path) -> None:
+async def test_full_volume_is_reported_until_space_is_freed(
+    hub: FakeAgentServer, new_agent: NewAgent, volume: Path
+) -> None:
     results = volume / "results"
     results.write_bytes(bytes(SIZE_BYTES * 97 // 100))
     new_agent()
-    full = await hub.told(0, "a resource warning", lambda report: bool(report.resource_pressure))
+    full = await hub.wait_for_report(0, "a resource warning", lambda report: bool(report.resource_pressure))
     (message,) = (warning for warning in full.resource_pressure if str(volume) in warning)
     assert "0 MiB of 8 MiB left" in message
     results.unlink()
-    await hub.told(
+    await hub.wait_for_report(
         0, "the warning clears", lambda report: not any(str(volume) in warning for warning in report.resource_pressure)
     )

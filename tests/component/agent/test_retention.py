@@ -14,13 +14,13 @@ from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.shard_format import ShardIdentity, build_layout
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.agents import attempt_link
-from tests.support.processes.runs import FIRST, PREFIX, WORLD, file, look, new_run, put, put_data, save
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.runs import FIRST, PREFIX, WORLD, file, new_run, put, put_data, save, scan_run
+from tests.support.processes.s3_server import S3Server
 
 DAY_SECONDS = 86400
 
 
-def test_newest_and_restored_checkpoints_are_retained(s3: Gateway, run: CheckpointRepository) -> None:
+def test_newest_and_restored_checkpoints_are_retained(s3: S3Server, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     second = attempt_link(2, 1, CheckpointId(20, 1))
@@ -35,7 +35,7 @@ def test_newest_and_restored_checkpoints_are_retained(s3: Gateway, run: Checkpoi
     assert not [name for name in s3.objects() if name.startswith(("steps/10.a1", "steps/25.a2"))]
 
 
-def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: Gateway, run: CheckpointRepository) -> None:
+def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: S3Server, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     unrecorded = attempt_link(2, 1, CheckpointId(10, 1))
@@ -44,17 +44,17 @@ def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: Gatew
     ]
 
 
-def test_manifest_is_deleted_before_its_shards(s3: Gateway, run: CheckpointRepository) -> None:
+def test_manifest_is_deleted_before_its_shards(s3: S3Server, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     permissions = iter([True, False])
     assert list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(permissions))) == []
     assert "manifests/10.a1.json" not in s3.objects()
     assert "steps/10.a1/rank-00000" in s3.objects()
-    assert look(s3, run).refused == ()
+    assert scan_run(s3, run).refused == ()
 
 
-def test_interrupted_deletion_is_completed_later(s3: Gateway, run: CheckpointRepository) -> None:
+def test_interrupted_deletion_is_completed_later(s3: S3Server, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     permissions = iter([True, False])
@@ -67,7 +67,7 @@ def test_interrupted_deletion_is_completed_later(s3: Gateway, run: CheckpointRep
     assert remaining == {"20.a1", "30.a1", "25.a1", "5.a7"}
 
 
-def test_nothing_is_deleted_without_permission(s3: Gateway, run: CheckpointRepository) -> None:
+def test_nothing_is_deleted_without_permission(s3: S3Server, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     before = s3.objects()
@@ -75,7 +75,7 @@ def test_nothing_is_deleted_without_permission(s3: Gateway, run: CheckpointRepos
     assert s3.objects() == before
 
 
-def test_periodic_checkpoints_are_retained(s3: Gateway, run: CheckpointRepository) -> None:
+def test_periodic_checkpoints_are_retained(s3: S3Server, run: CheckpointRepository) -> None:
     """The first checkpoint at or after each multiple is retained. Step 200 was never uploaded."""
     for step in (50, 100, 150, 250, 280, 300, 350, 400, 410):
         save(run, step, FIRST)
@@ -109,14 +109,14 @@ def test_best_checkpoint_is_retained(run: CheckpointRepository, best: dict[int, 
     assert read_best_checkpoint(memoryview(b"of another trainer")) is None
 
 
-def backdate(s3: Gateway, name: str) -> None:
+def backdate(s3: S3Server, name: str) -> None:
     """Set the modification time of all objects under a prefix to two days ago."""
     for path in [file(s3, name), *file(s3, name).rglob("*")]:
         os.utime(path, (time.time() - 2 * DAY_SECONDS,) * 2)
 
 
 def test_garbage_collection_deletes_old_off_lineage_checkpoints_and_orphans(
-    s3: Gateway, run: CheckpointRepository
+    s3: S3Server, run: CheckpointRepository
 ) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
@@ -132,12 +132,14 @@ def test_garbage_collection_deletes_old_off_lineage_checkpoints_and_orphans(
     assert list(run.delete_abandoned(2, (second,), before, lambda: True)) == [
         CheckpointId(step, 1) for step in (30, 40, 50)
     ]
-    assert look(s3, run, attempt=3, parent=2).manifests == tuple(CheckpointId(*c) for c in ((25, 2), (20, 1), (10, 1)))
+    assert scan_run(s3, run, attempt=3, parent=2).manifests == tuple(
+        CheckpointId(*c) for c in ((25, 2), (20, 1), (10, 1))
+    )
     remaining = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
     assert remaining == {"10.a1", "20.a1", "25.a2", "60.a1", "35.a2"}
 
 
-def test_garbage_collection_spares_ancestors_with_a_missing_record(s3: Gateway, run: CheckpointRepository) -> None:
+def test_garbage_collection_spares_ancestors_with_a_missing_record(s3: S3Server, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     second = attempt_link(2, 1, CheckpointId(10, 1))
     third = attempt_link(3, 2, save(run, 20, second, lineage=(FIRST,)))
@@ -147,7 +149,7 @@ def test_garbage_collection_spares_ancestors_with_a_missing_record(s3: Gateway, 
     assert list(new_run(s3).delete_abandoned(3, (third,), datetime.now(UTC), lambda: True)) == []
 
 
-def test_garbage_collection_aborts_stale_multipart_uploads(s3: Gateway, run: CheckpointRepository) -> None:
+def test_garbage_collection_aborts_stale_multipart_uploads(s3: S3Server, run: CheckpointRepository) -> None:
     client = Store(s3.config())
     keys = [f"{PREFIX}/steps/{name}/rank-00000" for name in ("10.a1", "10.a2")]
     for key in keys:

@@ -13,70 +13,72 @@ from ciuic_trainer.agent.checkpoints.run_scanner import RunNotOwnedError, RunSca
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.agents import JOB_UID, attempt_link
-from tests.support.processes.runs import FIRST, config, file, look, new_run, owner, save
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.runs import FIRST, config, file, new_run, owner, save, scan_run
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import GUARD_SECONDS
 
 
-def test_checkpoint_with_a_missing_shard_is_reported_and_skipped(s3: Gateway, run: CheckpointRepository) -> None:
+def test_checkpoint_with_a_missing_shard_is_reported_and_skipped(s3: S3Server, run: CheckpointRepository) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00001").unlink()
-    state = look(s3, run)
+    state = scan_run(s3, run)
     assert state.manifests == (old,)
     assert state.refused == (f"{new}: rank-00001 is missing",)
     assert state.compatibility_key == "contract"
 
 
-def test_truncated_shard_is_reported(s3: Gateway, run: CheckpointRepository) -> None:
+def test_truncated_shard_is_reported(s3: S3Server, run: CheckpointRepository) -> None:
     save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00000").write_bytes(b"short")
-    state = look(s3, run)
+    state = scan_run(s3, run)
     assert state.manifests == ()
     assert state.refused == ("20.a1: rank-00000 has 5 bytes instead of 1000",)
 
 
 @pytest.mark.parametrize("text", [b"", b"{", b'{"checkpoint": {"step": 9, "attempt": 9}}'])
-def test_unreadable_manifest_is_reported(s3: Gateway, run: CheckpointRepository, text: bytes) -> None:
+def test_unreadable_manifest_is_reported(s3: S3Server, run: CheckpointRepository, text: bytes) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, f"manifests/{new}.json").write_bytes(text)
-    state = look(s3, run)
+    state = scan_run(s3, run)
     assert state.manifests == (old,)
     assert len(state.refused) == 1 and state.refused[0].startswith("20.a1: its manifest")
 
 
-def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(s3: Gateway, run: CheckpointRepository) -> None:
+def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(
+    s3: S3Server, run: CheckpointRepository
+) -> None:
     save(run, 10, FIRST)
     file(s3, f"manifests/{save(run, 20, FIRST)}.json").write_bytes(b'{"version": 2}')
-    state = look(s3, run)
+    state = scan_run(s3, run)
     assert state.store is StoreState.REFUSED and "manifest version 2" in state.message
 
 
-def test_unrelated_objects_are_ignored(s3: Gateway, run: CheckpointRepository) -> None:
+def test_unrelated_objects_are_ignored(s3: S3Server, run: CheckpointRepository) -> None:
     new = save(run, 10, FIRST)
     for name in ("manifests/notes.txt", "manifests/x.a1.json", "attempts/readme", "attempts/old.json"):
         file(s3, name).write_text("hello")
-    state = look(s3, run)
+    state = scan_run(s3, run)
     assert (state.manifests, state.refused, state.attempts) == ((new,), (), (FIRST,))
 
 
-def test_highest_attempt_includes_uncommitted_uploads(s3: Gateway, run: CheckpointRepository) -> None:
+def test_highest_attempt_includes_uncommitted_uploads(s3: S3Server, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     file(s3, "steps/20.a7").mkdir()
     file(s3, "steps/20.a7/rank-00001").write_bytes(b"a shard")
-    assert look(s3, run, 0).highest_attempt == 7
+    assert scan_run(s3, run, 0).highest_attempt == 7
 
 
 @pytest.mark.parametrize("name", ["OWNER.json", "attempts/1.json"])
-def test_corrupt_run_record_blocks_the_run(s3: Gateway, run: CheckpointRepository, name: str) -> None:
+def test_corrupt_run_record_blocks_the_run(s3: S3Server, run: CheckpointRepository, name: str) -> None:
     save(run, 10, FIRST)
     file(s3, name).write_text("{")
-    state = look(s3, new_run(s3))
+    state = scan_run(s3, new_run(s3))
     assert state.store is StoreState.REFUSED
     assert name in state.message
 
 
 def test_scan_of_a_long_history_needs_few_requests(
-    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     links: list[Attempt] = [FIRST]
     for number in range(2, 13):
@@ -101,17 +103,17 @@ def test_scan_of_a_long_history_needs_few_requests(
     assert first < 60
 
 
-def test_checkpoints_on_the_lineage_are_listed_first(s3: Gateway, run: CheckpointRepository) -> None:
+def test_checkpoints_on_the_lineage_are_listed_first(s3: S3Server, run: CheckpointRepository) -> None:
     base = save(run, 5, FIRST)
     dead = attempt_link(2)
     for step in range(100, 120):
         save(run, step, dead)
-    state = look(s3, run, attempt=3, parent=1, lineage=(FIRST,))
+    state = scan_run(s3, run, attempt=3, parent=1, lineage=(FIRST,))
     assert state.manifests[0] == base
     assert len(state.manifests) == 16
 
 
-def test_foreign_owner_is_reported_until_takeover(s3: Gateway, run: CheckpointRepository) -> None:
+def test_foreign_owner_is_reported_until_takeover(s3: S3Server, run: CheckpointRepository) -> None:
     run.claim(owner(5, "stranger"), "")
     scanner = RunScanner(config(s3), "boot", run)
     scanner.directive = Directive(attempt=6, run=False, slot=0, claim=True)
@@ -128,7 +130,7 @@ def test_foreign_owner_is_reported_until_takeover(s3: Gateway, run: CheckpointRe
 
 @pytest.mark.parametrize(("unanswered", "reported_attempt"), [("get_object", 2), ("list_objects_v2", 1)])
 def test_unresponsive_store_is_reported_during_the_scan(
-    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, unanswered: str, reported_attempt: int
+    s3: S3Server, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, unanswered: str, reported_attempt: int
 ) -> None:
     """This lets attempt 2 resume from memory. A slow listing does not count as unresponsive."""
     scanner = RunScanner(config(s3), "boot", run)

@@ -34,14 +34,14 @@ from ciuic_trainer.storage.s3 import (
 )
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, WORLD, config, content, put
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 FAKE_ENDPOINT = "https://s3.example.com"
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
 
 
 def test_transfers_succeed_on_a_throttling_store(
-    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each part of an upload or download succeeds only on its last retry."""
     tried: Counter[object] = Counter()
@@ -68,7 +68,7 @@ def test_transfers_succeed_on_a_throttling_store(
 
 
 def test_completing_a_multipart_upload_has_a_longer_timeout(
-    s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a timeout, the upload ID would be gone and all parts would have to be sent again."""
     timeouts: dict[str, float | None] = {}
@@ -84,13 +84,13 @@ def test_completing_a_multipart_upload_has_a_longer_timeout(
     assert timeouts == {"uploads": None, "uploadId": COMPLETE_UPLOAD_SECONDS}
 
 
-def test_probe_leaves_no_objects(s3: Gateway, run: CheckpointRepository) -> None:
+def test_probe_leaves_no_objects(s3: S3Server, run: CheckpointRepository) -> None:
     run.probe("nonce")
     assert s3.objects() == []
 
 
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
-def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: Gateway, credentials: None, prefix: str) -> None:
+def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: S3Server, credentials: None, prefix: str) -> None:
     with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):
         CheckpointRepository(Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
 
@@ -108,7 +108,7 @@ class LostResponseStore(Store):
         return answer
 
 
-def test_probe_recovers_from_a_lost_response(s3: Gateway, credentials: None) -> None:
+def test_probe_recovers_from_a_lost_response(s3: S3Server, credentials: None) -> None:
     run = CheckpointRepository(LostResponseStore(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
     scanner = RunScanner(config(s3), "boot", run)
     scanner.directive = Directive(attempt=1, run=False, slot=0)
@@ -131,7 +131,7 @@ class UnconditionalStore(Store):
 
 
 @pytest.mark.parametrize(("ignored", "named"), [("new", "If-None-Match"), ("etag", "If-Match")])
-def test_a_store_that_ignores_conditions_is_refused(s3: Gateway, credentials: None, ignored: str, named: str) -> None:
+def test_a_store_that_ignores_conditions_is_refused(s3: S3Server, credentials: None, ignored: str, named: str) -> None:
     store = UnconditionalStore(s3.config())
     store.ignored = ignored
     with pytest.raises(StoreRejectedError, match=named):
@@ -140,7 +140,7 @@ def test_a_store_that_ignores_conditions_is_refused(s3: Gateway, credentials: No
 
 
 def test_rotated_credentials_are_used(
-    s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The Secret volume is updated by swapping a symlink, as the kubelet does."""
     keys = s3.environment()
@@ -174,7 +174,7 @@ def test_rotated_credentials_are_used(
     ],
 )
 def test_scan_reports_store_problems(
-    s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch, problem: str, state: StoreState, expected: str
+    s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch, problem: str, state: StoreState, expected: str
 ) -> None:
     if problem == "silent":
         monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", READ_SECONDS)
@@ -211,7 +211,7 @@ def test_scan_reports_store_problems(
 
 
 def test_multipart_upload_to_a_stopped_store_raises_unreachable(
-    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     s3.stop()
@@ -300,7 +300,9 @@ def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypat
         store.get("a")
 
 
-def test_commit_retries_throttled_record_reads(s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_retries_throttled_record_reads(
+    s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ranks, checkpoint, requests = 40, CheckpointId(10, 1), Counter[str]()
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
@@ -321,7 +323,7 @@ def test_commit_retries_throttled_record_reads(s3: Gateway, credentials: None, m
 
 
 def test_shard_is_not_uploaded_again_after_a_lost_completion_response(
-    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On some stores, completing a multipart upload takes longer than a proxy's timeout."""
     sent: list[str] = []
@@ -340,7 +342,7 @@ def test_shard_is_not_uploaded_again_after_a_lost_completion_response(
     assert sent.count("PUT") == 3 + 1, "three parts and the record"
 
 
-def test_listings_include_all_pages(s3: Gateway, credentials: None) -> None:
+def test_listings_include_all_pages(s3: S3Server, credentials: None) -> None:
     client = Store(s3.config())
     keys = [f"paged/{name}/file" for name in "abcde"]
     for key in keys:

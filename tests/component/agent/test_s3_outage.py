@@ -10,9 +10,9 @@ import pytest
 from ciuic_operator.planner.checkpoints.selection import Verdict
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import Job
-from tests.support.fakes.hub import Hub
+from tests.support.fakes.hub import FakeAgentServer
 from tests.support.fakes.overloaded_s3 import overloaded
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 
@@ -28,7 +28,7 @@ def unresponsive(port: int) -> Iterator[None]:
     [(overloaded, "503 SlowDown"), pytest.param(unresponsive, "is unreachable", marks=pytest.mark.soak)],
 )
 async def test_training_continues_during_an_s3_outage(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, outage: object, expected: str
+    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, outage: object, expected: str
 ) -> None:
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2, "memory_every_steps": 1})
     job.start_pods()

@@ -9,8 +9,8 @@ from ciuic_trainer.checkpointing.manifest import BLOCK_BYTES, DamagedCheckpointE
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.storage.s3 import PART_BYTES, ObjectNotFoundError, Store
-from tests.support.processes.runs import FIRST, WORLD, alter, content, file, new_run, put, put_data, read, save
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, file, new_run, put, put_data, read, save
+from tests.support.processes.s3_server import S3Server
 from tests.support.shards import GATE_UP, SHAPES, shard
 
 
@@ -24,9 +24,9 @@ def test_shards_round_trip(run: CheckpointRepository, size_bytes: int) -> None:
         assert read(run, checkpoint, rank) == content(checkpoint, rank, size_bytes)
 
 
-def test_corrupt_shard_is_detected(s3: Gateway, run: CheckpointRepository) -> None:
+def test_corrupt_shard_is_detected(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
-    alter(file(s3, f"steps/{checkpoint}/rank-00001"))
+    corrupt_file(file(s3, f"steps/{checkpoint}/rank-00001"))
     assert read(run, checkpoint, 0) == content(checkpoint, 0)
     with pytest.raises(DamagedCheckpointError, match="rank-00001 in S3 fails its checksum"):
         read(run, checkpoint, 1)
@@ -49,7 +49,7 @@ def test_corruption_in_transit_is_retried(
     assert "rank-00001 in S3 failed its checksum once" in caplog.text
 
 
-def test_truncated_or_missing_shard_is_detected(s3: Gateway, run: CheckpointRepository) -> None:
+def test_truncated_or_missing_shard_is_detected(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     path = file(s3, f"steps/{checkpoint}/rank-00001")
     path.write_bytes(path.read_bytes()[:-1])
@@ -75,7 +75,7 @@ def large(run: CheckpointRepository) -> CheckpointId:
 
 @pytest.mark.parametrize("world_size", [1, 3, 8])
 def test_resharding_reads_only_the_needed_ranges(
-    s3: Gateway, run: CheckpointRepository, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, run: CheckpointRepository, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests: list[int] = []
     original = Store._read_range
@@ -95,19 +95,19 @@ def test_resharding_reads_only_the_needed_ranges(
         assert sum(requests) <= sum(spec.size_bytes for spec in actual.specs.values()) + 4 * BLOCK_BYTES
 
 
-def test_resharding_detects_corruption(s3: Gateway, large: CheckpointId) -> None:
-    alter(file(s3, f"steps/{large}/rank-00001"))
+def test_resharding_detects_corruption(s3: S3Server, large: CheckpointId) -> None:
+    corrupt_file(file(s3, f"steps/{large}/rank-00001"))
     with pytest.raises(DamagedCheckpointError, match="rank-00001 in S3 fails its checksum"):
         read(new_run(s3, world_size=1), large, 0)
 
 
-def test_resharding_rejects_an_invalid_shard(s3: Gateway, run: CheckpointRepository) -> None:
+def test_resharding_rejects_an_invalid_shard(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(DamagedCheckpointError, match="is not a valid shard"):
         read(new_run(s3, world_size=3), checkpoint, 0)
 
 
-def test_incompatible_checkpoint_is_rejected(s3: Gateway, run: CheckpointRepository) -> None:
+def test_incompatible_checkpoint_is_rejected(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(DamagedCheckpointError, match="is incompatible with this job"):
-        new_run(s3, contract="other").read_shard(checkpoint, 0)
+        new_run(s3, compatibility_key="other").read_shard(checkpoint, 0)

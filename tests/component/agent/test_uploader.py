@@ -31,7 +31,7 @@ from ciuic_trainer.storage.s3 import (
 )
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import save
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 WORLD = 2
@@ -40,7 +40,7 @@ DATA = b"a shard" * 1000
 
 
 @pytest.fixture
-def run(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRepository]:
+def run(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRepository]:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
@@ -85,7 +85,7 @@ def uploaded(tier: MemoryTier) -> Callable[[], bool]:
 
 
 async def test_upload_retries_back_off(
-    s3: Gateway, run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    s3: S3Server, run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delays: list[float] = []
 
@@ -125,7 +125,7 @@ def record_commits(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -
 
 
 async def test_outage_does_not_count_toward_the_shard_timeout(
-    s3: Gateway,
+    s3: S3Server,
     run: CheckpointRepository,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -151,7 +151,7 @@ async def test_outage_does_not_count_toward_the_shard_timeout(
 
 
 async def test_commit_is_abandoned_after_the_shard_timeout(
-    s3: Gateway,
+    s3: S3Server,
     run: CheckpointRepository,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -188,7 +188,7 @@ async def test_slow_uploads_extend_the_shard_timeout(
 
 
 async def test_restarted_agent_commits_previously_uploaded_shards(
-    s3: Gateway, run: CheckpointRepository, tmp_path: Path
+    s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     tier = make_filled_tier(tmp_path)
     start_uploader(run, tier)
@@ -201,7 +201,7 @@ async def test_restarted_agent_commits_previously_uploaded_shards(
     assert "manifests/20.a1.json" in s3.objects()
 
 
-async def test_all_complete_checkpoints_are_committed(s3: Gateway, run: CheckpointRepository, tmp_path: Path) -> None:
+async def test_all_complete_checkpoints_are_committed(s3: S3Server, run: CheckpointRepository, tmp_path: Path) -> None:
     """The newer checkpoint is uploaded first, but the older one may have the best evaluation loss."""
     tier, newer = make_filled_tier(tmp_path), CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
@@ -212,7 +212,7 @@ async def test_all_complete_checkpoints_are_committed(s3: Gateway, run: Checkpoi
 
 
 async def test_corrupt_shard_record_does_not_block_other_commits(
-    s3: Gateway, run: CheckpointRepository, tmp_path: Path
+    s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     tier, newer = make_filled_tier(tmp_path), CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
@@ -224,7 +224,7 @@ async def test_corrupt_shard_record_does_not_block_other_commits(
 
 
 async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
-    s3: Gateway, run: CheckpointRepository, tmp_path: Path
+    s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """During an outage, two pending uploads would leave no buffer for a third snapshot."""
     s3.stop()
@@ -241,7 +241,7 @@ async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
 
 @pytest.mark.parametrize(("confirmed_seconds_ago", "stays"), [(0.0, False), (4000.0, True)])
 async def test_only_a_confirmed_attempt_deletes(
-    confirmed_seconds_ago: float, stays: bool, s3: Gateway, run: CheckpointRepository, tmp_path: Path
+    confirmed_seconds_ago: float, stays: bool, s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """An attempt without a recent directive may have been superseded."""
     tier, lineage = make_filled_tier(tmp_path), (attempt_link(1),)
@@ -285,7 +285,7 @@ async def test_uploads_have_priority_over_deletions(
 
 
 async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
-    s3: Gateway, run: CheckpointRepository, tmp_path: Path
+    s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """An upload holds only the parts in flight, plus some overhead."""
     in_flight_bytes = MAX_CONCURRENT_PARTS * PART_BYTES

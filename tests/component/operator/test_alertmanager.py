@@ -16,7 +16,7 @@ from ciuic_operator.core.receivers import Receiver, ReceiverType
 from ciuic_operator.telemetry.metrics import Metrics
 from localcluster import packages
 from localcluster.layout import Layout
-from tests.support.fakes.chat_server import ChatServer, chat_server_aside
+from tests.support.fakes.chat_server import ChatServer, chat_server_in_thread
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import eventually, until
 from tests.unit.operator.alerts.samples import COMPLETE, FAILED, RESTARTING
@@ -31,7 +31,7 @@ receivers: [{{name: oncall, webhook_configs: [{{url: "{url}/oncall"}}]}}]
 
 @pytest.fixture
 def oncall() -> Iterator[ChatServer]:
-    with chat_server_aside() as server:
+    with chat_server_in_thread() as server:
         yield server
 
 
@@ -74,7 +74,7 @@ async def test_alert_fires_until_it_is_resolved(tmp_path: Path, oncall: ChatServ
             await sender.deliver(session, last=True)
 
         def newest(kind: str) -> str | None:
-            alerts = [alert for got in oncall.got for alert in got.body["alerts"]]
+            alerts = [alert for got in oncall.requests for alert in got.body["alerts"]]
             matching = [alert["status"] for alert in alerts if alert["labels"]["alertname"] == f"DeepSeekJob{kind}"]
             return matching[-1] if matching else None
 

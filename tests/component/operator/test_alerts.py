@@ -25,7 +25,7 @@ from ciuic_operator.core.model import Job
 from ciuic_operator.core.receivers import Receiver, ReceiverType
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support import builders
-from tests.support.fakes.chat_server import ChatServer, Reply, chat_server, chat_server_aside
+from tests.support.fakes.chat_server import ChatServer, Reply, chat_server, chat_server_in_thread
 from tests.support.waiting import eventually
 from tests.unit.operator.alerts.samples import FAILED, NOW, RECOVERED, RESTARTING, WAITING
 
@@ -89,21 +89,21 @@ async def test_alert_is_retried_until_it_is_delivered(alerts_dir: Path, monkeypa
             alert_sender.put(RESTARTING)
             await eventually("it arrives", lambda: count_alerts(metrics, "sent") == 1)
         # Both counts can be higher if a slow test process causes extra timeouts.
-        assert count_alerts(metrics, "failed") >= len(answers) and len(server.got) > len(answers)
+        assert count_alerts(metrics, "failed") >= len(answers) and len(server.requests) > len(answers)
         assert count_alerts(metrics, "dropped") == 0
-        assert len({got.raw for got in server.got}) == 1
-        assert server.got[0].path == "/send" and server.got[0].query == {"key": KEY}
-        assert server.got[0].headers["Content-Type"] == "application/json; charset=utf-8"
+        assert len({got.raw for got in server.requests}) == 1
+        assert server.requests[0].path == "/send" and server.requests[0].query == {"key": KEY}
+        assert server.requests[0].headers["Content-Type"] == "application/json; charset=utf-8"
 
 
 async def test_chunked_response_is_read_completely(alerts_dir: Path) -> None:
     metrics = Metrics()
-    async with chat_server(Reply(in_pieces=True)) as server:
+    async with chat_server(Reply(chunked=True)) as server:
         alert_sender = make_sender(alerts_dir, ReceiverType.WECOM, server.url, metrics)
         async with delivering(alert_sender):
             alert_sender.put(RESTARTING)
             await eventually("it arrives", lambda: count_alerts(metrics, "sent") == 1)
-        assert (len(server.got), count_alerts(metrics, "failed")) == (1, 0), "the alert is not duplicated"
+        assert (len(server.requests), count_alerts(metrics, "failed")) == (1, 0), "the alert is not duplicated"
 
 
 async def test_unterminated_response_is_evaluated_as_received(
@@ -111,13 +111,13 @@ async def test_unterminated_response_is_evaluated_as_received(
 ) -> None:
     monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_SECONDS", 0.5)
     metrics = Metrics()
-    async with chat_server(Reply(in_pieces=True, without_end=True)) as server:
+    async with chat_server(Reply(chunked=True, unfinished=True)) as server:
         alert_sender = make_sender(alerts_dir, ReceiverType.WECOM, server.url, metrics)
         async with delivering(alert_sender):
             alert_sender.put(RESTARTING)
             await eventually("it is taken as sent", lambda: count_alerts(metrics, "sent") == 1)
         server.release()
-        assert (len(server.got), count_alerts(metrics, "failed")) == (1, 0)
+        assert (len(server.requests), count_alerts(metrics, "failed")) == (1, 0)
 
 
 async def test_queue_overflow_is_counted_as_dropped(alerts_dir: Path) -> None:
@@ -136,8 +136,8 @@ async def test_retry_after_header_is_respected(alerts_dir: Path) -> None:
         alert_sender = make_sender(alerts_dir, ReceiverType.SLACK, server.url)
         async with delivering(alert_sender):
             alert_sender.put(RESTARTING)
-            await eventually("the second try", lambda: len(server.got) == 2)
-    first, second = server.got
+            await eventually("the second try", lambda: len(server.requests) == 2)
+    first, second = server.requests
     assert second.at_seconds - first.at_seconds >= 1.0
 
 
@@ -150,7 +150,7 @@ async def test_rejected_alert_is_dropped_and_mentioned_in_the_next_message(alert
             await eventually("it is refused", lambda: count_alerts(metrics, "dropped") == 1)
             alert_sender.put(FAILED)
             await eventually("the next arrives", lambda: count_alerts(metrics, "sent") == 1)
-    assert len(server.got) == 2 and "1 earlier alerts could not be delivered" in server.got[1].raw.decode()
+    assert len(server.requests) == 2 and "1 earlier alerts could not be delivered" in server.requests[1].raw.decode()
 
 
 async def test_hanging_receiver_does_not_block_others(alerts_dir: Path) -> None:
@@ -162,9 +162,9 @@ async def test_hanging_receiver_does_not_block_others(alerts_dir: Path) -> None:
             dispatcher.observe(job)
             for number in range(1, 300):
                 dispatcher.observe(replace(job, status=failing(number)))
-            await eventually("the healthy receiver gets the alert", lambda: len(healthy.got) == 1)
-            await eventually("the hanging receiver gets a request", lambda: hanging.got)
-            assert "99 earlier alerts could not be delivered" in healthy.got[0].raw.decode()
+            await eventually("the healthy receiver gets the alert", lambda: len(healthy.requests) == 1)
+            await eventually("the hanging receiver gets a request", lambda: hanging.requests)
+            assert "99 earlier alerts could not be delivered" in healthy.requests[0].raw.decode()
 
 
 async def test_signatures_match_server_side_verification(alerts_dir: Path) -> None:
@@ -174,7 +174,7 @@ async def test_signatures_match_server_side_verification(alerts_dir: Path) -> No
             async with delivering(alert_sender):
                 alert_sender.put(RESTARTING)
                 await eventually("it arrives", functools.partial(arrived, server, kind))
-    ding, feishu, own = server.got
+    ding, feishu, own = server.requests
     stamp = ding.query["timestamp"]
     assert base64.b64decode(ding.query["sign"]) == sha256(SIGNING, f"{stamp}\n{SIGNING}".encode())
     stamp = feishu.body["timestamp"]
@@ -184,7 +184,7 @@ async def test_signatures_match_server_side_verification(alerts_dir: Path) -> No
 
 
 def arrived(server: ChatServer, kind: ReceiverType) -> bool:
-    return any(MARKS[kind] in got.raw for got in server.got)
+    return any(MARKS[kind] in got.raw for got in server.requests)
 
 
 MARKS = {
@@ -247,12 +247,12 @@ async def test_url_in_a_client_error_is_redacted(
 
 def test_threaded_chat_server_works_in_a_synchronous_test(alerts_dir: Path) -> None:
     """The end-to-end tests use the fake chat server in this way."""
-    with chat_server_aside() as server:
+    with chat_server_in_thread() as server:
         dispatcher = AlertDispatcher([make_sender(alerts_dir, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
         dispatcher.observe(routed(["oncall"], JobStatus()))
         dispatcher.observe(routed(["oncall"], failing(1)))
         asyncio.run(dispatcher.flush(60.0))
-        assert [alert["kind"] for got in server.got for alert in got.body["alerts"]] == ["Restarting"]
+        assert [alert["kind"] for got in server.requests for alert in got.body["alerts"]] == ["Restarting"]
 
 
 async def test_a_redirect_is_not_followed(alerts_dir: Path) -> None:
@@ -261,7 +261,7 @@ async def test_a_redirect_is_not_followed(alerts_dir: Path) -> None:
         async with aiohttp.ClientSession() as session:
             alert_sender.put(RESTARTING)
             await alert_sender.deliver(session)
-    assert len(server.got) == 1 and other.got == []
+    assert len(server.requests) == 1 and other.requests == []
 
 
 async def test_secret_can_be_created_late_and_rotated(alerts_dir: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -277,7 +277,7 @@ async def test_secret_can_be_created_late_and_rotated(alerts_dir: Path, caplog: 
             (alerts_dir / "oncall/url").write_text(f"{server.url}/second")
             alert_sender.put(FAILED)
             await eventually("the next as well", lambda: count_alerts(metrics, "sent") == 2)
-    assert [got.path for got in server.got] == ["/first", "/second"]
+    assert [got.path for got in server.requests] == ["/first", "/second"]
 
 
 async def test_internal_error_drops_only_one_message(
@@ -325,13 +325,13 @@ class TestDispatcher:
         return server
 
     def kinds(self, server: ChatServer) -> list[str]:
-        return [alert["kind"] for got in server.got for alert in got.body["alerts"]]
+        return [alert["kind"] for got in server.requests for alert in got.body["alerts"]]
 
     async def test_changes_are_batched_into_one_message(self, alerts_dir: Path) -> None:
         server = await self.dispatch(
             alerts_dir, *(routed(["oncall"], s) for s in (JobStatus(), failing(1), failing(1), failing(2)))
         )
-        assert len(server.got) == 1 and self.kinds(server) == ["Restarting", "Restarting"]
+        assert len(server.requests) == 1 and self.kinds(server) == ["Restarting", "Restarting"]
 
     async def test_a_new_operator_repeats_nothing(self, alerts_dir: Path) -> None:
         first, second = routed(["oncall"], JobStatus()), routed(["oncall"], failing(1))
@@ -367,7 +367,7 @@ class TestDispatcher:
                     routed(["oncall"], waiting.model_copy(update={"state": State.RUNNING, "reason": after}))
                 )
             await dispatcher.flush(60.0)
-        assert server.got == []
+        assert server.requests == []
 
     async def test_only_alertmanager_is_notified_when_a_failed_job_is_deleted(self, alerts_dir: Path) -> None:
         async with chat_server() as chat, chat_server() as alertmanager:
@@ -379,9 +379,9 @@ class TestDispatcher:
             dispatcher.observe(routed(["oncall", "am"], JobStatus(state=State.FAILED, reason="WatchdogOff")))
             dispatcher.forget(builders.UID)
             await dispatcher.flush(60.0)
-        (alert,) = alertmanager.got[0].body
+        (alert,) = alertmanager.requests[0].body
         assert alert["labels"]["alertname"] == "DeepSeekJobFailed" and alert["endsAt"] == alert["startsAt"]
-        assert chat.got == []
+        assert chat.requests == []
 
     async def test_flush_does_not_wait_for_a_hanging_receiver(
         self, alerts_dir: Path, monkeypatch: pytest.MonkeyPatch
@@ -403,4 +403,4 @@ class TestDispatcher:
                 for status in (JobStatus(), failing(1)):
                     dispatcher.observe(replace(routed(["oncall"], status), namespace=namespace, uid=namespace))
             await dispatcher.flush(60.0)
-        assert [alert["namespace"] for got in server.got for alert in got.body["alerts"]] == ["team-b"]
+        assert [alert["namespace"] for got in server.requests for alert in got.body["alerts"]] == ["team-b"]

@@ -24,19 +24,19 @@ async def test_an_hour_forward_and_back_restarts_nothing(
 ) -> None:
     library, off = tmp_path / "clock_off.so", tmp_path / "off"
     c_library.build(FAKES / "clock_offset.c", library)
-    c_library.answers(off, "0")
+    c_library.set_response(off, "0")
     await operator.start(LD_PRELOAD=str(library), CLOCK_OFF=str(off))
-    await job.runs(runPolicy={"activeDeadlineSeconds": HOUR // 2})
+    await job.start(runPolicy={"activeDeadlineSeconds": HOUR // 2})
     before = job.uids()
     for step, seconds in ((7, HOUR), (9, 0)):
-        c_library.answers(off, str(seconds))
+        c_library.set_response(off, str(seconds))
         await eventually("its clock was set", lambda: abs(seconds_off(api) - seconds) < HOUR / 2)  # noqa: B023
         for agent in job.agents.values():
             agent.step = step
-        status = await job.has("training continues", highestStep=step)
+        status = await job.wait_for_status("training continues", highestStep=step)
         assert (status["state"], status["attempt"], status["restarts"]["total"]) == ("Running", 1, 0)
     job.agents["tiny-1-1"].lose_rank()
-    status = await job.has("a new attempt", state="Running", attempt=2)
+    status = await job.wait_for_status("a new attempt", state="Running", attempt=2)
     assert status["restarts"]["total"] == 1 and job.uids() == before
     await job.stop_agents()
-    assert operator.faults() == []
+    assert operator.logged_errors() == []

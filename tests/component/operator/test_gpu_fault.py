@@ -40,14 +40,14 @@ async def test_failed_gpu_is_blamed_for_a_rank_exit_in_another_pod(
     pods = Pods(job, tmp_path, driver, tmp_path / "rank.py")
     await operator.start()
     job.apply(accelerator="nvidia")
-    await job.has_pods(*NODES)
+    await job.wait_for_pods(*NODES)
     for pod, node in NODES.items():
         job.bind(pod, node)
         (tmp_path / pod).mkdir()
         set_driver_state(tmp_path / pod, "0 0")
     try:
         pods.start()
-        await job.has("it runs", state="Running", attempt=1)
+        await job.wait_for_status("it runs", state="Running", attempt=1)
         set_driver_state(tmp_path / "tiny-1-1", "0 95")
         expected = {"type": "GpuFault", "status": "True"}
         await eventually(
@@ -55,7 +55,7 @@ async def test_failed_gpu_is_blamed_for_a_rank_exit_in_another_pod(
         )
         (rank,) = await eventually("a rank is running", pods.agents["tiny-0-0"].ranks)
         os.kill(rank, signal.SIGKILL)
-        status = await job.has("a new attempt", attempt=2)
+        status = await job.wait_for_status("a new attempt", attempt=2)
         failure = status["lastFailure"]
         assert (failure["reason"], failure["slot"], failure["node"]) == ("GpuFault", 1, "broken"), failure
         assert "XID 95" in failure["message"] and status["restarts"]["hardware"] == 1

@@ -91,7 +91,7 @@ def assert_label_moves_to_spec(server: ApiServer, namespace: str, commands: list
 
 def run_helm(server: ApiServer, verb: str, *options: str) -> None:
     command = [server.helm_path, verb, "deepseekjob", str(ROOT / "charts/deepseekjob"), *options]
-    result = api_server.connected([*command, "-n", RELEASE_NAMESPACE, "--kubeconfig", str(server.kubeconfig)])
+    result = api_server.run_command([*command, "-n", RELEASE_NAMESPACE, "--kubeconfig", str(server.kubeconfig)])
     assert result.returncode == 0, result.stderr
 
 
@@ -124,4 +124,4 @@ async def run_installed_operator(server: ApiServer, folder: Path) -> AsyncIterat
         until(lambda: "failed calling webhook" not in dry_run_label_example(server).stderr)
         yield
         assert await operator.stop() == 0
-        assert operator.faults() == []
+        assert operator.logged_errors() == []

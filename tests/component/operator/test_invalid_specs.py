@@ -26,11 +26,11 @@ async def test_operator_survives_a_hostile_job_and_reports_a_template_typo(
         job.kubectl("delete", "dsj/hostile")
 
     job.apply(podTemplate={"spec": {"nodeSelecter": {"a": "b"}}})
-    status = await job.has("the typo is reported", reason="InvalidSpec")
+    status = await job.wait_for_status("the typo is reported", reason="InvalidSpec")
     assert "spec.podTemplate.spec.nodeSelecter" in status["message"]
     assert not job.pods()
 
     job.apply(podTemplate={"spec": {"nodeSelector": {"a": "b"}}})
-    await job.has_pods("tiny-0-0", "tiny-1-1")
+    await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     assert job.pods()["tiny-0-0"]["spec"]["nodeSelector"] == {"a": "b"}
-    assert operator.faults() == []
+    assert operator.logged_errors() == []

@@ -16,7 +16,7 @@ from tests.support import WORKLOADS
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 RANK = WORKLOADS / "uneven_rank.py"
@@ -41,7 +41,7 @@ async def test_long_phases_are_not_detected_as_hangs(
     text = tmp_path / "text"
     text.write_text("In the beginning was the step, and the step was with the rank.\n" * 4000)
     tokenize([text], tmp_path / "tokens", Options(held_out_every=10, document_lines=20))
-    s3 = Gateway(tmp_path / "s3")
+    s3 = S3Server(tmp_path / "s3")
     s3.start()
     pauses = {"PAUSE_SECONDS": str(pause_seconds), "STEP_SECONDS": str(step_seconds), "OMP_NUM_THREADS": "1"}
     pods = Pods(job, tmp_path, s3.environment() | pauses, RANK)
@@ -69,7 +69,7 @@ async def test_long_phases_are_not_detected_as_hangs(
         store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
         checkpoint = {"path": f"s3://{s3.bucket}/soak", "secretName": "s3", "s3": store, "everySteps": every // 2}
         job.apply(training=training, checkpoint=checkpoint)
-        await job.has_pods("tiny-0-0", "tiny-1-1")
+        await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()
         # The step timeout is at least ten minutes until the step duration has been learned.
         while "step" not in {

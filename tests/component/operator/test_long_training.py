@@ -20,7 +20,7 @@ from tests.support.processes.api_server import ApiServer
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 RANK = WORKLOADS / "poisoned_rank.py"
@@ -36,7 +36,7 @@ class Run:
 
     def __init__(self, job: LiveJob, data: Path, folder: Path, seed: int, environment: dict[str, str]) -> None:
         folder.mkdir()
-        self.s3 = Gateway(folder / "s3")
+        self.s3 = S3Server(folder / "s3")
         self.s3.start()
         self._job = job
         own = {
@@ -66,7 +66,7 @@ class Run:
 
     async def start(self) -> None:
         self._job.apply(**self._spec)
-        await self._job.has_pods("tiny-0-0", "tiny-1-1")
+        await self._job.wait_for_pods("tiny-0-0", "tiny-1-1")
         self.pods.start()
 
     async def reaches(self, step: int) -> None:
@@ -74,7 +74,7 @@ class Run:
 
     async def ends(self) -> float:
         """Wait for the job to complete and return its evaluation loss."""
-        status = await self._job.has("it completes", RUN_SECONDS, state="Complete")
+        status = await self._job.wait_for_status("it completes", RUN_SECONDS, state="Complete")
         assert status["progress"]["step"] == STEPS
         return float(status["progress"]["evalLoss"])
 
@@ -190,12 +190,12 @@ async def test_faults_do_not_change_the_training_result(operator: OperatorProces
     supervisor.cancel()
 
 
-def newest(s3: Gateway) -> tuple[int, Path]:
+def newest(s3: S3Server) -> tuple[int, Path]:
     """Return the step and manifest path of the newest checkpoint in S3."""
     return max((int(path.name.partition(".")[0]), path) for path in s3.bucket_path.rglob("manifests/*.json"))
 
 
-def damage_newest(s3: Gateway) -> int:
+def damage_newest(s3: S3Server) -> int:
     """Corrupt one byte of the newest checkpoint and return its step."""
     step, manifest = newest(s3)
     shard = manifest.parents[1] / "steps" / manifest.stem / "rank-00001"

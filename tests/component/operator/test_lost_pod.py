@@ -16,7 +16,7 @@ from tests.support import ROOT
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 
@@ -26,7 +26,7 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
     text = tmp_path / "text"
     text.write_text("In the beginning was the step, and the step was with the rank.\n" * 4000)
     tokenize([text], tmp_path / "tokens", Options(held_out_every=10, document_lines=20))
-    s3 = Gateway(tmp_path / "s3")
+    s3 = S3Server(tmp_path / "s3")
     s3.start()
     own = {
         "OMP_NUM_THREADS": "1",
@@ -56,7 +56,7 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         job.apply(
             training=training, checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store, **often}
         )
-        await job.has_pods("tiny-0-0", "tiny-1-1")
+        await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()
         survivor, lost = pods.agents["tiny-0-0"], pods.agents["tiny-1-1"]
         await eventually("a checkpoint is in S3", lambda: list(s3.bucket_path.rglob("manifests/*.json")))
@@ -79,9 +79,9 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
 
         pods.lose("tiny-1-1")
         s3.start()
-        await job.has_pods("tiny-0-0", "tiny-1-2")
+        await job.wait_for_pods("tiny-0-0", "tiny-1-2")
         pods.start()
-        status = await job.has("training resumes", state="Running", attempt=2)
+        status = await job.wait_for_status("training resumes", state="Running", attempt=2)
         assert status["checkpoints"]["restored"] == {"step": saved.step, "attempt": saved.attempt}
         assert status["failureHistory"][-1]["tier"] == "peer"
         (start,) = await eventually("the ranks have restored", lambda: records("start", attempt=2, rank=0))

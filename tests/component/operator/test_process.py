@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 
 async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
-    await job.runs()
+    await job.start()
     before = job.uids()
     assert job.states() == [AgentState.RUNNING] * 2
     owner = job.body()["metadata"]
@@ -30,12 +30,12 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
         (reference,) = pod["metadata"]["ownerReferences"]
         assert reference["uid"] == owner["uid"] and reference["controller"] and not reference["blockOwnerDeletion"]
     job.agents["tiny-1-1"].lose_rank()
-    status = await job.has("a new attempt", state="Running", attempt=2)
+    status = await job.wait_for_status("a new attempt", state="Running", attempt=2)
     assert status["restarts"] == {"total": 1, "software": 1, "hardware": 0, "disruption": 0, "falsePositive": 0}
     assert status["lastFailure"]["rank"] == 1
     assert job.uids() == before, "healthy pods stay"
     for agent in job.agents.values():
-        attempts = [directive.attempt for directive in agent.told]
+        attempts = [directive.attempt for directive in agent.directives]
         assert attempts == sorted(attempts) and agent.attempt == 2
     recorded = {"CreatingPods", "Training", "RankKilled"}
     await eventually("events follow", lambda: recorded <= {reason for reason, _ in job.events()})
@@ -48,40 +48,40 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
     assert operator.fetch("/healthz") == (200, "ok")
     await job.stop_agents()
     assert await operator.stop() == 0
-    assert operator.faults() == []
+    assert operator.logged_errors() == []
 
 
 async def test_operator_restart_does_not_affect_a_running_job(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
-    await job.runs()
-    before, recorded = job.uids(), {name: len(agent.told) for name, agent in job.agents.items()}
+    await job.start()
+    before, recorded = job.uids(), {name: len(agent.directives) for name, agent in job.agents.items()}
     for step, terminate in ((7, operator.kill), (9, operator.stop)):
         await terminate()
         for agent in job.agents.values():
             agent.step = step
         await operator.start()
         # This step appears only after both agents have reported.
-        status = await job.has("both agents are back", highestStep=step, ready="2/2")
+        status = await job.wait_for_status("both agents are back", highestStep=step, ready="2/2")
         assert status["state"] == "Running" and status["attempt"] == 1 and status["restarts"]["total"] == 0
     assert job.uids() == before
     for name, agent in job.agents.items():
         assert agent.state is AgentState.RUNNING
-        assert all(directive.run and directive.attempt == 1 for directive in agent.told[recorded[name] :])
+        assert all(directive.run and directive.attempt == 1 for directive in agent.directives[recorded[name] :])
     # kubectl only accepts conditions of the current generation.
     edit = '{"spec": {"runPolicy": {"activeDeadlineSeconds": 86400}}}'
     await asyncio.to_thread(job.kubectl, "patch", "dsj/tiny", "--type=merge", "-p", edit)
-    await job.has("the spec edit is observed", observedGeneration=2)
+    await job.wait_for_status("the spec edit is observed", observedGeneration=2)
     await asyncio.to_thread(job.kubectl, "wait", "dsj/tiny", "--for=condition=Running", "--timeout=30s")
     await job.stop_agents()
 
 
 async def test_a_failure_while_the_operator_is_down_is_recovered(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
-    await job.runs()
+    await job.start()
     await operator.kill()
     job.agents["tiny-0-0"].lose_rank()
     await operator.start()
-    await job.has("a new attempt", state="Running", attempt=2)
+    await job.wait_for_status("a new attempt", state="Running", attempt=2)
     assert set(job.pods()) == {"tiny-0-0", "tiny-1-1"}
     await job.stop_agents()
 
@@ -91,33 +91,33 @@ async def test_operator_exits_without_acting_if_the_api_server_freezes(
 ) -> None:
     """The operator cannot persist a restart, so it loses its Lease and exits. The next process recovers the job."""
     await operator.start()
-    await job.runs()
+    await job.start()
     before = job.uids()
     with api.frozen():
         job.agents["tiny-1-1"].lose_rank()
-        assert await operator.ended() == 1
+        assert await operator.wait_for_exit() == 1
         assert {agent.attempt for agent in job.agents.values()} == {1}
     await operator.start()
-    status = await job.has("a new attempt", state="Running", attempt=2)
+    status = await job.wait_for_status("a new attempt", state="Running", attempt=2)
     assert status["restarts"]["total"] == 1 and job.uids() == before
     await job.stop_agents()
 
 
 async def test_a_spare_takes_the_slot_of_a_lost_pod(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
-    await job.runs(watchdog={"spares": 1})
-    await job.has_pods("tiny-0-0", "tiny-1-1", "tiny-spare-2")
+    await job.start(watchdog={"spares": 1})
+    await job.wait_for_pods("tiny-0-0", "tiny-1-1", "tiny-spare-2")
     job.connect()
-    await job.has("the spare waits", spares="1/1")
+    await job.wait_for_status("the spare waits", spares="1/1")
     await job.agents.pop("tiny-1-1").stop()
     await asyncio.to_thread(job.kubectl, "delete", "pod", "tiny-1-1", "--force")  # The agents keep reporting.
-    await job.has("a new attempt", state="Running", attempt=2)
+    await job.wait_for_status("a new attempt", state="Running", attempt=2)
     labels = job.pods()["tiny-spare-2"]["metadata"]["labels"]
     assert (labels["ciuic.io/slot"], labels["ciuic.io/incarnation"]) == ("1", "3")
     assert job.agents["tiny-spare-2"].slot == 1 and job.agents["tiny-spare-2"].refusals == []
-    await job.has_pods("tiny-0-0", "tiny-spare-2", "tiny-spare-4")
+    await job.wait_for_pods("tiny-0-0", "tiny-spare-2", "tiny-spare-4")
     await job.stop_agents()
-    assert operator.faults() == []
+    assert operator.logged_errors() == []
 
 
 async def test_alerts_reach_the_chat_and_are_not_repeated(
@@ -133,7 +133,7 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         (tmp_path / "oncall").mkdir()
         (tmp_path / "oncall/url").write_text(f"{chat.url}/hook/0123456789abcdef")
         await operator.start(**settings)
-        await job.runs(alerts=[{"receiver": name} for name in ("oncall", "deaf", "nobody", "private")])
+        await job.start(alerts=[{"receiver": name} for name in ("oncall", "deaf", "nobody", "private")])
         names = f"names nobody, private, but namespace {job.namespace} may use only these receivers: deaf, oncall;"
         await eventually(
             "the unknown receivers are reported",
@@ -142,24 +142,24 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
 
         def recorded() -> list[tuple[str, int]]:
             """Return the distinct alerts received. A slow response can cause an alert to be sent twice."""
-            alerts = [alert for got in chat.got[before:] for alert in got.body["alerts"]]
+            alerts = [alert for got in chat.requests[before:] for alert in got.body["alerts"]]
             return list(dict.fromkeys((alert["kind"], alert["attempt"]) for alert in alerts))
 
         before = 0
         job.agents["tiny-1-1"].lose_rank()
         await eventually("both alerts arrive", lambda: recorded() == [("Restarting", 2), ("Recovered", 2)])
         await operator.stop()
-        before = len(chat.got)
+        before = len(chat.requests)
         await operator.start(**settings)
         job.agents["tiny-0-0"].lose_rank()
         await eventually("two more", lambda: len(recorded()) == 2)
         await operator.stop()
         assert recorded() == [("Restarting", 3), ("Recovered", 3)]
-        assert chat.got[0].body["alerts"][0]["rank"] == 1 and {got.path for got in chat.got} == {
+        assert chat.requests[0].body["alerts"][0]["rank"] == 1 and {got.path for got in chat.requests} == {
             "/hook/0123456789abcdef"
         }
     assert "Secret has no key `url`" in operator.log and "0123456789abcdef" not in operator.log
-    assert operator.faults() == []
+    assert operator.logged_errors() == []
     await job.stop_agents()
 
 
@@ -170,14 +170,14 @@ async def test_crash_during_pod_creation_creates_no_duplicates(
     operator.entry_point = (crashing_operator.__file__, point, "next_incarnation", "2")
     await operator.start()
     job.apply()
-    assert await operator.ended() == crashing_operator.CRASH_EXIT_CODE
+    assert await operator.wait_for_exit() == crashing_operator.CRASH_EXIT_CODE
     assert job.status()["internal"]["nextIncarnation"] == 2
     assert set(job.pods()) == (set() if point == "after-persist" else {"tiny-0-0", "tiny-1-1"})
     await operator.start()
     if point == "after-persist":
-        await job.has_pods("tiny-0-2", "tiny-1-3")
+        await job.wait_for_pods("tiny-0-2", "tiny-1-3")
     job.connect()
-    status = await job.has("it runs", state="Running", attempt=1)
+    status = await job.wait_for_status("it runs", state="Running", attempt=1)
     assert status["internal"]["nextIncarnation"] == (4 if point == "after-persist" else 2)
     assert len(job.pods()) == 2, "nothing is started twice"
     await job.stop_agents()
@@ -189,17 +189,17 @@ async def test_crash_during_a_restart_keeps_attempt_numbers_consistent(
 ) -> None:
     operator.entry_point = (crashing_operator.__file__, point, "attempt", "2")
     await operator.start()
-    await job.runs()
+    await job.start()
     job.agents["tiny-1-1"].lose_rank()
-    assert await operator.ended() == crashing_operator.CRASH_EXIT_CODE
+    assert await operator.wait_for_exit() == crashing_operator.CRASH_EXIT_CODE
     assert job.status()["attempt"] == 2
     if point == "after-persist":
-        assert all(directive.attempt < 2 for agent in job.agents.values() for directive in agent.told)
+        assert all(directive.attempt < 2 for agent in job.agents.values() for directive in agent.directives)
     await operator.start()
-    status = await job.has("attempt 2 runs", state="Running", attempt=2)
+    status = await job.wait_for_status("attempt 2 runs", state="Running", attempt=2)
     assert status["restarts"]["total"] == 1 and status["internal"]["nextIncarnation"] == 2
     for agent in job.agents.values():
-        runs = [directive.attempt for directive in agent.told if directive.run]
+        runs = [directive.attempt for directive in agent.directives if directive.run]
         assert sorted(set(runs)) == [1, 2], "no number is used twice, none is left out"
     await job.stop_agents()
 
@@ -207,18 +207,18 @@ async def test_crash_during_a_restart_keeps_attempt_numbers_consistent(
 async def test_recreated_job_waits_for_old_pods(operator: OperatorProcess, job: LiveJob, api: ApiServer) -> None:
     """The job waits as long as the old pod's node exists and can finish terminating it."""
     await operator.start()
-    await job.runs()
+    await job.start()
     api.kubectl("create", "-f", "-", stdin={"apiVersion": "v1", "kind": "Node", "metadata": {"name": "busy"}})
     job.bind("tiny-0-0", "busy")
     old = job.uids()
     job.kubectl("delete", "dsj", "tiny")
     job.apply()
     job.kubectl("delete", "pods", "--all", "--wait=false")
-    status = await job.has("it waits", reason="WaitingForOldPods")
+    status = await job.wait_for_status("it waits", reason="WaitingForOldPods")
     assert "tiny-0-0" in status["message"] and status["attempt"] == 0
     assert job.uids() == {"tiny-0-0": old["tiny-0-0"]}
     job.kubectl("delete", "pod", "tiny-0-0", "--grace-period=0", "--force")
-    await job.has_pods("tiny-0-0", "tiny-1-1")
+    await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     assert not set(job.uids().values()) & set(old.values()), "no dying pod is adopted"
     await eventually("the old pods' agents are refused", lambda: set(job.agents["tiny-0-0"].refusals) & {"401", "403"})
     await job.stop_agents()
@@ -228,7 +228,7 @@ async def test_recreated_job_waits_for_old_pods(operator: OperatorProcess, job: 
 async def test_recreated_job_does_not_wait_for_a_pod_on_a_deleted_node(operator: OperatorProcess, job: LiveJob) -> None:
     """The old pod can never terminate, and the next incarnation has a different name."""
     await operator.start()
-    await job.runs()
+    await job.start()
     job.bind("tiny-0-0", "gone")
     job.kubectl("delete", "dsj", "tiny")
     job.apply()
@@ -245,7 +245,7 @@ async def test_rejected_pods_are_reported_and_retried(operator: OperatorProcess,
     api.kubectl("create", "-n", job.namespace, "-f", "-", stdin=body)
     greedy = {"name": "trainer", "resources": {"limits": {"memory": "2Gi"}}}
     job.apply(podTemplate={"spec": {"containers": [greedy]}})
-    status = await job.has("the rejection is reported", reason="PodConfigError", state="Pending")
+    status = await job.wait_for_status("the rejection is reported", reason="PodConfigError", state="Pending")
     assert "maximum memory" in status["message"] and "tiny-0-" not in status["message"]
 
     def count_rejection_events() -> int:
@@ -255,13 +255,13 @@ async def test_rejected_pods_are_reported_and_retried(operator: OperatorProcess,
     job.kubectl("delete", "limitrange", "tight")
     await eventually("pods", lambda: len(job.pods()) == 2, pause=0.2)
     assert count_rejection_events() <= 2, "both pods at once, or one after the other"
-    await job.has("startup continues", reason="WaitingForPods")
+    await job.wait_for_status("startup continues", reason="WaitingForPods")
 
 
 async def test_only_pods_of_the_job_can_connect(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
     job.apply()
-    await job.has_pods("tiny-0-0", "tiny-1-1")
+    await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     other_audience = job.agent("tiny-0-0", audience="deepseekjob/team/other/uid")
     forged = job.agent("tiny-0-0")
     forged.token = f"{forged.token[:-8]}AAAAAAAA"
@@ -288,10 +288,10 @@ async def test_only_pods_of_the_job_can_connect(operator: OperatorProcess, job: 
     for agent, code in ((other_audience, "401"), (forged, "401"), (impostor, "403")):
         agent.start()
         await eventually(f"refused with {code}", lambda agent=agent: agent.refusals)  # type: ignore[misc]
-        assert set(agent.refusals) == {code} and not agent.told
+        assert set(agent.refusals) == {code} and not agent.directives
         await agent.stop()
     right.start()
-    await eventually("the valid agent gets a directive", lambda: right.told)
+    await eventually("the valid agent gets a directive", lambda: right.directives)
     await right.stop()
     assert operator.log.count("rejected agent") == 2, "logged once per client and reason; two share an address"
     assert forged.token not in operator.log
@@ -299,7 +299,7 @@ async def test_only_pods_of_the_job_can_connect(operator: OperatorProcess, job: 
 
 async def test_forged_pod_in_another_namespace_is_ignored(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
-    await job.runs()
+    await job.start()
     pod_uids, metadata = job.uids(), job.pods()["tiny-0-0"]["metadata"]
     hostile = LiveJob(job.api, f"{job.namespace}-hostile")
     job.api.kubectl("create", "namespace", hostile.namespace)
@@ -323,8 +323,8 @@ async def test_forged_pod_in_another_namespace_is_ignored(operator: OperatorProc
     impostor.start()
     await eventually("the forged pod is refused", lambda: "tiny-0-1 (wrong-job)" in operator.log)
     job.agents["tiny-1-1"].lose_rank()
-    await job.has("the job recovers", state="Running", attempt=2)
-    assert job.uids() == pod_uids and not impostor.told
+    await job.wait_for_status("the job recovers", state="Running", attempt=2)
+    assert job.uids() == pod_uids and not impostor.directives
     await impostor.stop()
     await job.stop_agents()
     hostile.kubectl("delete", "pod", "tiny-0-1")
@@ -335,11 +335,11 @@ class TestLease:
         self, operator: OperatorProcess, job: LiveJob, account: Any, tmp_path: Any
     ) -> None:
         await operator.start()
-        await job.runs()
+        await job.start()
         other_release = {"CIUIC_RELEASE_NAMESPACE": "elsewhere", "CIUIC_POD_UID": "another"}
         with operator_process(account, tmp_path / "second", **other_release) as second:
             second.launch()
-            assert await second.ended() == 3
+            assert await second.wait_for_exit() == 3
             assert f"release {RELEASE_NAMESPACE}/deepseekjob is already running in this cluster" in second.log
         assert job.status()["attempt"] == 1 and job.states() == [AgentState.RUNNING] * 2
         await job.stop_agents()
@@ -365,12 +365,12 @@ class TestLease:
         async with chat_server(Reply(status=429, headers={"Retry-After": "3600"}), Reply(hangs=True)) as chat:
             (tmp_path / "oncall/url").write_text(chat.url)
             await operator.start(CIUIC_ALERT_RECEIVERS=receivers, CIUIC_ALERTS_DIR=str(tmp_path))
-            await job.runs(alerts=[{"receiver": "oncall"}])
+            await job.start(alerts=[{"receiver": "oncall"}])
             job.agents["tiny-1-1"].lose_rank()
-            await job.has("a new attempt", state="Running", attempt=2)
-            await eventually("the alert has to wait", lambda: len(chat.got) == 1)
+            await job.wait_for_status("a new attempt", state="Running", attempt=2)
+            await eventually("the alert has to wait", lambda: len(chat.requests) == 1)
             stopping = asyncio.create_task(operator.stop())
-            await eventually("the alert is sent during shutdown", lambda: len(chat.got) == 2)
+            await eventually("the alert is sent during shutdown", lambda: len(chat.requests) == 2)
             holder = api.get("lease", "deepseekjob-operator", "-n", "kube-system")["spec"]["holderIdentity"]
             assert holder == "" or "cannot release the Lease" in operator.log
             assert await stopping == 0
@@ -382,7 +382,7 @@ class TestLease:
         api.kubectl(
             "patch", "lease", "deepseekjob-operator", "-n", "kube-system", "--type=merge", "-p", json.dumps(taken)
         )
-        assert await operator.ended() == 1
+        assert await operator.wait_for_exit() == 1
         assert "somebody/else/x/y" in operator.log and "task lease stopped unexpectedly" in operator.log
         free = {"spec": {"holderIdentity": ""}}
         api.kubectl(

@@ -10,7 +10,7 @@ import pytest
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.storage import s3 as store
 from tests.support.processes.ranks import fork_server
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import GUARD_SECONDS
 
 
@@ -30,9 +30,9 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     monkeypatch.setattr(store, "READ_SECONDS", GUARD_SECONDS)  # The server can be slow under load.
-    gateway = Gateway(tmp_path / "s3")
+    gateway = S3Server(tmp_path / "s3")
     gateway.start()
     for name, value in gateway.environment().items():
         monkeypatch.setenv(name, value)

@@ -18,7 +18,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.memory_tier import HEADER_BYTES, MemoryTier
 from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.ipc.messages import Sender
-from tests.support.processes.ranks import PATIENCE_SECONDS, alone, call
+from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
 
 pytestmark = pytest.mark.component
 
@@ -36,7 +36,7 @@ class Rank:
         from ciuic_trainer.train.checkpoints.state import Snapshot
 
         torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
-        env = alone(directory)
+        env = single_rank_env(directory)
         self.weights = torch.zeros(ELEMENTS)
         self.state = Snapshot({"weights": self.weights}, {})
         self.writer = SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext)
@@ -73,7 +73,7 @@ def train_during_commit(directory: Path) -> None:
     rank, trained = Rank(directory), threading.Event()
 
     def wait_for_training() -> None:
-        assert trained.wait(PATIENCE_SECONDS), "training waits for the checksum"
+        assert trained.wait(STALL_TIMEOUT_SECONDS), "training waits for the checksum"
 
     before_each_checksum(wait_for_training)
     rank.step(1)

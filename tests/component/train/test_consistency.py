@@ -46,7 +46,7 @@ def test_mismatch_fails_the_attempt_before_a_checkpoint_is_written(
         assert attempt.wait() == (1, 1), attempt.outputs()
         for rank in (0, 1):
             assert f"step 4: rank 1 of 2 has a different buffer.{DRIFTING_BUFFER} than rank 0" in attempt.output(rank)
-            assert running.held(rank) == []
+            assert running.list_snapshots(rank) == []
 
 
 @pytest.mark.parametrize("world_size", [1, 3])

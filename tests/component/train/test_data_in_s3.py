@@ -12,7 +12,7 @@ from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.train.data.dataset import Split, read_manifest
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 pytestmark = pytest.mark.component
 
@@ -20,15 +20,15 @@ STEPS = 12
 
 
 @pytest.fixture
-def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Gateway:
-    gateway = Gateway(tmp_path / "s3")
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S3Server:
+    gateway = S3Server(tmp_path / "s3")
     for name, value in gateway.environment().items():
         monkeypatch.setenv(name, value)
     return gateway
 
 
 def test_s3_and_local_data_give_the_same_losses(
-    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
 ) -> None:
     tokens = tmp_path / "tokens"
     tokenize([data.parent / "manual.txt"], tokens, Options(held_out_every=10, shard_tokens=2_000))

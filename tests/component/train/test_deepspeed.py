@@ -237,7 +237,7 @@ def test_overflow_lowers_the_scale_without_triggering_the_guards(
         applied = [record["applied"] for record in attempt.records("step")]
         assert not applied[0] and True in applied
         assert "SKIPPED: Overflow" in attempt.output(0) and attempt.records("guard") == []
-        middle = min(snapshot.checkpoint for snapshot in running.held(0))
+        middle = min(snapshot.checkpoint for snapshot in running.list_snapshots(0))
         resumed = running.start(2, restore=middle)
         assert resumed.wait() == (0, 0), resumed.outputs()
     records = {record["step"]: (record["loss"], record["applied"]) for record in attempt.records("step")}

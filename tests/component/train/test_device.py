@@ -12,7 +12,7 @@ from ciuic_api.accelerators import Vendor, serialize_vendor
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_trainer.ipc.rank_env import RankEnv
-from tests.support.processes.ranks import alone, call
+from tests.support.processes.ranks import call, single_rank_env
 
 pytestmark = pytest.mark.component
 
@@ -28,7 +28,7 @@ def join_single_rank_group(env: RankEnv) -> int:
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
 def test_rendezvous_supports_ipv4_and_ipv6(context: ForkServerContext, tmp_path: Path, address: str) -> None:
-    assert call(context, join_single_rank_group, replace(alone(tmp_path), master_addr=address)) == 1
+    assert call(context, join_single_rank_group, replace(single_rank_env(tmp_path), master_addr=address)) == 1
 
 
 def plugin_is_imported(directory: Path) -> bool:
@@ -40,7 +40,7 @@ def plugin_is_imported(directory: Path) -> bool:
     (directory / "its_plugin.py").touch()
     sys.path.append(str(directory))
     vendor = Vendor(resource=None, backend="gloo", device="cpu", interface_env=(), plugin="its_plugin")
-    open_device(replace(alone(directory), accelerator=serialize_vendor(vendor)), deterministic=False)
+    open_device(replace(single_rank_env(directory), accelerator=serialize_vendor(vendor)), deterministic=False)
     return "its_plugin" in sys.modules
 
 

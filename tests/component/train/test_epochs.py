@@ -12,7 +12,7 @@ from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import shard_bytes, training
 from tests.component.train.test_world_size import Run
 from tests.support.processes.ranks import call, job
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 pytestmark = pytest.mark.component
 
@@ -29,7 +29,7 @@ def get_epoch_rng_state(epoch: int, rank: int) -> bytes:
     return bytes(torch.get_rng_state().numpy())
 
 
-def test_generators_are_reseeded_at_each_epoch(context: ForkServerContext, tmp_path: Path, s3: Gateway) -> None:
+def test_generators_are_reseeded_at_each_epoch(context: ForkServerContext, tmp_path: Path, s3: S3Server) -> None:
     text = tmp_path / "short.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values())[:20_000])
     manifest = tokenize([text], tmp_path / "tokens", Options(document_lines=8, held_out_every=2))

@@ -18,7 +18,7 @@ from ciuic_trainer.commands.consolidate import NamedTensor, Weights, _split_expe
 from ciuic_trainer.commands.export import read_model
 from ciuic_trainer.commands.hf_writer import INDEX, has_separate_experts, write_config, write_weights
 from ciuic_trainer.train.model.build import build_transformers_config
-from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, shard, whole
+from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, full_tensor, shard
 
 pytestmark = pytest.mark.component
 
@@ -30,7 +30,7 @@ def test_parameters_get_hugging_face_names(dtype: torch.dtype) -> None:
     tensors = dict(weights.iter_tensors(dtype, separate_experts=True))
 
     def expected_tensor(name: str) -> torch.Tensor:
-        return torch.from_numpy(whole("parameters", name, SHAPES[name])).to(dtype)
+        return torch.from_numpy(full_tensor("parameters", name, SHAPES[name])).to(dtype)
 
     assert torch.equal(tensors[NORM], expected_tensor(NORM))
     assert tensors[BIAS].tolist() == [0.5, -0.5]

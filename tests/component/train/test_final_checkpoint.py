@@ -44,7 +44,7 @@ def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
     training = {"steps": STEPS, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
     with job(context, tmp_path, training, checkpoint_every=STEPS) as running:
         attempt = running.start(1, grace_seconds=GRACE_SECONDS, patch=partial(inject_at_steps, {4: "stop"}))
-        attempt.stand_still()
+        attempt.wait_stopped()
         with lock_buffers(running, rank=0):
             attempt.send(0, signal.SIGCONT)
             attempt.reach(STEPS)
@@ -57,7 +57,7 @@ def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
                 progress_times = [seen.updated_at_seconds for reader in readers if (seen := reader.read())]
         assert attempt.wait() == (0, 0), attempt.outputs()
         for rank in (0, 1):
-            newest = running.held(rank)[0]
+            newest = running.list_snapshots(rank)[0]
             assert (newest.checkpoint, newest.persist) == (CheckpointId(STEPS, 1), True)
 
 
@@ -68,7 +68,7 @@ def test_stop_request_defers_evaluation_to_the_next_attempt(
     training = {"steps": 8, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 4}}
     with job(context, tmp_path, training, checkpoint_every=100) as running:
         stopped = running.start(1, patch=partial(inject_at_steps, {4: "stop"}))
-        stopped.stand_still()
+        stopped.wait_stopped()
         stopped.send(0, signal.SIGTERM)
         stopped.send(0, signal.SIGCONT)
         assert stopped.wait() == (STOPPED_EXIT_CODE, STOPPED_EXIT_CODE), stopped.outputs()

@@ -16,7 +16,7 @@ from ciuic_trainer.storage.s3 import Store
 from tests.component.train.test_training import install_shards
 from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
 from tests.support.processes.ranks import call, job
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.workloads.injections import print_cursors
 
 pytestmark = pytest.mark.component
@@ -25,7 +25,7 @@ PREFIX = "runs/team/golden"
 
 
 @pytest.fixture
-def store(s3: Gateway) -> Store:
+def store(s3: S3Server) -> Store:
     """Return an S3 store that holds the golden run."""
     store = Store(s3.config())
     for file in RUN_DIRECTORY.rglob("*"):
@@ -70,7 +70,7 @@ def run_export(environment: dict[str, str], arguments: list[str]) -> None:
 
 
 def test_export_rebuilds_the_model_config(
-    context: ForkServerContext, s3: Gateway, store: Store, tmp_path: Path
+    context: ForkServerContext, s3: S3Server, store: Store, tmp_path: Path
 ) -> None:
     output = tmp_path / "model"
     options = ["--endpoint", s3.endpoint, "--path-style", "--no-tokenizer"]

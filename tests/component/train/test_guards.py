@@ -199,7 +199,7 @@ def test_non_finite_weights_cause_a_rollback_that_skips_samples(
         received = receive_all(receiver)
         for rank in range(WORLD_SIZE):
             assert f"step 4: the weights of {POISONED_PARAMETER} are not finite" in attempt.output(rank)
-            assert [snapshot.checkpoint for snapshot in running.held(rank)] == [CheckpointId(2, 1)]
+            assert [snapshot.checkpoint for snapshot in running.list_snapshots(rank)] == [CheckpointId(2, 1)]
         rollbacks = [message.rollback for message in received if isinstance(message, messages.RollbackRequested)]
         skip = Skip(first=32, end=64, rate_factor=0.5)
         assert [(rollback.to_step, rollback.skip) for rollback in rollbacks] == [(2, skip)] * WORLD_SIZE
@@ -251,7 +251,7 @@ def test_non_finite_weights_are_not_checkpointed(context: ForkServerContext, dat
         assert attempt.wait() == (1, 1), attempt.outputs()
         for rank in range(WORLD_SIZE):
             assert "step 2: parameters or Adam moments are not finite, so no checkpoint" in attempt.output(rank)
-            assert running.held(rank) == []
+            assert running.list_snapshots(rank) == []
 
 
 @pytest.mark.parametrize("clipping", [0.4, 0])

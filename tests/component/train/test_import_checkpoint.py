@@ -17,7 +17,7 @@ from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.storage.s3 import Store
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 pytestmark = pytest.mark.component
 
@@ -110,7 +110,7 @@ def run_import(environment: dict[str, str], arguments: tuple[str, ...]) -> str |
 
 
 def test_training_resumes_from_an_imported_checkpoint(
-    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
 ) -> None:
     saved, file = tmp_path / "deepspeed", tmp_path / "job.json"
     with job(context, tmp_path / "before", training(data, steps=STEPS), memory_every=STEPS) as running:
@@ -159,7 +159,7 @@ def test_training_resumes_from_an_imported_checkpoint(
     ids=["2 with round-robin gradients", "2 in bf16", "1 in bf16"],
 )
 def test_stages_below_3(
-    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway, settings: dict[str, Any]
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, settings: dict[str, Any]
 ) -> None:
     saved, file = tmp_path / "deepspeed", tmp_path / "job.json"
     with job(context, tmp_path / "before", training(data, steps=1), memory_every=1) as running:

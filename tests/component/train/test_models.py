@@ -16,7 +16,7 @@ from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS
 from tests.component.train.test_training import training
 from tests.component.train.test_transformers_config import LIKE_V2_LITE
 from tests.support.processes.ranks import call, job
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 pytestmark = pytest.mark.component
 
@@ -90,7 +90,7 @@ def inspect_weight_loading(directory: Path) -> None:
     ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "tied embeddings", "GPT-2"],
 )
 def test_training_starts_from_pretrained_weights(
-    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway, storage: str, model: dict[str, Any]
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, storage: str, model: dict[str, Any]
 ) -> None:
     """Each rank must read only its own half of the weights."""
     directory = s3.bucket_path / "models" / "tiny"

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from tests.support.processes.ranks import alone, call
+from tests.support.processes.ranks import call, single_rank_env
 
 pytestmark = pytest.mark.component
 
@@ -84,7 +84,7 @@ def save_without_a_group(directory: Path) -> int:
 
     from ciuic_trainer import checkpoint
 
-    os.environ |= alone(directory).to_environ()
+    os.environ |= single_rank_env(directory).to_environ()
     model = torch.nn.Linear(4, 4)
     completed = checkpoint.load(model)
     checkpoint.save(completed + 1, model, final=True)
@@ -102,7 +102,7 @@ def collect_learning_rates(directory: Path) -> list[float]:
 
     from ciuic_trainer import checkpoint
 
-    env = alone(directory)
+    env = single_rank_env(directory)
     deepspeed.ops.__compatible_ops__ = {}  # Avoid compiling extensions.
     torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
     warmup = {"warmup_min_lr": 0, "warmup_max_lr": 1.0, "warmup_num_steps": 100, "warmup_type": "linear"}

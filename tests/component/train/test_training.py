@@ -146,8 +146,8 @@ def test_losses_are_identical_after_kill_stop_and_resume(
     with job(context, tmp_path, training(data), memory_every=10, checkpoint_every=1000) as running:
         pause = partial(inject_at_steps, {13: "stop"})
         killed = running.start(1, patch=pause)
-        killed.stand_still()
-        until(lambda: running.held(1))
+        killed.wait_stopped()
+        until(lambda: running.list_snapshots(1))
         killed.send(1, signal.SIGKILL)
         killed.send(0, signal.SIGCONT)
         codes = killed.wait()
@@ -155,14 +155,14 @@ def test_losses_are_identical_after_kill_stop_and_resume(
         assert running.newest() == CheckpointId(10, 1)
 
         stopped = running.start(2, restore=running.newest(), patch=pause)
-        stopped.stand_still()
+        stopped.wait_stopped()
         stopped.send(0, signal.SIGTERM)
         stopped.send(0, signal.SIGCONT)
         assert stopped.wait() == (STOPPED_EXIT_CODE, STOPPED_EXIT_CODE), stopped.outputs()
         last = max(stopped.losses())
         assert max(stopped.losses(1)) == last, "all ranks stop at the same step"
         for rank in (0, 1):
-            newest = running.held(rank)[0]
+            newest = running.list_snapshots(rank)[0]
             assert (newest.checkpoint, newest.persist) == (CheckpointId(last, 2), True)
 
         simulate_download(running, CheckpointId(last, 2))

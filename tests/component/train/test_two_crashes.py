@@ -10,7 +10,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.planner.checkpoints.selection import find_complete_snapshots
 from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
-from tests.support.builders import quiet
+from tests.support.builders import quiesced_report
 from tests.support.processes.ranks import Job, job
 from tests.support.workloads.injections import kill_before_snapshot
 
@@ -22,7 +22,9 @@ STEP = 16
 def list_complete_snapshots(running: Job) -> set[CheckpointId]:
     """Return the snapshots that the operator considers complete."""
     reports = {
-        rank: quiet(rank, 4, local_checkpoints=tuple(snapshot.checkpoint for snapshot in running.held(rank)))
+        rank: quiesced_report(
+            rank, 4, local_checkpoints=tuple(snapshot.checkpoint for snapshot in running.list_snapshots(rank))
+        )
         for rank in range(2)
     }
     return find_complete_snapshots(reports, 2)
@@ -35,7 +37,7 @@ def test_restored_shards_come_from_one_attempt(context: ForkServerContext, data:
         assert max(list_complete_snapshots(running)) == CheckpointId(STEP - 1, 2)
         third = running.start(3, CheckpointId(STEP - 1, 2), partial(kill_before_snapshot, 0, STEP, 0.9))
         assert third.wait()[0] == -9, third.outputs()
-        newest = [max(snapshot.checkpoint for snapshot in running.held(rank)) for rank in range(2)]
+        newest = [max(snapshot.checkpoint for snapshot in running.list_snapshots(rank)) for rank in range(2)]
         assert newest == [CheckpointId(STEP, 2), CheckpointId(STEP, 3)], (
             "the ranks have the step from different attempts"
         )

@@ -19,7 +19,7 @@ from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.ranks import Attempt, Job, job
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 from tests.support.workloads.injections import inject_at_steps
 
 pytestmark = pytest.mark.component
@@ -52,7 +52,7 @@ def training(data: Path, world_size: int) -> dict[str, Any]:
 class Run:
     """Holds the checkpoints that jobs of different world sizes share."""
 
-    s3: Gateway
+    s3: S3Server
     context: ForkServerContext
     data: Path
     directory: Path
@@ -96,7 +96,7 @@ class Run:
 
 
 @pytest.fixture
-def run(s3: Gateway, context: ForkServerContext, data: Path, tmp_path: Path) -> Run:
+def run(s3: S3Server, context: ForkServerContext, data: Path, tmp_path: Path) -> Run:
     return Run(s3, context, data, tmp_path)
 
 
@@ -136,7 +136,7 @@ def test_from_two_ranks_to_one_and_three_and_back(run: Run) -> None:
     with run.job(2) as running:
         running.patch = partial(inject_at_steps, {2 * EVERY + 1: "stop"})
         first = run.start(running)
-        first.stand_still()
+        first.wait_stopped()
         first.send(0, signal.SIGKILL)
         assert 0 not in first.wait()
         saved = run.upload(running, CheckpointId(EVERY, run.attempts))

@@ -16,13 +16,13 @@ class S3:
         )
 
     def keys(self, run: str) -> list[str]:
-        return self._below(f"e2e/{run}/")
+        return self._list_keys(f"e2e/{run}/")
 
     def clear(self) -> None:
         """Delete the checkpoints of all end-to-end tests."""
-        self.delete(*self._below("e2e/"))
+        self.delete(*self._list_keys("e2e/"))
 
-    def _below(self, prefix: str) -> list[str]:
+    def _list_keys(self, prefix: str) -> list[str]:
         pages = self.client.get_paginator("list_objects_v2").paginate(Bucket=jobs.S3_BUCKET, Prefix=prefix)
         return [entry["Key"] for page in pages for entry in page.get("Contents", ())]
 
@@ -37,10 +37,10 @@ class S3:
     def write(self, key: str, data: bytes) -> None:
         self.client.put_object(Bucket=jobs.S3_BUCKET, Key=key, Body=data)
 
-    def alter_shard(self, run: str, checkpoint: tuple[int, int], rank: int) -> None:
+    def corrupt_shard(self, run: str, checkpoint: tuple[int, int], rank: int) -> None:
         """Flip one byte in a rank's checkpoint shard."""
-        folder = f"/steps/{checkpoint[0]}.a{checkpoint[1]}/"
-        shard = next(key for key in self.keys(run) if folder in key and f"rank-{rank:05d}" in key)
+        directory = f"/steps/{checkpoint[0]}.a{checkpoint[1]}/"
+        shard = next(key for key in self.keys(run) if directory in key and f"rank-{rank:05d}" in key)
         data = bytearray(self.read(shard))
         data[len(data) // 2] ^= 0xFF
         self.write(shard, bytes(data))

@@ -20,14 +20,14 @@ def fresh_namespace(kubectl: Command) -> str:
     return name
 
 
-def sweep(kubectl: Command, helm: Command, release_namespace: str) -> None:
+def remove_leftovers(kubectl: Command, helm: Command, release_namespace: str) -> None:
     """Delete the Helm releases, jobs and namespaces left by earlier test runs."""
-    found = json.loads(kubectl("get", "namespaces", "-l", LABEL, "-o", "json").stdout)["items"]
-    made = [namespace["metadata"]["name"] for namespace in found]
+    namespaces = json.loads(kubectl("get", "namespaces", "-l", LABEL, "-o", "json").stdout)["items"]
+    names = [namespace["metadata"]["name"] for namespace in namespaces]
     for release in json.loads(helm("list", "--all-namespaces", "-o", "json").stdout):
-        if release["namespace"] in (release_namespace, *made):
+        if release["namespace"] in (release_namespace, *names):
             helm("uninstall", release["name"], "-n", release["namespace"], "--wait")
-    for name in made:
+    for name in names:
         kubectl("delete", "dsj", "--all", "-n", name, "--wait=false", check=False)
-    if made:
-        kubectl("delete", "namespace", *made, "--ignore-not-found", "--timeout=120s")
+    if names:
+        kubectl("delete", "namespace", *names, "--ignore-not-found", "--timeout=120s")

@@ -12,16 +12,16 @@ from localcluster import builds, images, processes
 from localcluster.layout import Layout
 
 LAYOUT = Layout.from_environment()
-HUB_PORT = "8443"
+AGENT_SERVER_PORT = "8443"
 SLICE_SECONDS = 0.05
-SENT_MILLISECONDS = 10_000
+WATCH_IDLE_MILLISECONDS = 10_000
 """A connection that has sent nothing for this long is assumed to be a watch."""
 
 
 @contextmanager
 def frozen(component: str) -> Iterator[None]:
     """Freeze a cluster component so that it keeps its connections open but does not respond."""
-    pid = pid_of(component)
+    pid = get_component_pid(component)
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -30,14 +30,14 @@ def frozen(component: str) -> Iterator[None]:
 
 
 @contextmanager
-def slow(component: str) -> Iterator[None]:
+def throttled(component: str) -> Iterator[None]:
     """Throttle a cluster component so that it runs 5% of the time."""
-    pid, over = pid_of(component), threading.Event()
+    pid, finished = get_component_pid(component), threading.Event()
 
     def pause() -> None:
-        while not over.wait(SLICE_SECONDS):
+        while not finished.wait(SLICE_SECONDS):
             os.kill(pid, signal.SIGSTOP)
-            over.wait(19 * SLICE_SECONDS)
+            finished.wait(19 * SLICE_SECONDS)
             os.kill(pid, signal.SIGCONT)
 
     pauses = threading.Thread(target=pause)
@@ -45,18 +45,18 @@ def slow(component: str) -> Iterator[None]:
     try:
         yield
     finally:
-        over.set()
+        finished.set()
         pauses.join()
 
 
-def pid_of(component: str) -> int:
+def get_component_pid(component: str) -> int:
     record = processes.read(LAYOUT.records / f"{component}.json")
     assert record is not None, f"{component} is not running"
     return record.pid
 
 
 @contextmanager
-def dropped(*packets: str, chain: str = "FORWARD") -> Iterator[None]:
+def drop_packets(*packets: str, chain: str = "FORWARD") -> Iterator[None]:
     """Drop the packets that match the iptables arguments in `packets`."""
     subprocess.run(["iptables", "--wait", "-I", chain, *packets, "-j", "DROP"], check=True)
     try:
@@ -66,40 +66,40 @@ def dropped(*packets: str, chain: str = "FORWARD") -> Iterator[None]:
 
 
 def operator_pid() -> int:
-    found = subprocess.run(["pgrep", "-n", "-f", "^python -m ciuic_operator"], capture_output=True, check=True)
-    return int(found.stdout)
+    matches = subprocess.run(["pgrep", "-n", "-f", "^python -m ciuic_operator"], capture_output=True, check=True)
+    return int(matches.stdout)
 
 
-def silent_watches() -> AbstractContextManager[None]:
+def stall_watches() -> AbstractContextManager[None]:
     """Block events on the operator's watch connections without closing them."""
     command = (
         f"nsenter --target={operator_pid()} --net ss --tcp --numeric --info --no-header state established dport = :443"
     )
     text = subprocess.run(command.split(), check=True, capture_output=True, text=True).stdout
-    found = re.findall(r"(\S+):(\d+)\s+\S+:443\s.*?lastsnd:(\d+)", text, re.DOTALL)
-    watches = [(address, port) for address, port, sent in found if int(sent) > SENT_MILLISECONDS]
+    matches = re.findall(r"(\S+):(\d+)\s+\S+:443\s.*?lastsnd:(\d+)", text, re.DOTALL)
+    watches = [(address, port) for address, port, sent in matches if int(sent) > WATCH_IDLE_MILLISECONDS]
     ports = ",".join(port for _, port in watches)
-    return dropped("-d", watches[0][0], "-p", "tcp", "-m", "multiport", "--dports", ports, chain="OUTPUT")
+    return drop_packets("-d", watches[0][0], "-p", "tcp", "-m", "multiport", "--dports", ports, chain="OUTPUT")
 
 
-def cut_off(pod_ip: str) -> AbstractContextManager[None]:
+def disconnect_agent(pod_ip: str) -> AbstractContextManager[None]:
     """Block traffic from a pod to the operator."""
-    return dropped("-s", pod_ip, "-p", "tcp", "--dport", HUB_PORT)
+    return drop_packets("-s", pod_ip, "-p", "tcp", "--dport", AGENT_SERVER_PORT)
 
 
 @contextmanager
-def apart(one_ip: str, other_ip: str, *packets: str) -> Iterator[None]:
+def partition_pods(one_ip: str, other_ip: str, *packets: str) -> Iterator[None]:
     """Block traffic between two pods, optionally only packets that match the given iptables arguments."""
-    with dropped("-s", one_ip, "-d", other_ip, *packets), dropped("-s", other_ip, "-d", one_ip, *packets):
+    with drop_packets("-s", one_ip, "-d", other_ip, *packets), drop_packets("-s", other_ip, "-d", one_ip, *packets):
         yield
 
 
-def not_of_ports(ports: Iterable[int]) -> tuple[str, ...]:
+def exclude_ports(ports: Iterable[int]) -> tuple[str, ...]:
     """Return iptables arguments that match all TCP ports except the given ones."""
     return ("-p", "tcp", "-m", "multiport", "!", "--ports", ",".join(map(str, ports)))
 
 
-def ports_of(pid: int) -> list[int]:
+def list_listening_ports(pid: int) -> list[int]:
     """Return the TCP ports on which a process in a pod listens."""
     command = f"nsenter --target={pid} --net ss --listening --tcp --numeric --processes --no-header".split()
     lines = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
@@ -117,13 +117,13 @@ def tagged(image: str, name: str) -> Iterator[str]:
 
 
 @contextmanager
-def image_gone(name: str) -> Iterator[None]:
+def image_unavailable(name: str) -> Iterator[None]:
     """Temporarily remove an image tag from the node. Running containers are not affected."""
-    kept = f"{builds.qualify_name(name)}-kept"
-    images.ctr(LAYOUT, "images", "tag", "--force", builds.qualify_name(name), kept)
+    backup = f"{builds.qualify_name(name)}-kept"
+    images.ctr(LAYOUT, "images", "tag", "--force", builds.qualify_name(name), backup)
     images.ctr(LAYOUT, "images", "rm", builds.qualify_name(name))
     try:
         yield
     finally:
-        images.ctr(LAYOUT, "images", "tag", kept, builds.qualify_name(name))
-        images.ctr(LAYOUT, "images", "rm", kept)
+        images.ctr(LAYOUT, "images", "tag", backup, builds.qualify_name(name))
+        images.ctr(LAYOUT, "images", "rm", backup)

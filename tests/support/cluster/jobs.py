@@ -53,16 +53,16 @@ class Timeout(AssertionError):
 
 
 def wait_until(
-    what: str, look: Callable[[], T | None], describe: Callable[[], str] = str, seconds: float = GUARD_SECONDS
+    description: str, poll: Callable[[], T | None], describe: Callable[[], str] = str, seconds: float = GUARD_SECONDS
 ) -> T:
     """Poll a condition four times per second and return its first truthy value."""
     deadline = time.monotonic() + seconds
     while True:
-        found = look()
-        if found:
-            return found
+        result = poll()
+        if result:
+            return result
         if time.monotonic() > deadline:
-            raise Timeout(f"Timed out after {seconds:.0f} s waiting for: {what}\n{describe()}")
+            raise Timeout(f"Timed out after {seconds:.0f} s waiting for: {description}\n{describe()}")
         time.sleep(0.25)
 
 
@@ -92,7 +92,7 @@ class TrainingJob:
     kubectl: Kubectl
     namespace: str
     name: str
-    logs_kept: dict[str, str]
+    saved_logs: dict[str, str]
     """Saved logs by pod name, including those of deleted pods."""
 
     @property
@@ -115,18 +115,20 @@ class TrainingJob:
         arguments = ("logs", "-n", self.namespace, "-l", selector, "--tail=25", "--prefix")
         return str(self.kubectl(*arguments, check=False).stdout)
 
-    def wait(self, what: str, holds: Callable[[dict[str, Any]], Any], seconds: float = GUARD_SECONDS) -> dict[str, Any]:
+    def wait(
+        self, description: str, predicate: Callable[[dict[str, Any]], Any], seconds: float = GUARD_SECONDS
+    ) -> dict[str, Any]:
         """Wait until the status satisfies a predicate. Fail immediately if the job finishes first."""
 
-        def look() -> dict[str, Any]:
+        def poll() -> dict[str, Any]:
             status = self.status()
-            if status and holds(status):
+            if status and predicate(status):
                 return status
             if status.get("state") in ("Failed", "Complete"):
-                raise Timeout(f"ended as {status['state']} before: {what}\n{self.describe()}")
+                raise Timeout(f"ended as {status['state']} before: {description}\n{self.describe()}")
             return {}
 
-        return wait_until(what, look, self.describe, seconds)
+        return wait_until(description, poll, self.describe, seconds)
 
     def wait_state(self, state: str) -> dict[str, Any]:
         return self.wait(f"state {state}", lambda status: status.get("state") == state)
@@ -135,10 +137,10 @@ class TrainingJob:
         return self.wait(f"reason {reason}", lambda status: status.get("reason") == reason)
 
     def wait_committed(self, step: int) -> dict[str, Any]:
-        def holds(status: dict[str, Any]) -> bool:
+        def is_committed(status: dict[str, Any]) -> bool:
             return int((status.get("checkpoints", {}).get("lastCommitted") or {}).get("step", 0)) >= step
 
-        return self.wait(f"step {step} is in S3", holds)
+        return self.wait(f"step {step} is in S3", is_committed)
 
     def wait_step(self, step: int) -> dict[str, Any]:
         return self.wait(f"step {step}", lambda status: int(status.get("progress", {}).get("highestStep") or 0) >= step)
@@ -146,10 +148,10 @@ class TrainingJob:
     def pods(self) -> dict[int, dict[str, Any]]:
         """Return the newest non-terminating pod of each slot, excluding spares."""
         selector = f"ciuic.io/job={self.name}"
-        found = self._reader.pods(self.namespace, selector)
-        living = [pod for pod in found if "deletionTimestamp" not in pod["metadata"]]
-        living.sort(key=lambda pod: int(pod["metadata"]["labels"]["ciuic.io/incarnation"]))
-        by_slot = {pod["metadata"]["labels"]["ciuic.io/slot"]: pod for pod in living}
+        result = self._reader.pods(self.namespace, selector)
+        active = [pod for pod in result if "deletionTimestamp" not in pod["metadata"]]
+        active.sort(key=lambda pod: int(pod["metadata"]["labels"]["ciuic.io/incarnation"]))
+        by_slot = {pod["metadata"]["labels"]["ciuic.io/slot"]: pod for pod in active}
         return {int(slot): pod for slot, pod in by_slot.items() if slot != "spare"}
 
     def uids(self) -> dict[int, str]:
@@ -172,11 +174,11 @@ class TrainingJob:
         """Wait until a slot's rank completes `step`, optionally signal it, and return its current step."""
         return self.ranks(slot).reach(step, signal)
 
-    def hold(self, step: int, slot: int = 0) -> int:
+    def pause_ranks(self, step: int, slot: int = 0) -> int:
         """Stop one rank at or shortly after `step`, which blocks the others in their next collective."""
         return self.reach(step, slot, "SIGSTOP")
 
-    def go_on(self, slot: int = 0) -> None:
+    def resume_ranks(self, slot: int = 0) -> None:
         self.signal_ranks(slot, "SIGCONT")
 
     def signal_ranks(self, slot: int, signal: str = "SIGKILL") -> None:
@@ -184,13 +186,13 @@ class TrainingJob:
 
     def delete_pod(self, slot: int, grace_seconds: int | None = None) -> str:
         name = self.pod_name(slot)
-        self.keep_logs(name)
+        self.save_logs(name)
         grace = [] if grace_seconds is None else [f"--grace-period={grace_seconds}"]
         self.kubectl("delete", "pod", name, "-n", self.namespace, "--wait=false", *grace)
         return name
 
-    def keep_logs(self, pod: str) -> None:
-        self.logs_kept[pod] = self.kubectl("logs", pod, "-n", self.namespace, "-c", "trainer", check=False).stdout
+    def save_logs(self, pod: str) -> None:
+        self.saved_logs[pod] = self.kubectl("logs", pod, "-n", self.namespace, "-c", "trainer", check=False).stdout
 
     def delete(self, wait: bool = True) -> None:
         self.kubectl("delete", "dsj", self.name, "-n", self.namespace, f"--wait={str(wait).lower()}")
@@ -201,41 +203,45 @@ class TrainingJob:
 
     def all_events(self) -> list[tuple[str, str]]:
         """Wait for the job's Completed event and return all of its events."""
-        return wait_until("its last event", lambda: found if "Completed" in dict(found := self.events()) else [])
+        return wait_until("its last event", lambda: result if "Completed" in dict(result := self.events()) else [])
 
     def events(self) -> list[tuple[str, str]]:
         """Return (reason, message) for each of the job's events, oldest first."""
-        mine = [event for event in self._reader.events(self.namespace) if _regards(event).get("name") == self.name]
-        mine.sort(key=lambda event: int(event["metadata"]["resourceVersion"]))  # Timestamps are too coarse.
-        return [(event["reason"], event.get("note") or event.get("message") or "") for event in mine]
+        job_events = [
+            event
+            for event in self._reader.events(self.namespace)
+            if _get_involved_object(event).get("name") == self.name
+        ]
+        job_events.sort(key=lambda event: int(event["metadata"]["resourceVersion"]))  # Timestamps are too coarse.
+        return [(event["reason"], event.get("note") or event.get("message") or "") for event in job_events]
 
     def run(self) -> Run:
         """Return rank 0's losses from all of its pods, once the log has caught up with the status."""
         last = int(self.status().get("progress", {}).get("highestStep") or 0)
 
-        def whole() -> Run | None:
-            found = self._logged()
-            return found if last in found.by_step() else None
+        def read_complete_log() -> Run | None:
+            result = self._parse_logs()
+            return result if last in result.by_step() else None
 
-        return wait_until(f"step {last} in the log", whole, self.describe)
+        return wait_until(f"step {last} in the log", read_complete_log, self.describe)
 
-    def _logged(self) -> Run:
+    def _parse_logs(self) -> Run:
         selector = f"ciuic.io/job={self.name},ciuic.io/slot=0"
         names = self.kubectl("get", "pods", "-n", self.namespace, "-l", selector, "-o", "name").stdout.split()
         for name in names:
-            self.keep_logs(name.removeprefix("pod/"))
+            self.save_logs(name.removeprefix("pod/"))
         run = Run(losses={}, evaluations={}, repeats=[])
-        for text in self.logs_kept.values():
+        for text in self.saved_logs.values():
             for line in text.splitlines():
-                _read(line, run)
+                _parse_log_line(line, run)
         return run
 
 
-def _regards(event: dict[str, Any]) -> dict[str, Any]:
+def _get_involved_object(event: dict[str, Any]) -> dict[str, Any]:
     return dict(event.get("regarding") or event.get("involvedObject") or {})
 
 
-def _read(line: str, run: Run) -> None:
+def _parse_log_line(line: str, run: Run) -> None:
     start = line.find("{")
     if start < 0 or '"step"' not in line:
         return

@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from tests.support.cluster.jobs import CACHE, kubeconfig
-from tests.support.recorded_traces import Lives
+from tests.support.recorded_traces import PodTransitions
 
 
 @contextmanager
-def pod_lives(namespace: str) -> Iterator[Lives]:
+def record_pod_transitions(namespace: str) -> Iterator[PodTransitions]:
     """Record the state transitions of every pod created in the namespace while the context is active."""
-    lives: Lives = {}
+    lives: PodTransitions = {}
     get = [str(CACHE / "bin/current/kubectl"), "get", "--raw"]
     path = f"/api/v1/namespaces/{namespace}/pods"
     environment = os.environ | {"KUBECONFIG": str(kubeconfig())}
@@ -29,7 +29,7 @@ def pod_lives(namespace: str) -> Iterator[Lives]:
         def follow() -> None:
             assert watching.stdout is not None
             for line in watching.stdout:
-                _note(lives, json.loads(line), time.monotonic())
+                _record_event(lives, json.loads(line), time.monotonic())
 
         following = threading.Thread(target=follow)
         try:
@@ -41,11 +41,11 @@ def pod_lives(namespace: str) -> Iterator[Lives]:
                 following.join()
 
 
-def _note(lives: Lives, event: dict[str, Any], now: float) -> None:
+def _record_event(lives: PodTransitions, event: dict[str, Any], now: float) -> None:
     labels, state = event["object"]["metadata"].get("labels", {}), _state(event)
-    life = lives.setdefault(f"{labels.get('ciuic.io/slot')}-{labels.get('ciuic.io/incarnation')}", [])
-    if state and (not life or life[-1][0] != state):
-        life.append((state, now))
+    history = lives.setdefault(f"{labels.get('ciuic.io/slot')}-{labels.get('ciuic.io/incarnation')}", [])
+    if state and (not history or history[-1][0] != state):
+        history.append((state, now))
 
 
 def _state(event: dict[str, Any]) -> str:
@@ -55,5 +55,5 @@ def _state(event: dict[str, Any]) -> str:
         return "deleted"
     if "deletionTimestamp" in pod["metadata"]:
         return "terminating"
-    placed = pod["spec"].get("nodeName")
-    return {"Pending": "scheduled" if placed else "created", "Running": "running"}.get(pod["status"]["phase"], "")
+    node = pod["spec"].get("nodeName")
+    return {"Pending": "scheduled" if node else "created", "Running": "running"}.get(pod["status"]["phase"], "")

@@ -17,7 +17,7 @@ from localcluster import cgroups
 from tests.support.waiting import GUARD_SECONDS, until
 
 TICK_SECONDS = 0.005
-WORK = "/tmp/ciuic"
+WORK_DIR = "/tmp/ciuic"
 """The agent and its ranks exchange files in this directory."""
 
 
@@ -29,15 +29,21 @@ class Ranks:
     """Returns the job's state for timeout messages."""
 
     def pids(self) -> list[int]:
-        return [pid for pid in self._all() if _is_rank(Path(f"/proc/{pid}"))]
+        return [pid for pid in self._list_pod_pids() if _is_rank(Path(f"/proc/{pid}"))]
 
     def agent(self) -> int:
         """Return the host PID of the agent, which is PID 1 in the trainer container."""
-        return next(pid for pid in self._all() if _inside(pid) == 1 and Path(f"/proc/{pid}/root{WORK}").exists())
+        return next(
+            pid
+            for pid in self._list_pod_pids()
+            if _get_container_pid(pid) == 1 and Path(f"/proc/{pid}/root{WORK_DIR}").exists()
+        )
 
-    def _all(self) -> list[int]:
+    def _list_pod_pids(self) -> list[int]:
         top = cgroups.parse_hierarchies(Path("/proc/self/mountinfo").read_text())[0]
-        groups = [folder for folder, _, _ in os.walk(top / cgroups.GROUP) if folder.endswith(f"/pod{self.pod}")]
+        groups = [
+            directory for directory, _, _ in os.walk(top / cgroups.GROUP) if directory.endswith(f"/pod{self.pod}")
+        ]
         return [pid for group in groups for pid in cgroups.list_processes(Path(group))]
 
     def send(self, signal: str) -> None:
@@ -57,7 +63,7 @@ class Ranks:
             f"step {step} of attempt {attempt} was not reached: {[*self._progress()]}\n{self.describe()}"
         )
 
-    def stand_still(self, step: int) -> int:
+    def wait_stopped(self, step: int) -> int:
         """Wait until a rank has stopped itself after `step` and return its current step."""
         at = self.reach(step)
         until(lambda: any(_is_stopped(Path(f"/proc/{pid}")) for pid in self.pids()))
@@ -66,11 +72,11 @@ class Ranks:
     def _progress(self) -> Iterator[tuple[int, Progress]]:
         for pid in self.pids():
             with suppress(OSError):  # The process has exited.
-                inside = _inside(pid)
-                for path in Path(f"/proc/{pid}/root{WORK}").glob("attempt-*/progress-*"):
-                    found = ProgressReader(path).read()
-                    if found is not None and found.pid == inside:
-                        yield pid, found
+                container_pid = _get_container_pid(pid)
+                for path in Path(f"/proc/{pid}/root{WORK_DIR}").glob("attempt-*/progress-*"):
+                    progress = ProgressReader(path).read()
+                    if progress is not None and progress.pid == container_pid:
+                        yield pid, progress
 
 
 def send(pods: list[Ranks], signal: str) -> None:
@@ -82,7 +88,7 @@ def send(pods: list[Ranks], signal: str) -> None:
             os.kill(pid, Signals[signal])
 
 
-def _inside(pid: int) -> int:
+def _get_container_pid(pid: int) -> int:
     """Translate a host PID to the PID inside its container."""
     status = Path(f"/proc/{pid}/status").read_text()
     return int(re.findall(r"^NSpid:.*\s(\d+)$", status, re.MULTILINE)[0])

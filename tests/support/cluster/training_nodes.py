@@ -13,11 +13,11 @@ from localcluster.layout import Layout
 from tests.support import ROOT
 from tests.support.cluster.commands import localcluster
 
-FIRST, *OTHERS = "node1", "node2", "node3"
+FIRST_NODE, *OTHER_NODES = "node1", "node2", "node3"
 IMAGE = "ciuic/agent-only:test"
-OF_TRAINER = ("/opt/ciuic/venv", "/opt/ciuic/data")
+TRAINER_PATHS = ("/opt/ciuic/venv", "/opt/ciuic/data")
 """These paths of the trainer image are mounted into the agent-only image."""
-APART = {
+ANTI_AFFINITY = {
     "podAntiAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": [
             {
@@ -35,23 +35,24 @@ def training_nodes() -> Iterator[dict[str, Any]]:
     layout = Layout.from_environment()
     files = layout.run / "trainer-files"
     files.mkdir(exist_ok=True)
-    localcluster("up", "--nodes", str(1 + len(OTHERS)))
+    localcluster("up", "--nodes", str(1 + len(OTHER_NODES)))
     dockerfile = ROOT / "tests/e2e/agent_image/Dockerfile"
-    for node in OTHERS:
+    for node in OTHER_NODES:
         localcluster("build-image", IMAGE, "--file", str(dockerfile), "--context", str(ROOT), "--node", node)
     images.ctr(layout, "images", "mount", builds.qualify_name("ciuic/deepseek-train:latest"), str(files))
     try:
         volumes = [
             {"name": f"files-{number}", "hostPath": {"path": f"{files}{path}"}}
-            for number, path in enumerate(OF_TRAINER)
+            for number, path in enumerate(TRAINER_PATHS)
         ]
         mounts = [
-            {"name": f"files-{number}", "mountPath": path, "readOnly": True} for number, path in enumerate(OF_TRAINER)
+            {"name": f"files-{number}", "mountPath": path, "readOnly": True}
+            for number, path in enumerate(TRAINER_PATHS)
         ]
         container = {"name": "trainer", "volumeMounts": mounts}
         yield {
             "image": IMAGE,
-            "podTemplate": {"spec": {"affinity": APART, "volumes": volumes, "containers": [container]}},
+            "podTemplate": {"spec": {"affinity": ANTI_AFFINITY, "volumes": volumes, "containers": [container]}},
         }
     finally:
         localcluster("up", "--nodes", "1")

@@ -18,13 +18,13 @@ PERIOD_SECONDS = 0.2
 
 
 @dataclass
-class PretendAgent:
+class FakeAgent:
     """A fake agent for one pod, configured with the pod's CIUIC_AGENT_CONFIG and token."""
 
     config: AgentConfig
     token: str
     slot: int
-    told: list[Directive] = field(default_factory=list)
+    directives: list[Directive] = field(default_factory=list)
     """The directives received so far, without consecutive duplicates."""
     refusals: list[str] = field(default_factory=list)
     closes: list[tuple[int | None, str]] = field(default_factory=list)
@@ -66,9 +66,9 @@ class PretendAgent:
             uploads_done=self.state is AgentState.EXITED,
         )
 
-    def obey(self, directive: Directive) -> None:
-        if not self.told or self.told[-1] != directive:
-            self.told.append(directive)
+    def apply_directive(self, directive: Directive) -> None:
+        if not self.directives or self.directives[-1] != directive:
+            self.directives.append(directive)
         self.slot = directive.slot
         if directive.attempt > self.attempt:
             self.attempt, self.state = directive.attempt, AgentState.QUIESCED
@@ -90,20 +90,20 @@ class PretendAgent:
             while True:
                 try:
                     async with session.ws_connect(self.config.server_url, headers=headers) as socket:
-                        await self._speak(socket)
+                        await self._exchange_messages(socket)
                 except aiohttp.WSServerHandshakeError as refusal:
                     self.refusals.append(f"{refusal.status}")
                 except (aiohttp.ClientError, ConnectionError):
                     pass  # Some tests stop the operator on purpose.
                 await asyncio.sleep(PERIOD_SECONDS)
 
-    async def _speak(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+    async def _exchange_messages(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         while not socket.closed:
             await socket.send_bytes(messages.encode(self.report()))
             with suppress(TimeoutError):
                 message = await socket.receive(timeout=PERIOD_SECONDS)
                 if message.type is aiohttp.WSMsgType.BINARY:
-                    self.obey(messages.decode_directive(message.data))
+                    self.apply_directive(messages.decode_directive(message.data))
                     await asyncio.sleep(PERIOD_SECONDS / 4)
                 elif message.type is aiohttp.WSMsgType.CLOSE:
                     self.closes.append((message.data, message.extra or ""))
@@ -112,7 +112,7 @@ class PretendAgent:
                     return
 
 
-def config_of(pod: dict[str, object]) -> AgentConfig:
+def read_agent_config(pod: dict[str, object]) -> AgentConfig:
     """Extract the agent configuration from a pod manifest."""
     spec = msgspec.convert(pod["spec"], dict[str, object])
     for container in msgspec.convert(spec["containers"], list[dict[str, object]]):

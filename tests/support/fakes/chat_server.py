@@ -18,13 +18,13 @@ class Reply:
     body: str = '{"errcode":0,"errmsg":"ok","code":0}'
     headers: dict[str, str] = field(default_factory=dict)
     hangs: bool = False
-    in_pieces: bool = False
-    without_end: bool = False
+    chunked: bool = False
+    unfinished: bool = False
     """Whether a chunked response is left unfinished."""
 
 
 @dataclass(frozen=True)
-class Got:
+class ReceivedRequest:
     path: str
     query: dict[str, str]
     headers: dict[str, str]
@@ -43,22 +43,22 @@ class ChatServer:
     """The server's base URL."""
     replies: list[Reply] = field(default_factory=list)
     """These replies are sent in order. Later requests succeed."""
-    got: list[Got] = field(default_factory=list)
+    requests: list[ReceivedRequest] = field(default_factory=list)
     _hanging: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         at, raw = time.monotonic(), await request.read()
-        self.got.append(Got(request.path, dict(request.query), dict(request.headers), raw, at))
+        self.requests.append(ReceivedRequest(request.path, dict(request.query), dict(request.headers), raw, at))
         reply = self.replies.pop(0) if self.replies else Reply()
         if reply.hangs:
             await self._hanging.wait()
-        if reply.in_pieces:
+        if reply.chunked:
             streamed = web.StreamResponse(status=reply.status, headers=reply.headers)
             await streamed.prepare(request)
             for start in range(0, len(reply.body), 12):
                 await streamed.write(reply.body[start : start + 12].encode())
                 await asyncio.sleep(0.02)
-            if reply.without_end:
+            if reply.unfinished:
                 await self._hanging.wait()
             return streamed
         return web.Response(status=reply.status, text=reply.body, headers=reply.headers)
@@ -84,25 +84,25 @@ async def chat_server(*replies: Reply, host: str = "127.0.0.1", port: int = 0) -
 
 
 @contextmanager
-def chat_server_aside(*replies: Reply, host: str = "127.0.0.1") -> Iterator[ChatServer]:
+def chat_server_in_thread(*replies: Reply, host: str = "127.0.0.1") -> Iterator[ChatServer]:
     """Run the chat server in a thread for synchronous tests. The operator must be able to reach `host`."""
-    made: list[ChatServer] = []
+    servers: list[ChatServer] = []
     ready = threading.Event()
     loop = asyncio.new_event_loop()
-    over = asyncio.Event()
+    finished = asyncio.Event()
 
     async def serve() -> None:
         async with chat_server(*replies, host=host) as server:
-            made.append(server)
+            servers.append(server)
             ready.set()
-            await over.wait()
+            await finished.wait()
 
     thread = threading.Thread(target=loop.run_until_complete, args=(serve(),), daemon=True)
     thread.start()
     assert ready.wait(10), f"no chat server at {host}"
     try:
-        yield made[0]
+        yield servers[0]
     finally:
-        loop.call_soon_threadsafe(over.set)
+        loop.call_soon_threadsafe(finished.set)
         thread.join(10)
         loop.close()

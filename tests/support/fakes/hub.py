@@ -13,7 +13,7 @@ from tests.support.waiting import GUARD_SECONDS, eventually
 
 
 @dataclass
-class Hub:
+class FakeAgentServer:
     port: int
     reports: dict[int, list[Report]] = field(default_factory=dict)
     """Received reports by incarnation, oldest first."""
@@ -41,12 +41,12 @@ class Hub:
         await web.TCPSite(self._runner, "127.0.0.1", self.port).start()
 
     async def stop(self) -> None:
-        self.cut()
+        self.abort_connections()
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
 
-    def cut(self) -> None:
+    def abort_connections(self) -> None:
         """Abort all connections without a closing handshake."""
         for socket in self._sockets.values():
             transport = socket._req.transport if socket._req is not None else None
@@ -54,33 +54,33 @@ class Hub:
                 transport.abort()
         self._sockets.clear()
 
-    async def say(self, incarnation: int, directive: Directive) -> None:
+    async def send_directive(self, incarnation: int, directive: Directive) -> None:
         self.directives[incarnation] = directive
         socket = self._sockets.get(incarnation)
         if socket is not None and not socket.closed:
             await socket.send_bytes(messages.encode(directive))
 
-    async def say_raw(self, incarnation: int, text: bytes) -> None:
+    async def send_raw(self, incarnation: int, text: bytes) -> None:
         await self._sockets[incarnation].send_bytes(text)
 
     def newest(self, incarnation: int) -> Report | None:
         return self.reports[incarnation][-1] if self.reports.get(incarnation) else None
 
-    async def told(
-        self, incarnation: int, what: str, condition: Callable[[Report], object], seconds: float = GUARD_SECONDS
+    async def wait_for_report(
+        self, incarnation: int, description: str, condition: Callable[[Report], object], seconds: float = GUARD_SECONDS
     ) -> Report:
         """Wait until an agent's latest report satisfies the condition and return it."""
 
-        def met() -> Report | None:
+        def find_match() -> Report | None:
             report = self.newest(incarnation)
             return report if report is not None and condition(report) else None
 
         try:
-            found = await eventually(what, met, seconds)
+            result = await eventually(description, find_match, seconds)
         except AssertionError as error:
             raise AssertionError(f"{error}; newest report: {self.newest(incarnation)}") from None
-        assert found is not None
-        return found
+        assert result is not None
+        return result
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         if self.refusal:

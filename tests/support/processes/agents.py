@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 
 RANK_SCRIPT = WORKLOADS / "rank.py"
 JOB_UID = "11111111-2222-3333-4444-555555555555"
-ONLY_NEWS = (
+NO_HEARTBEAT_PROGRAM = (
     "import os\nfrom ciuic_trainer.agent import bootstrap, main, operator_client\n"
     "operator_client.REPORT_INTERVAL_SECONDS = 3600.0\nmain.main(bootstrap.set_up_agent(os.environ))\n"
 )
@@ -40,7 +40,7 @@ class AgentProcess:
     config: AgentConfig
     folder: Path
     environment: dict[str, str] = field(default_factory=dict)
-    only_news: bool = False
+    no_heartbeats: bool = False
     process: subprocess.Popen[bytes] | None = None
     _scratch: tempfile.TemporaryDirectory[str] | None = None
 
@@ -82,7 +82,10 @@ class AgentProcess:
         }
         with (self.folder / "agent.log").open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, *(("-c", ONLY_NEWS) if self.only_news else ("-m", "ciuic_trainer.agent"))],
+                [
+                    sys.executable,
+                    *(("-c", NO_HEARTBEAT_PROGRAM) if self.no_heartbeats else ("-m", "ciuic_trainer.agent")),
+                ],
                 env=environment,
                 cwd=self.folder,
                 stdin=subprocess.DEVNULL,
@@ -90,7 +93,7 @@ class AgentProcess:
                 stderr=log,
             )
 
-    async def says(self, text: str) -> None:
+    async def wait_for_log(self, text: str) -> None:
         """Wait until the agent's log contains `text`. The log can lag behind reports."""
         await eventually(f"the log contains {text}", lambda: text in self.log)
 
@@ -134,9 +137,9 @@ class AgentProcess:
         return MemoryTier(self.memory / f"rank-{rank:05d}", rank, world_size)
 
     def in_memory(self, rank: int) -> list[CheckpointId]:
-        return [held.checkpoint for held in self.held(rank)]
+        return [snapshot.checkpoint for snapshot in self.list_snapshots(rank)]
 
-    def held(self, rank: int) -> list[SnapshotHeader]:
+    def list_snapshots(self, rank: int) -> list[SnapshotHeader]:
         return self.tier(rank).list_snapshots()
 
 
@@ -145,17 +148,17 @@ def is_fork_server(pid: int) -> bool:
 
     It is named python during startup and has no name after exit. Its children share its command line but not its name.
     """
-    name = name_of(pid)
+    name = get_process_name(pid)
     return name in ("fork-server", "") or (
-        name.startswith("python") and fork_server.__name__ in told_of(pid, "cmdline")
+        name.startswith("python") and fork_server.__name__ in read_proc_file(pid, "cmdline")
     )
 
 
-def name_of(pid: int) -> str:
-    return told_of(pid, "comm").strip()
+def get_process_name(pid: int) -> str:
+    return read_proc_file(pid, "comm").strip()
 
 
-def told_of(pid: int, file: str) -> str:
+def read_proc_file(pid: int, file: str) -> str:
     try:
         return Path("/proc", str(pid), file).read_text()
     except OSError:
@@ -166,12 +169,12 @@ def attempt_link(number: int, parent: int | None = None, restored: CheckpointId 
     return Attempt(attempt=number, parent=parent, restored=restored)
 
 
-def quiet(attempt: int, slot: int = 0, **fields: Any) -> Directive:
+def quiesce_directive(attempt: int, slot: int = 0, **fields: Any) -> Directive:
     """Build a directive to stop any running ranks and prepare for an attempt."""
     return Directive(attempt=attempt, run=False, slot=slot, **({"claim": slot == 0} | fields))
 
 
-def go(
+def start_directive(
     attempt: int,
     rendezvous: str | None,
     slot: int = 0,

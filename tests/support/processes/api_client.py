@@ -22,12 +22,12 @@ class ApiReader:
     def job(self, namespace: str, name: str) -> dict[str, Any]:
         """Return a DeepSeekJob, or an empty dict if it does not exist."""
         try:
-            found = self._custom.get_namespaced_custom_object("ciuic.io", "v1alpha1", namespace, "deepseekjobs", name)
+            body = self._custom.get_namespaced_custom_object("ciuic.io", "v1alpha1", namespace, "deepseekjobs", name)
         except client.ApiException as error:
             if error.status == 404:
                 return {}
             raise
-        return dict(found)
+        return dict(body)
 
     def pods(self, namespace: str, selector: str) -> list[dict[str, Any]]:
         return _items(self._core.list_namespaced_pod(namespace, label_selector=selector, _preload_content=False))

@@ -53,7 +53,7 @@ class ApiServer:
 
     def run(self, *args: str, stdin: dict[str, Any] | None = None) -> subprocess.CompletedProcess[str]:
         command = [self.kubectl_path, "--kubeconfig", str(self.kubeconfig), *args]
-        return connected(command, input=json.dumps(stdin) if stdin else None)
+        return run_command(command, input=json.dumps(stdin) if stdin else None)
 
     def kubectl(self, *args: str, stdin: dict[str, Any] | None = None) -> str:
         result = self.run(*args, stdin=stdin)
@@ -61,11 +61,11 @@ class ApiServer:
         return result.stdout
 
     def get(self, *args: str) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(self.kubectl("get", *args, "-o", "json"))
-        return found
+        result: dict[str, Any] = json.loads(self.kubectl("get", *args, "-o", "json"))
+        return result
 
 
-def connected(command: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
+def run_command(command: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
     """Run a command, repeating it after kubectl's fixed TLS handshake timeout, when nothing was sent yet."""
     while True:
         done = subprocess.run(command, capture_output=True, text=True, **options)
@@ -74,7 +74,7 @@ def connected(command: list[str], **options: Any) -> subprocess.CompletedProcess
 
 
 @contextmanager
-def running(folder: Path, version: str | None = None, *, install_crd: bool = True) -> Iterator[ApiServer]:
+def running(directory: Path, version: str | None = None, *, install_crd: bool = True) -> Iterator[ApiServer]:
     """Run an API server of the given Kubernetes version, by default that of the local cluster.
 
     Services get loopback addresses, so the API server reaches a local webhook through its Service without kube-proxy.
@@ -82,34 +82,34 @@ def running(folder: Path, version: str | None = None, *, install_crd: bool = Tru
     binaries = {name: str(path) for name, path in install_api_server(Layout.from_environment(), version).items()}
     ports = free_ports(3)
     etcd_url, url = f"http://127.0.0.1:{ports[0]}", f"https://127.0.0.1:{ports[2]}"
-    (folder / "tokens.csv").write_text(f"{TOKEN},admin,admin,system:masters\n")
-    subprocess.run(["openssl", "genrsa", "-out", str(folder / "sa.key"), "2048"], check=True, capture_output=True)
+    (directory / "tokens.csv").write_text(f"{TOKEN},admin,admin,system:masters\n")
+    subprocess.run(["openssl", "genrsa", "-out", str(directory / "sa.key"), "2048"], check=True, capture_output=True)
     etcd = [
-        binaries["etcd"], "--data-dir", str(folder / "etcd"), "--unsafe-no-fsync", "--log-level=error",
+        binaries["etcd"], "--data-dir", str(directory / "etcd"), "--unsafe-no-fsync", "--log-level=error",
         "--listen-client-urls", etcd_url, "--advertise-client-urls", etcd_url,
         "--listen-peer-urls", f"http://127.0.0.1:{ports[1]}",
     ]  # fmt: skip
     server = [
         binaries["kube-apiserver"], f"--etcd-servers={etcd_url}", f"--secure-port={ports[2]}", "--bind-address=127.0.0.1",
-        f"--cert-dir={folder / 'certs'}", f"--token-auth-file={folder / 'tokens.csv'}", "--authorization-mode=RBAC",
-        f"--service-account-key-file={folder / 'sa.key'}", f"--service-account-signing-key-file={folder / 'sa.key'}",
+        f"--cert-dir={directory / 'certs'}", f"--token-auth-file={directory / 'tokens.csv'}", "--authorization-mode=RBAC",
+        f"--service-account-key-file={directory / 'sa.key'}", f"--service-account-signing-key-file={directory / 'sa.key'}",
         "--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=127.97.0.0/24",
         "--endpoint-reconciler-type=none",
     ]  # fmt: skip
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-    with (folder / "etcd.log").open("wb") as etcd_log, (folder / "apiserver.log").open("wb") as server_log:
+    with (directory / "etcd.log").open("wb") as etcd_log, (directory / "apiserver.log").open("wb") as server_log:
         processes = [start(etcd, etcd_log, environment)]
         try:
             processes.append(start(server, server_log, environment))
-            wait_ready(url, processes, folder / "apiserver.log")
-            kubeconfig = write_kubeconfig(folder, url)
-            found = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid)
+            wait_ready(url, processes, directory / "apiserver.log")
+            kubeconfig = write_kubeconfig(directory, url)
+            api = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid)
             if install_crd:
-                found.kubectl("apply", "--server-side", "-f", "-", stdin=custom_resource_definition())
-                until(lambda: "Established" in found.run(*ESTABLISHED).stdout)
+                api.kubectl("apply", "--server-side", "-f", "-", stdin=custom_resource_definition())
+                until(lambda: "Established" in api.run(*ESTABLISHED).stdout)
             # No controller is running to create this account.
-            found.kubectl("create", "serviceaccount", "default")
-            yield found
+            api.kubectl("create", "serviceaccount", "default")
+            yield api
         finally:
             for process in reversed(processes):
                 process.kill()
@@ -127,13 +127,13 @@ def die_with_parent() -> None:
 
 def binary(name: str) -> str:
     cached = CACHE / "bin/current" / name
-    found = str(cached) if cached.exists() else shutil.which(name)
-    if found is None:
+    path = str(cached) if cached.exists() else shutil.which(name)
+    if path is None:
         pytest.fail(f"{name} was not found. Run `make test` to install it with the local cluster.")
-    return found
+    return path
 
 
-_kept: list[socket.socket] = []
+_reserved_sockets: list[socket.socket] = []
 
 
 def free_ports(count: int) -> list[int]:
@@ -143,11 +143,11 @@ def free_ports(count: int) -> list[int]:
     """
     ports = []
     for _ in range(count):
-        kept = socket.socket()
-        kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        kept.bind(("", 0))  # some servers listen on all addresses
-        _kept.append(kept)
-        ports.append(kept.getsockname()[1])
+        reservation = socket.socket()
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("", 0))  # some servers listen on all addresses
+        _reserved_sockets.append(reservation)
+        ports.append(reservation.getsockname()[1])
     return ports
 
 
@@ -166,7 +166,7 @@ def wait_ready(url: str, processes: list[subprocess.Popen[bytes]], log: Path) ->
             time.sleep(0.1)
 
 
-def write_kubeconfig(folder: Path, url: str) -> Path:
+def write_kubeconfig(directory: Path, url: str) -> Path:
     config = {
         "apiVersion": "v1",
         "kind": "Config",
@@ -175,6 +175,6 @@ def write_kubeconfig(folder: Path, url: str) -> Path:
         "users": [{"name": "admin", "user": {"token": TOKEN}}],
         "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin", "namespace": "default"}}],
     }
-    path = folder / "kubeconfig"
+    path = directory / "kubeconfig"
     path.write_text(json.dumps(config))
     return path

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from tests.support.fakes.agent import config_of
+from tests.support.fakes.agent import read_agent_config
 from tests.support.processes.agents import AgentProcess
 from tests.support.processes.live_job import LiveJob
 
@@ -18,18 +18,18 @@ TOKEN_SECONDS = 600.0
 class Pods:
     """The agent processes of a job whose ranks run `script`."""
 
-    def __init__(self, job: LiveJob, folder: Path, environment: dict[str, str], script: Path) -> None:
+    def __init__(self, job: LiveJob, directory: Path, environment: dict[str, str], script: Path) -> None:
         self._job = job
-        self._folder = folder
+        self._folder = directory
         self._environment = environment
         self._script = script
-        self._told_at = time.monotonic()
+        self._refreshed_at = time.monotonic()
         self.agents: dict[str, AgentProcess] = {}
 
     def refresh_tokens(self) -> None:
-        if time.monotonic() - self._told_at < TOKEN_SECONDS:
+        if time.monotonic() - self._refreshed_at < TOKEN_SECONDS:
             return
-        self._told_at = time.monotonic()
+        self._refreshed_at = time.monotonic()
         for name in self.agents:
             self._write_token(name)
 
@@ -42,7 +42,7 @@ class Pods:
             if name in self.agents:
                 continue
             command = (sys.executable, "-u", str(self._script))
-            config = msgspec.structs.replace(config_of(pod), command=command, prefork=False)
+            config = msgspec.structs.replace(read_agent_config(pod), command=command, prefork=False)
             environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._folder / f"{name}.token")}
             self._write_token(name)
             self.agents[name] = AgentProcess(config, self._folder / name, environment)

@@ -5,7 +5,7 @@ from typing import Any
 
 from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB, LABEL_SLOT, parse_slot_label, token_audience
 from ciuic_api.wire.messages import AgentState
-from tests.support.fakes.agent import PretendAgent, config_of
+from tests.support.fakes.agent import FakeAgent, read_agent_config
 from tests.support.processes.api_client import ApiReader, reader
 from tests.support.processes.api_server import ApiServer
 from tests.support.waiting import GUARD_SECONDS, eventually
@@ -16,7 +16,7 @@ class LiveJob:
     api: ApiServer
     namespace: str
     name: str = "tiny"
-    agents: dict[str, PretendAgent] = field(default_factory=dict)
+    agents: dict[str, FakeAgent] = field(default_factory=dict)
     """The fake agents by pod name."""
 
     def apply(self, **spec: Any) -> None:
@@ -37,9 +37,9 @@ class LiveJob:
         return self.api.kubectl(*args, "-n", self.namespace)
 
     def body(self) -> dict[str, Any]:
-        found = self._reader.job(self.namespace, self.name)
-        assert found, f"there is no job {self.name}"
-        return found
+        body = self._reader.job(self.namespace, self.name)
+        assert body, f"there is no job {self.name}"
+        return body
 
     def status(self) -> dict[str, Any]:
         status: dict[str, Any] = self.body().get("status") or {}
@@ -54,7 +54,7 @@ class LiveJob:
     def events(self) -> list[tuple[str, str]]:
         return [(item["reason"], item["message"]) for item in self._reader.events(self.namespace)]
 
-    async def has(self, what: str, seconds: float = GUARD_SECONDS, **fields: Any) -> dict[str, Any]:
+    async def wait_for_status(self, description: str, seconds: float = GUARD_SECONDS, **fields: Any) -> dict[str, Any]:
         """Wait until the status has the given field values and return it."""
 
         seen: dict[str, Any] = {}
@@ -66,12 +66,12 @@ class LiveJob:
             return all(values.get(name) == value for name, value in fields.items())
 
         try:
-            await eventually(what, matches, seconds, pause=0.1)
+            await eventually(description, matches, seconds, pause=0.1)
         except AssertionError as error:
-            raise AssertionError(f"{what}: {fields} not within {seconds} s; the status is {seen}") from error
+            raise AssertionError(f"{description}: {fields} not within {seconds} s; the status is {seen}") from error
         return seen
 
-    async def has_pods(self, *names: str) -> None:
+    async def wait_for_pods(self, *names: str) -> None:
         await eventually(f"pods {names}", lambda: set(self.pods()) == set(names), pause=0.1)
 
     def bind(self, pod_name: str, node: str) -> None:
@@ -81,20 +81,20 @@ class LiveJob:
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/binding"
         self.api.kubectl("create", "--raw", path, "-f", "-", stdin=binding)
 
-    def agent(self, pod_name: str, **changes: str) -> PretendAgent:
+    def agent(self, pod_name: str, **changes: str) -> FakeAgent:
         """Create a fake agent with a pod-bound token, without starting it."""
         pod = self.pods()[pod_name]
-        config = config_of(pod)
+        config = read_agent_config(pod)
         labels = pod["metadata"]["labels"]
         assert int(labels[LABEL_INCARNATION]) == config.incarnation
-        return PretendAgent(
+        return FakeAgent(
             config=config, token=self.token(pod_name, **changes), slot=parse_slot_label(labels[LABEL_SLOT])
         )
 
     def token(self, pod_name: str, audience: str = "") -> str:
         """Request a service account token that is bound to the pod."""
         pod = self.pods()[pod_name]
-        config = config_of(pod)
+        config = read_agent_config(pod)
         audience = audience or token_audience(config.namespace, config.job, config.job_uid)
         bound = ["--bound-object-kind=Pod", f"--bound-object-name={pod_name}"]
         bound.append(f"--bound-object-uid={pod['metadata']['uid']}")
@@ -107,12 +107,12 @@ class LiveJob:
                 self.agents[name] = self.agent(name)
                 self.agents[name].start()
 
-    async def runs(self, **spec: Any) -> None:
+    async def start(self, **spec: Any) -> None:
         """Apply the job, connect its agents and wait until it is Running."""
         self.apply(**spec)
-        await self.has_pods("tiny-0-0", "tiny-1-1")
+        await self.wait_for_pods("tiny-0-0", "tiny-1-1")
         self.connect()
-        await self.has("it runs", state="Running", attempt=1)
+        await self.wait_for_status("it runs", state="Running", attempt=1)
 
     async def stop_agents(self) -> None:
         for agent in self.agents.values():

@@ -28,10 +28,10 @@ LEASE_SECONDS = 30
 
 def grant(api: ApiServer) -> Path:
     """Create the operator's service account and roles, and return its kubeconfig."""
-    places = {"cluster": None, "release": RELEASE_NAMESPACE, "lease": LEASE_NAMESPACE}
+    namespaces = {"cluster": None, "release": RELEASE_NAMESPACE, "lease": LEASE_NAMESPACE}
     api.kubectl("create", "namespace", RELEASE_NAMESPACE)
     api.kubectl("create", "serviceaccount", ACCOUNT, "-n", RELEASE_NAMESPACE)
-    for scope, namespace in places.items():
+    for scope, namespace in namespaces.items():
         kind = "Role" if namespace else "ClusterRole"
         rules: list[dict[str, Any]] = [
             {
@@ -92,7 +92,7 @@ class OperatorProcess:
     def launch(self, **environment: str) -> None:
         assert self.process is None or self.process.poll() is not None
         inherited = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-        own = {
+        defaults = {
             "KUBECONFIG": str(self.kubeconfig),
             "PYTHONPATH": str(ROOT / "operator"),
             "CIUIC_RELEASE_NAMESPACE": RELEASE_NAMESPACE,
@@ -107,7 +107,7 @@ class OperatorProcess:
         }
         with (self.folder / "operator.log").open("ab") as log:
             command = [sys.executable, *self.entry_point]
-            self.process = start(command, log, inherited | own | self.environment | environment)
+            self.process = start(command, log, inherited | defaults | self.environment | environment)
 
     async def start(self, **environment: str) -> None:
         self.launch(**environment)
@@ -116,7 +116,7 @@ class OperatorProcess:
     def has_ended(self) -> bool:
         return self.process is not None and self.process.poll() is not None
 
-    async def ended(self) -> int:
+    async def wait_for_exit(self) -> int:
         process = self.process
         assert process is not None
         await eventually("the operator has ended", lambda: process.poll() is not None)
@@ -126,9 +126,9 @@ class OperatorProcess:
     async def kill(self) -> None:
         assert self.process is not None
         self.process.kill()
-        await self.ended()
+        await self.wait_for_exit()
 
-    def faults(self) -> list[str]:
+    def logged_errors(self) -> list[str]:
         """Return the operator's error log lines, except kopf's errors about retried requests."""
         return [line for line in self.log.splitlines() if " ERROR ciuic" in line or "Traceback" in line]
 
@@ -136,7 +136,7 @@ class OperatorProcess:
         """Send SIGTERM to the operator and return its exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
-        return await self.ended()
+        return await self.wait_for_exit()
 
     def fetch(self, path: str) -> tuple[int, str]:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -154,17 +154,17 @@ class OperatorProcess:
 
 
 @contextmanager
-def operator_process(kubeconfig: Path, folder: Path, **environment: str) -> Iterator[OperatorProcess]:
+def operator_process(kubeconfig: Path, directory: Path, **environment: str) -> Iterator[OperatorProcess]:
     """Yield an operator that is not started yet, and terminate it on exit."""
-    folder.mkdir(parents=True, exist_ok=True)
-    made = OperatorProcess(kubeconfig=kubeconfig, folder=folder, environment=environment)
+    directory.mkdir(parents=True, exist_ok=True)
+    operator = OperatorProcess(kubeconfig=kubeconfig, folder=directory, environment=environment)
     try:
-        yield made
+        yield operator
     finally:
-        if made.process is not None and made.process.poll() is None:
-            made.process.terminate()
+        if operator.process is not None and operator.process.poll() is None:
+            operator.process.terminate()
             try:
-                made.process.wait(15)
+                operator.process.wait(15)
             except subprocess.TimeoutExpired:
-                made.process.kill()
-                made.process.wait()
+                operator.process.kill()
+                operator.process.wait()

@@ -27,9 +27,9 @@ from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.metrics.log import JSON_LOG_DIR
 from tests.support.processes.api_server import free_ports
 
-PATIENCE_SECONDS = 600.0
+STALL_TIMEOUT_SECONDS = 600.0
 """A wait fails if no rank makes progress for this long."""
-PAUSE_SECONDS = 0.01
+POLL_SECONDS = 0.01
 Patch = Callable[[], None]
 Progresses = list[Progress | None]
 
@@ -62,9 +62,9 @@ def _answer(connection: Connection, function: Callable[..., Any], arguments: tup
         raise
 
 
-def alone(folder: Path) -> RankEnv:
+def single_rank_env(directory: Path) -> RankEnv:
     """Return the rank environment for a single-rank job."""
-    progress.create(folder / "progress")
+    progress.create(directory / "progress")
     return RankEnv(
         rank=0,
         world_size=1,
@@ -74,9 +74,9 @@ def alone(folder: Path) -> RankEnv:
         master_addr="127.0.0.1",
         master_port=0,
         attempt=1,
-        progress_file=folder / "progress",
-        messages_socket=folder / "messages",
-        memory_tier_dir=folder / "memory",
+        progress_file=directory / "progress",
+        messages_socket=directory / "messages",
+        memory_tier_dir=directory / "memory",
         memory_every_steps=1,
     )
 
@@ -101,19 +101,19 @@ class Attempt:
 
         self._wait(reached)
 
-    def stand_still(self) -> None:
+    def wait_stopped(self) -> None:
         """Wait until rank 0 has stopped itself with SIGSTOP."""
         pid = self.processes[0].pid
         self._wait(lambda _: Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T")
 
-    def _wait(self, over: Callable[[Progresses], bool]) -> None:
+    def _wait(self, is_done: Callable[[Progresses], bool]) -> None:
         readers = [ProgressReader(env.progress_file) for env in self.envs]
         ranks, moved_at = None, time.monotonic()
-        while not over(seen := [reader.read() for reader in readers]):
+        while not is_done(seen := [reader.read() for reader in readers]):
             if seen != ranks:
                 ranks, moved_at = seen, time.monotonic()
-            assert time.monotonic() < moved_at + PATIENCE_SECONDS, f"No rank is making progress.\n{self.outputs()}"
-            time.sleep(PAUSE_SECONDS)
+            assert time.monotonic() < moved_at + STALL_TIMEOUT_SECONDS, f"No rank is making progress.\n{self.outputs()}"
+            time.sleep(POLL_SECONDS)
 
     def send(self, rank: int, number: signal.Signals) -> None:
         pid = self.processes[rank].pid
@@ -152,14 +152,14 @@ class Job:
     def start(
         self, number: int, restore: CheckpointId | None = None, patch: Patch | None = None, **env: Any
     ) -> Attempt:
-        folder = self.folder / f"attempt-{number}"
-        folder.mkdir(parents=True)
-        configuration = folder / "training.json"
+        directory = self.folder / f"attempt-{number}"
+        directory.mkdir(parents=True)
+        configuration = directory / "training.json"
         configuration.write_text(json.dumps(self.training.to_json()))
         (port,) = free_ports(1)
         envs, processes = [], []
         for rank in range(self.world_size):
-            record = folder / f"progress-{rank}"
+            record = directory / f"progress-{rank}"
             progress.create(record)
             fields: dict[str, Any] = {
                 "rank": rank,
@@ -171,7 +171,7 @@ class Job:
                 "master_port": port,
                 "attempt": number,
                 "progress_file": record,
-                "messages_socket": folder / "messages",
+                "messages_socket": directory / "messages",
                 "memory_tier_dir": self.tier_folder(rank),
                 "training_file": configuration,
                 "restore": restore,
@@ -179,11 +179,11 @@ class Job:
                 "memory_every_steps": self.memory_every,
             }
             envs.append(RankEnv(**fields | env))
-            environ = envs[-1].to_environ() | {JSON_LOG_DIR: str(folder), "OMP_NUM_THREADS": "1"}
-            arguments = (environ, folder / f"output-{rank}", patch or self.patch)
+            environ = envs[-1].to_environ() | {JSON_LOG_DIR: str(directory), "OMP_NUM_THREADS": "1"}
+            arguments = (environ, directory / f"output-{rank}", patch or self.patch)
             processes.append(self.context.Process(target=run_rank, args=arguments))
             processes[-1].start()
-        self.started.append(Attempt(envs, processes, folder))
+        self.started.append(Attempt(envs, processes, directory))
         return self.started[-1]
 
     def tier_folder(self, rank: int) -> Path:
@@ -192,13 +192,13 @@ class Job:
     def tier(self, rank: int) -> MemoryTier:
         return MemoryTier(self.tier_folder(rank), rank, self.world_size)
 
-    def held(self, rank: int) -> list[SnapshotHeader]:
+    def list_snapshots(self, rank: int) -> list[SnapshotHeader]:
         return self.tier(rank).list_snapshots()
 
     def newest(self) -> CheckpointId:
         """Return the newest snapshot that all ranks have."""
-        everywhere = [{held.checkpoint for held in self.held(rank)} for rank in range(self.world_size)]
-        return max(set.intersection(*everywhere))
+        per_rank = [{snapshot.checkpoint for snapshot in self.list_snapshots(rank)} for rank in range(self.world_size)]
+        return max(set.intersection(*per_rank))
 
     def stop(self) -> None:
         for attempt in self.started:
@@ -209,8 +209,8 @@ class Job:
 
 
 @contextmanager
-def job(context: ForkServerContext, folder: Path, training: Mapping[str, Any], **options: Any) -> Iterator[Job]:
-    running = Job(context, folder, Training.model_validate(training), **options)
+def job(context: ForkServerContext, directory: Path, training: Mapping[str, Any], **options: Any) -> Iterator[Job]:
+    running = Job(context, directory, Training.model_validate(training), **options)
     try:
         yield running
     finally:

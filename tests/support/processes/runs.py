@@ -12,18 +12,18 @@ from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.support.builders import agent_config
 from tests.support.processes.agents import JOB_UID, attempt_link
-from tests.support.processes.s3_server import Gateway
+from tests.support.processes.s3_server import S3Server
 
 WORLD = 2
 PREFIX = "runs/team/tiny"
 FIRST = attempt_link(1)
 
 
-def new_run(s3: Gateway, contract: str = "contract", world_size: int = WORLD) -> CheckpointRepository:
-    return CheckpointRepository(Store(s3.config()), PREFIX, world_size=world_size, compatibility_key=contract)
+def new_run(s3: S3Server, compatibility_key: str = "contract", world_size: int = WORLD) -> CheckpointRepository:
+    return CheckpointRepository(Store(s3.config()), PREFIX, world_size=world_size, compatibility_key=compatibility_key)
 
 
-def config(s3: Gateway, uid: str = JOB_UID) -> AgentConfig:
+def config(s3: S3Server, uid: str = JOB_UID) -> AgentConfig:
     return agent_config(job_uid=uid, nodes=WORLD, store=s3.config())
 
 
@@ -56,11 +56,11 @@ def save(run: CheckpointRepository, step: int, link: Attempt, lineage: tuple[Att
     return checkpoint
 
 
-def look(
-    s3: Gateway, run: CheckpointRepository, attempt: int = 9, parent: int | None = None, **told: object
+def scan_run(
+    s3: S3Server, run: CheckpointRepository, attempt: int = 9, parent: int | None = None, **fields: object
 ) -> RunState:
     watch = RunScanner(config(s3), "boot", run)
-    watch.directive = Directive(attempt=attempt, run=False, slot=0, parent=parent, **told)  # type: ignore[arg-type]
+    watch.directive = Directive(attempt=attempt, run=False, slot=0, parent=parent, **fields)  # type: ignore[arg-type]
     watch.scan(attempt)
     assert watch.run_state is not None
     return watch.run_state
@@ -71,11 +71,11 @@ def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int) -> byte
     return b"".join(pieces)
 
 
-def file(s3: Gateway, name: str) -> Path:
+def file(s3: S3Server, name: str) -> Path:
     return s3.bucket_path / PREFIX / name
 
 
-def alter(path: Path) -> None:
+def corrupt_file(path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)

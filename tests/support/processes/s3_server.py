@@ -12,13 +12,13 @@ from tests.support.processes.api_server import binary, free_ports
 ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
 
 
-class Gateway:
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+class S3Server:
+    def __init__(self, directory: Path) -> None:
+        self._folder = directory
         self._process: subprocess.Popen[bytes] | None = None
         self.port = free_ports(1)[0]
         self.bucket = "checkpoints"
-        self.bucket_path = folder / "data" / self.bucket
+        self.bucket_path = directory / "data" / self.bucket
         self.bucket_path.mkdir(parents=True)
 
     @property
@@ -70,5 +70,5 @@ class Gateway:
     def objects(self, prefix: str = "runs/team/tiny") -> list[str]:
         """List the keys under a prefix by reading the server's directory."""
         root = self.bucket_path / prefix
-        found = [Path(folder, name) for folder, _, names in os.walk(root) for name in names]
-        return sorted(str(path.relative_to(root)) for path in found)
+        paths = [Path(directory, name) for directory, _, names in os.walk(root) for name in names]
+        return sorted(str(path.relative_to(root)) for path in paths)

@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 
-BEFORE = 25
-CULPRIT = 1
+HANG_STEP = 25
+HUNG_RANK = 1
 
 
 class Samples(Dataset[int]):
@@ -61,7 +61,7 @@ def main(how: str, backend: str) -> None:
     rank = torch.distributed.get_rank()
     progress = ProgressWriter(Path(os.environ["CIUIC_PROGRESS_FILE"]), int(os.environ["CIUIC_ATTEMPT"]))
     progress.enter(Phase.STEP)
-    stop_at = BEFORE if how == "loader" and rank == CULPRIT else -1
+    stop_at = HANG_STEP if how == "loader" and rank == HUNG_RANK else -1
     batches = iter(DataLoader(Samples(stop_at), batch_size=1, num_workers=1 if how == "loader" else 0))
     value = torch.ones(4, device=device)
     clone: Any = torch.distributed.new_group() if how == "elsewhere" else None  # Like DeepSpeed's gradient group.
@@ -70,9 +70,9 @@ def main(how: str, backend: str) -> None:
     for step in range(100_000):
         next(batches)
         with progress.within(Phase.CHECKPOINT):  # Too short for the agent to sample.
-            if rank == CULPRIT and step == BEFORE and how == "stopped":
+            if rank == HUNG_RANK and step == HANG_STEP and how == "stopped":
                 os.kill(os.getpid(), signal.SIGSTOP)
-        if rank == CULPRIT and step == BEFORE:
+        if rank == HUNG_RANK and step == HANG_STEP:
             match how:
                 case "loop":
                     crunch()

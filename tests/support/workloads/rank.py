@@ -140,8 +140,8 @@ def train(control: str, size_bytes: str = "65536") -> None:
     from ciuic_trainer.ipc.progress import Phase, ProgressWriter
     from ciuic_trainer.ipc.rank_env import RankEnv
 
-    asked: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, _: asked.append(number))
+    stop_signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: stop_signals.append(number))
     env = RankEnv.from_environ(os.environ)
     progress = ProgressWriter(env.progress_file, env.attempt)
     sender = Sender(env.messages_socket)
@@ -173,7 +173,7 @@ def train(control: str, size_bytes: str = "65536") -> None:
     progress.enter(Phase.STEP)
     while True:
         until = int(Path(control).read_text()) if Path(control).exists() else 0
-        if asked:
+        if stop_signals:
             save(step, persist=env.checkpoint_every_steps > 0)
             print(f"stopped after step {step}", flush=True)
             sys.exit(75)
@@ -192,14 +192,14 @@ def data(url: str, size_bytes: str, crc32: str) -> None:
     from ciuic_trainer.ipc import data_requests
     from ciuic_trainer.ipc.rank_env import RankEnv
 
-    folder = RankEnv.from_environ(os.environ).data_dir
-    assert folder is not None
+    directory = RankEnv.from_environ(os.environ).data_dir
+    assert directory is not None
     file = data_requests.DataFile(name="tokens", url=url, size_bytes=int(size_bytes), crc32=int(crc32))
-    data_requests.request_files(folder, "0", [file])
-    while not (folder / "tokens").exists():
+    data_requests.request_files(directory, "0", [file])
+    while not (directory / "tokens").exists():
         time.sleep(TICK_SECONDS)
     keys = [name for name in os.environ if name.startswith("AWS_") and "KEY" in name]
-    print(f"has {len((folder / 'tokens').read_bytes())} bytes and keys {keys}", flush=True)
+    print(f"has {len((directory / 'tokens').read_bytes())} bytes and keys {keys}", flush=True)
 
 
 def diverge() -> None:
@@ -213,12 +213,12 @@ def diverge() -> None:
     sender = Sender(env.messages_socket)
     sender.send(RankWarning(env.rank, "StepSkipped", "step 7 was skipped"))
     last = max((skip.end for skip in env.skips), default=0)
-    asked = Rollback(message="the loss is not finite", to_step=5, skip=Skip(first=last, end=last + 16))
-    sender.send(RollbackRequested(env.rank, asked))
+    rollback = Rollback(message="the loss is not finite", to_step=5, skip=Skip(first=last, end=last + 16))
+    sender.send(RollbackRequested(env.rank, rollback))
     os._exit(1)
 
 
-def find_damage() -> None:
+def report_corruption() -> None:
     """Report a restore failure for a checkpoint that the agent has verified."""
     from ciuic_api.wire.lineage import CheckpointId
     from ciuic_api.wire.messages import RestoreFailure
@@ -235,9 +235,9 @@ def log(text: str) -> None:
     """Write a log file and exit successfully."""
     from ciuic_trainer.ipc.rank_env import RankEnv
 
-    folder = RankEnv.from_environ(os.environ).log_dir
-    folder.mkdir(parents=True)
-    (folder / "steps").write_text(text)
+    directory = RankEnv.from_environ(os.environ).log_dir
+    directory.mkdir(parents=True)
+    (directory / "steps").write_text(text)
 
 
 def log_and_wait(trigger: str) -> None:
@@ -264,13 +264,13 @@ def load(stopped_after: str, *_: str) -> None:
     import multiprocessing
     import subprocess
 
-    asked: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, _: asked.append(number))
-    worker = multiprocessing.get_context("fork").Process(target=as_a_worker, daemon=True)
+    stop_signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: stop_signals.append(number))
+    worker = multiprocessing.get_context("fork").Process(target=run_worker, daemon=True)
     worker.start()
     download = subprocess.Popen("cat; true", shell=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     print("loads", flush=True)
-    while not asked:
+    while not stop_signals:
         time.sleep(TICK_SECONDS)
     worker.join(float(stopped_after))
     print("saves", flush=True)
@@ -279,7 +279,7 @@ def load(stopped_after: str, *_: str) -> None:
     os._exit(75 if undisturbed else 1)
 
 
-def as_a_worker() -> None:
+def run_worker() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pause()
 
@@ -305,7 +305,7 @@ def profile(trigger: str) -> None:
     Sender(env.messages_socket).send(ProfileWritten(env.rank, "trace"))
 
 
-def meet() -> None:
+def accept_rendezvous() -> None:
     """Accept one connection on the inherited rendezvous socket and print its data."""
     listener = socket.socket(fileno=int(os.environ["CIUIC_RENDEZVOUS_FD"]))
     print(listener.accept()[0].recv(100).decode(), flush=True)
@@ -338,7 +338,7 @@ MODES: dict[str, Callable[..., None]] = {
     "orphan": orphan,
     "environment": environment,
     "diverge": diverge,
-    "find-damage": find_damage,
+    "find-damage": report_corruption,
     "train": train,
     "data": data,
     "log": log,
@@ -346,7 +346,7 @@ MODES: dict[str, Callable[..., None]] = {
     "load": load,
     "bar": bar,
     "profile": profile,
-    "meet": meet,
+    "meet": accept_rendezvous,
     "read": read,
 }
 

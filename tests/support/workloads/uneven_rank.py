@@ -16,10 +16,10 @@ from ciuic_trainer.train.step import Stepper
 PAUSE_SECONDS = float(os.environ["PAUSE_SECONDS"])
 STEP_SECONDS = float(os.environ["STEP_SECONDS"])
 COMPILES_EVERY_STEPS = 60
-chance = random.Random(int(os.environ["RANK"]))  # Delays differ by rank, so ranks wait for each other.
+rng = random.Random(int(os.environ["RANK"]))  # Delays differ by rank, so ranks wait for each other.
 
 
-def slowed(owner: Any, method: str, seconds: Any) -> None:
+def add_delay(owner: Any, method: str, seconds: Any) -> None:
     original = getattr(owner, method)
 
     def slow(*arguments: Any, **named: Any) -> Any:
@@ -29,28 +29,28 @@ def slowed(owner: Any, method: str, seconds: Any) -> None:
     setattr(owner, method, slow)
 
 
-def uneven() -> float:
+def sample_step_seconds() -> float:
     """Return a random step duration in seconds. 2% of steps take five times as long."""
-    return chance.uniform(0.2, 1.0) * STEP_SECONDS * (5 if chance.random() < 0.02 else 1)
+    return rng.uniform(0.2, 1.0) * STEP_SECONDS * (5 if rng.random() < 0.02 else 1)
 
 
-def compiling_now_and_then(make: Any) -> Any:
+def add_periodic_compilation(run_step: Any) -> Any:
     """Wrap the step function to add a compile phase every COMPILES_EVERY_STEPS steps."""
-    made = itertools.count()
+    counter = itertools.count()
 
     def step(stepper: Stepper, *arguments: Any) -> Any:
-        if next(made) % COMPILES_EVERY_STEPS == 0:
+        if next(counter) % COMPILES_EVERY_STEPS == 0:
             with stepper.progress.within(Phase.COMPILE):
                 time.sleep(PAUSE_SECONDS)
-        time.sleep(uneven())
-        return make(stepper, *arguments)
+        time.sleep(sample_step_seconds())
+        return run_step(stepper, *arguments)
 
     return step
 
 
-Stepper.run_step = compiling_now_and_then(Stepper.run_step)  # type: ignore[method-assign]
-slowed(Evaluation, "loss", lambda: chance.uniform(0.9, 1.1) * PAUSE_SECONDS)
-slowed(CheckpointManager, "save", lambda: chance.uniform(0.0, 1.0) * PAUSE_SECONDS)
+Stepper.run_step = add_periodic_compilation(Stepper.run_step)  # type: ignore[method-assign]
+add_delay(Evaluation, "loss", lambda: rng.uniform(0.9, 1.1) * PAUSE_SECONDS)
+add_delay(CheckpointManager, "save", lambda: rng.uniform(0.0, 1.0) * PAUSE_SECONDS)
 
 if __name__ == "__main__":
     sys.exit(entry.main((), os.environ))

@@ -14,14 +14,14 @@ from tests.support.builders import (
     PODS,
     JobStatus,
     State,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     restarting,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import creates, deletes, disconnect_agent
@@ -39,11 +39,17 @@ from tests.unit.operator.planner_cases.fixtures import creates, deletes, disconn
 def test_container_that_cannot_restart_ends_the_attempt(waiting_reason: str, reason: Reason) -> None:
     """The container status overrides the agent's last report."""
     down = pod(1, waiting_reason=waiting_reason, waiting_message="401", exit_message="OOMKilled, exit code 137")
-    observed = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, 30.0)
+    observed = disconnect_agent(
+        world(job(status()), (pod(0), down), {0: training_report(0), 1: training_report(1)}), 1, 30.0
+    )
     plan = planner.plan(observed)
     assert (plan.reason, plan.status.state) == (Reason.AGENT_RESTARTED, State.RESTARTING)
     assert "OOMKilled" in plan.message
-    after = replace(disconnect_agent(world(job(plan.status), (pod(0), down), {0: quiet(0, 2), 1: trains(1)}), 1, 31.0))
+    after = replace(
+        disconnect_agent(
+            world(job(plan.status), (pod(0), down), {0: quiesced_report(0, 2), 1: training_report(1)}), 1, 31.0
+        )
+    )
     assert planner.plan(after).reason is reason
 
 
@@ -61,20 +67,22 @@ def test_pod_is_replaced_instead_of_waiting_for_kubelet_backoff(
     container: dict[str, Any], seconds: float, is_replaced: bool
 ) -> None:
     """The kubelet's backoff grows to five minutes and appears late in the pod status."""
-    observed = world(job(restarting()), (pod(0), pod(1, **container)), {0: quiet(0, 2), 1: trains(1)})
+    observed = world(
+        job(restarting()), (pod(0), pod(1, **container)), {0: quiesced_report(0, 2), 1: training_report(1)}
+    )
     plan = planner.plan(disconnect_agent(observed, 1, seconds))
     assert deletes("tiny-1-1")(plan) == is_replaced
     assert is_replaced or plan.recheck_after == 1.0
 
 
-@pytest.mark.parametrize("reports", [{}, {1: quiet(1, 2)}])
+@pytest.mark.parametrize("reports", [{}, {1: quiesced_report(1, 2)}])
 def test_pod_is_not_replaced_if_its_agent_crashes_before_ranks_start(reports: dict[int, Report]) -> None:
     """Such crashes do not count as restarts, so pods would be recreated forever."""
     down = pod(1, waiting_reason="CrashLoopBackOff", exit_message="OOMKilled, exit code 137")
-    plan = planner.plan(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **reports}))
+    plan = planner.plan(world(job(restarting()), (pod(0), down), {0: quiesced_report(0, 2), **reports}))
     if reports:
         plan = planner.plan(
-            disconnect_agent(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **reports}), 1, 60.0)
+            disconnect_agent(world(job(restarting()), (pod(0), down), {0: quiesced_report(0, 2), **reports}), 1, 60.0)
         )
     assert plan.reason is Reason.POD_FAILED and not deletes("tiny-1-1")(plan)
 
@@ -83,7 +91,9 @@ def test_restarting_container_is_not_a_lost_pod() -> None:
     """The first container restart is fast, and the pod keeps its snapshots."""
     down = pod(1, exit_code=137, exit_message="OOMKilled, exit code 137")
     for seconds in (1.0, 30.0):
-        observed = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, seconds)
+        observed = disconnect_agent(
+            world(job(status()), (pod(0), down), {0: training_report(0), 1: training_report(1)}), 1, seconds
+        )
         plan = planner.plan(observed)
         assert (plan.reason, plan.status.attempt) == (Reason.AGENT_RESTARTED, 2) and "OOMKilled" in plan.message
         after = planner.plan(replace(observed, job=job(plan.status)))
@@ -101,7 +111,7 @@ def make_rejected_pod(incarnation: int, world_now: World, behind_seconds: float 
 def test_pod_rejected_by_its_node_is_recreated_with_backoff(behind_seconds: float, minimum: int, maximum: int) -> None:
     """The scheduler picks the same node again. The operator's clock may be behind the API server's."""
     pending = status(State.PENDING, 0, ranks_started=False, state_since="2026-11-30T12:00:00Z", next_incarnation=2)
-    observed = world(job(pending), (pod(0),), {0: quiet(0, 0)})
+    observed = world(job(pending), (pod(0),), {0: quiesced_report(0, 0)})
     created: list[int] = []
     reasons: set[Reason] = set()
     for second in range(600):
@@ -135,7 +145,9 @@ def test_only_the_first_node_that_fails_to_start_a_pod_is_excluded(refuses: bool
     def plan_on_node(persisted: JobStatus, node: str) -> Plan:
         stuck = pod(1, 2, node=node, **fields)
         warnings = {} if refuses else {stuck.uid: "FailedCreatePodSandBox: calico: unauthorized"}
-        observed = world(job(persisted), (pod(0), stuck), {0: quiet(0, 2)}, nodes=nodes, startup_warnings=warnings)
+        observed = world(
+            job(persisted), (pod(0), stuck), {0: quiesced_report(0, 2)}, nodes=nodes, startup_warnings=warnings
+        )
         return planner.plan(replace(observed, free_nodes={"other": nodes["other"]}))
 
     left = plan_on_node(pending, "bad")
@@ -163,7 +175,9 @@ def test_a_pod_that_only_a_sidecar_keeps_running_is_replaced() -> None:
 
 def test_throughput_and_eta_are_cleared_when_a_job_stops() -> None:
     before = status(tokens_per_second=900_000, eta_seconds=50)
-    runs = planner.plan(world(job(before), PODS, {0: trains(0), 1: trains(1)})).status
-    ends = planner.plan(world(job(before, watchdog=False), PODS, {0: ended(0, 1), 1: trains(1)})).status
+    runs = planner.plan(world(job(before), PODS, {0: training_report(0), 1: training_report(1)})).status
+    ends = planner.plan(
+        world(job(before, watchdog=False), PODS, {0: exited_report(0, 1), 1: training_report(1)})
+    ).status
     assert (runs.tokens_per_second, runs.eta_seconds) == (900_000, 50)
     assert (ends.state, ends.tokens_per_second, ends.eta_seconds) == (State.FAILED, None, None)

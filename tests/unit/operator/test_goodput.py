@@ -30,15 +30,15 @@ from tests.support.builders import (
     State,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     report,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 
@@ -67,11 +67,11 @@ class Job:
         return plan
 
     def trains(self, seconds: float, step: int, attempt: int = 1) -> Plan:
-        return self.at(seconds, trains(0, attempt, step), trains(1, attempt, step))
+        return self.at(seconds, training_report(0, attempt, step), training_report(1, attempt, step))
 
     def fails(self, seconds: float, step: int, attempt: int = 1, ago: float = 0.5) -> Plan:
         failure = AgentFailure(reason="RankExited", message="", rank=1, fingerprint=f"at {seconds}", at_seconds_ago=ago)
-        return self.at(seconds, trains(0, attempt, step), ended(1, -9, attempt, step, failure=failure))
+        return self.at(seconds, training_report(0, attempt, step), exited_report(1, -9, attempt, step, failure=failure))
 
     def start_ranks(
         self,
@@ -86,8 +86,8 @@ class Job:
         run = run_state(attempt, manifests=() if tier == "memory" else (checkpoint(step, source),))
         return self.at(
             seconds,
-            quiet(0, attempt, run=run, local_checkpoints=snapshots),
-            quiet(1, attempt, local_checkpoints=snapshots),
+            quiesced_report(0, attempt, run=run, local_checkpoints=snapshots),
+            quiesced_report(1, attempt, local_checkpoints=snapshots),
             pods=pods,
         )
 
@@ -98,7 +98,7 @@ class Job:
 def make_trained_job() -> Job:
     """Return a job that started at 0 s, completed step 1 at 20 s and then one step every 10 s, up to step 9."""
     scenario = Job()
-    scenario.at(0, quiet(0, 1), quiet(1, 1))
+    scenario.at(0, quiesced_report(0, 1), quiesced_report(1, 1))
     for step in range(1, 10):
         scenario.trains(10 + 10 * step, step)
     return scenario
@@ -106,9 +106,9 @@ def make_trained_job() -> Job:
 
 def test_startup_is_unproductive_and_training_is_productive() -> None:
     scenario = Job()
-    scenario.at(0, quiet(0, 1), quiet(1, 1))
+    scenario.at(0, quiesced_report(0, 1), quiesced_report(1, 1))
     assert scenario.status.ettr is None
-    scenario.at(10, quiet(0, 1), quiet(1, 1))
+    scenario.at(10, quiesced_report(0, 1), quiesced_report(1, 1))
     assert scenario.status.ettr == "0.000"
     scenario = make_trained_job()
     assert (scenario.status.ettr, scenario.status.ettr_last_hour, scenario.status.lost_steps) == ("0.800", "0.800", 0)
@@ -128,17 +128,17 @@ def test_restore_from_memory_records_lost_steps_and_stages() -> None:
     plan = scenario.fails(103, 9, ago=2.0)
     assert plan.urgent and scenario.status.attempt == 2
     assert scenario.status.ettr == "0.776"  # 80 of 103 s
-    plan = scenario.at(104, quiet(0, 2), report(1, 2, AgentState.KILLING))
+    plan = scenario.at(104, quiesced_report(0, 2), report(1, 2, AgentState.KILLING))
     assert scenario.entry().stages == Stages(detect=2000, decide=0)
     plan = scenario.start_ranks(105, 2, 7)
     assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (2, "memory", 2)
     assert scenario.status.ettr == "0.571"  # 60 of 105 s: steps 8 and 9 took 20
     plan = scenario.at(106, report(0, 2, AgentState.RESTORING), report(1, 2, AgentState.RESTORING))
     assert not plan.urgent
-    loading = [trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.INIT),)) for slot in (0, 1)]
+    loading = [training_report(slot, 2, ranks=(RankState(rank=slot, phase=Phase.INIT),)) for slot in (0, 1)]
     assert scenario.at(108, *loading).urgent, "a completed stage is written immediately"
-    scenario.at(109, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.DATA),)) for slot in (0, 1)))
-    scenario.at(113, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.COMPILE),)) for slot in (0, 1)))
+    scenario.at(109, *(training_report(slot, 2, ranks=(RankState(rank=slot, phase=Phase.DATA),)) for slot in (0, 1)))
+    scenario.at(113, *(training_report(slot, 2, ranks=(RankState(rank=slot, phase=Phase.COMPILE),)) for slot in (0, 1)))
     assert scenario.status.state is State.RESTARTING and not scenario.entry().recovered
     scenario.trains(115, 8, attempt=2)
     stages = Stages(detect=2000, decide=0, kill=2000, pods=0, restore=3000, start=5000, first_step=2000)
@@ -159,7 +159,7 @@ def test_stale_reports_do_not_reduce_lost_steps() -> None:
     """With short steps, the failed rank's report can be several steps ahead of the other reports."""
     scenario = make_trained_job()
     failure = AgentFailure(reason="RankKilled", message="", rank=1, fingerprint="killed", at_seconds_ago=0.1)
-    scenario.at(101, trains(0, 1, 9), ended(1, -9, 1, 14, failure=failure))
+    scenario.at(101, training_report(0, 1, 9), exited_report(1, -9, 1, 14, failure=failure))
     scenario.start_ranks(105, 2, 8)
     assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (5, 5)
 
@@ -169,7 +169,7 @@ def test_first_completed_step_is_written_immediately() -> None:
     scenario = make_trained_job()
     scenario.fails(103, 9)
     scenario.start_ranks(105, 2, 7)
-    assert scenario.at(115, trains(0, 2, 8), trains(1, 2, 7)).status.state is State.RUNNING
+    assert scenario.at(115, training_report(0, 2, 8), training_report(1, 2, 7)).status.state is State.RUNNING
     assert scenario.trains(116, 8, attempt=2).urgent
     assert not scenario.trains(126, 9, attempt=2).urgent
 
@@ -188,7 +188,7 @@ def test_a_restore_from_s3_costs_the_steps_since_its_checkpoint() -> None:
 def test_restart_from_step_0_discards_all_productive_time() -> None:
     scenario = make_trained_job()
     scenario.fails(100, 9)
-    scenario.at(110, quiet(0, 2), quiet(1, 2))
+    scenario.at(110, quiesced_report(0, 2), quiesced_report(1, 2))
     assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.ettr) == (9, "none", "0.000")
 
 
@@ -285,13 +285,17 @@ def test_accounting_starts_at_the_current_step_if_the_status_has_none() -> None:
 
 def test_hang_is_dated_to_the_last_progress() -> None:
     scenario = Job()
-    scenario.at(0, quiet(0, 1), quiet(1, 1))
+    scenario.at(0, quiesced_report(0, 1), quiesced_report(1, 1))
     for step in range(1, 10):
         scenario.trains(10 * step, step)
-    stalled = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2000.0),)) for s in (0, 1)]
+    stalled = [
+        training_report(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2000.0),)) for s in (0, 1)
+    ]
     scenario.at(2090, *stalled)
     assert scenario.status.diagnostics_request_time is not None and scenario.status.attempt == 1
-    stalled = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2011.0),)) for s in (0, 1)]
+    stalled = [
+        training_report(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2011.0),)) for s in (0, 1)
+    ]
     scenario.at(2101, *stalled)
     assert scenario.status.attempt == 2 and scenario.entry().stages == Stages(detect=2_000_000, decide=11_000)
     scenario.start_ranks(2102, 2, 9)
@@ -301,7 +305,11 @@ def test_hang_is_dated_to_the_last_progress() -> None:
 
 def test_custom_script_has_no_ettr() -> None:
     scenario = status(State.STARTING)
-    observed = world(job(scenario, command=("python", "train.py")), PODS, {0: trains(0, step=0), 1: trains(1, step=0)})
+    observed = world(
+        job(scenario, command=("python", "train.py")),
+        PODS,
+        {0: training_report(0, step=0), 1: training_report(1, step=0)},
+    )
     assert planner.plan(observed).status.ettr is None
 
 
@@ -312,7 +320,7 @@ def test_goodput_of_a_finished_job_is_final(code: int, state: State) -> None:
     scenario.status = (
         scenario.status.model_copy(update={"last_committed": committed(100)}) if code == 0 else scenario.status
     )
-    done = [ended(slot, code, step=100, uploads_done=True) for slot in (0, 1)]
+    done = [exited_report(slot, code, step=100, uploads_done=True) for slot in (0, 1)]
     scenario.at(1100, *done)
     final = (scenario.status.state, scenario.status.goodput, scenario.status.ettr)
     scenario.at(9000, *done)
@@ -323,11 +331,11 @@ def test_failure_is_dated_by_the_earliest_fault() -> None:
     """The failed pod is the cause, but an earlier rank exit shows when training stopped."""
     scenario = make_trained_job()
     failure = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="k", at_seconds_ago=30.0)
-    broken = ended(0, 1, step=9, failure=failure)
+    broken = exited_report(0, 1, step=9, failure=failure)
     scenario.at(140, broken, pods=(pod(0), pod(1, phase="Failed")), heard_seconds_ago=2.0)
     assert scenario.entry().reason == "PodFailed" and scenario.entry().stages == Stages(detect=32_000, decide=0)
     other = make_trained_job()
-    other.at(140, broken, trains(1, step=9), heard_seconds_ago=2.0)
+    other.at(140, broken, training_report(1, step=9), heard_seconds_ago=2.0)
     assert other.entry().reason == "RankFailed" and other.entry().stages == Stages(detect=30_000, decide=2000)
 
 
@@ -421,9 +429,9 @@ def test_goodput_is_independent_of_the_lineage() -> None:
 
 def test_pod_replacement_is_a_recovery_stage() -> None:
     scenario = make_trained_job()
-    scenario.at(100, trains(0, 1, 9), pods=(pod(0), pod(1, phase="Failed", exit_message="gone")))
+    scenario.at(100, training_report(0, 1, 9), pods=(pod(0), pod(1, phase="Failed", exit_message="gone")))
     assert scenario.status.attempt == 2 and scenario.entry().reason == "PodFailed"
-    scenario.at(101, quiet(0, 2), pods=(pod(0), pod(1, phase="Failed")))
+    scenario.at(101, quiesced_report(0, 2), pods=(pod(0), pod(1, phase="Failed")))
     scenario.start_ranks(109, 2, 8, pods=(pod(0), pod(1, 2)))
     assert scenario.entry().stages == Stages(detect=0, decide=0, kill=1000, pods=8000)
 
@@ -434,7 +442,7 @@ def test_job_with_no_remaining_steps_has_no_ettr() -> None:
     scenario.start_ranks(0, 2, 100, tier=Tier.S3)
     assert scenario.status.restored is not None and scenario.status.restored.step == 100
     run = run_state(2, manifests=(checkpoint(100),))
-    done = [ended(0, 0, 2, 100, uploads_done=True, run=run), ended(1, 0, 2, 100, uploads_done=True)]
+    done = [exited_report(0, 0, 2, 100, uploads_done=True, run=run), exited_report(1, 0, 2, 100, uploads_done=True)]
     scenario.at(20, *done)
     assert (scenario.status.state, scenario.status.ettr, scenario.status.lost_steps) == (State.COMPLETE, None, 0)
 
@@ -458,7 +466,7 @@ def test_restart_of_progressing_ranks_is_a_false_positive(
     record = scenario.entry().model_copy(update={"reason": reason, "slot": slot})
     scenario.status = scenario.status.model_copy(update={"failure_history": (record,)})
     for seconds in (104, 105):
-        scenario.at(seconds, *(trains(slot, 1, step) for slot, step in enumerate(steps)))
+        scenario.at(seconds, *(training_report(slot, 1, step) for slot, step in enumerate(steps)))
     assert (scenario.status.restarts.false_positive, scenario.entry().false_positive) == (
         false_positives,
         bool(false_positives),

@@ -23,14 +23,14 @@ from tests.support.builders import (
     AgentFailure,
     State,
     checkpoint,
-    ended,
+    exited_report,
     job,
-    quiet,
+    quiesced_report,
     replace,
     restarting,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 
@@ -46,7 +46,7 @@ FAILED = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl
 
 def report_with_fault(fault: GpuFault, stalled_seconds: float) -> Report:
     ranks = (RankState(rank=1, phase=Phase.STEP, step=17, stalled_seconds=stalled_seconds),)
-    return trains(1, ranks=ranks, gpu_faults=(fault,))
+    return training_report(1, ranks=ranks, gpu_faults=(fault,))
 
 
 def plan_for(*reports: Report, target: Job | None = None, free: tuple[str, ...] = ()) -> Plan:
@@ -75,7 +75,7 @@ def get_warning(plan: Plan) -> str:
 
 @pytest.mark.parametrize("xid", [46, 48, 62, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 158])
 def test_xid_that_requires_a_reset_or_reboot_is_fatal(xid: int) -> None:
-    report = trains(1, gpu_faults=(GpuFault(gpu=3, xid=31, recovery=1), GpuFault(gpu=3, xid=xid, recovery=1)))
+    report = training_report(1, gpu_faults=(GpuFault(gpu=3, xid=31, recovery=1), GpuFault(gpu=3, xid=xid, recovery=1)))
     assert gpu_faults.describe_failed_gpu(report).startswith(
         "GPU 3 has failed: "
     ) and f"(XID {xid}); " in gpu_faults.describe_failed_gpu(report)
@@ -83,7 +83,7 @@ def test_xid_that_requires_a_reset_or_reboot_is_fatal(xid: int) -> None:
 
 @pytest.mark.parametrize("xid", [8, 13, 31, 43, 45, 63, 68, 94])
 def test_other_xids_are_not_fatal(xid: int) -> None:
-    assert gpu_faults.describe_failed_gpu(trains(1, gpu_faults=(GpuFault(gpu=3, xid=xid),))) == ""
+    assert gpu_faults.describe_failed_gpu(training_report(1, gpu_faults=(GpuFault(gpu=3, xid=xid),))) == ""
 
 
 @pytest.mark.parametrize(
@@ -109,19 +109,21 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
     ],
 )
 def test_progressing_ranks_are_not_restarted(fault: GpuFault, stalled_seconds: float, expected: str) -> None:
-    plan = plan_for(trains(0), report_with_fault(fault, stalled_seconds))
+    plan = plan_for(training_report(0), report_with_fault(fault, stalled_seconds))
     assert plan.reason is Reason.TRAINING
     assert get_warning(plan).startswith(expected) and bool(get_warning(plan)) == bool(expected)
 
 
 def test_unresponsive_driver_does_not_change_the_degraded_gpu_warning() -> None:
     degraded = GpuFault(gpu=0, recovery=4)
-    busy = trains(1, gpu_faults=(degraded, GpuFault(gpu=0, unresponsive=True)))
-    assert get_warning(plan_for(trains(0), report_with_fault(degraded, 1.0))) == get_warning(plan_for(trains(0), busy))
+    busy = training_report(1, gpu_faults=(degraded, GpuFault(gpu=0, unresponsive=True)))
+    assert get_warning(plan_for(training_report(0), report_with_fault(degraded, 1.0))) == get_warning(
+        plan_for(training_report(0), busy)
+    )
 
 
 def test_stall_with_a_failed_gpu_excludes_the_node_immediately() -> None:
-    plan = plan_after_diagnostics(trains(0), report_with_fault(UNCONTAINED, 31.0), free=("node2",))
+    plan = plan_after_diagnostics(training_report(0), report_with_fault(UNCONTAINED, 31.0), free=("node2",))
     assert (plan.reason, plan.status.attempt) == (Reason.GPU_FAULT, 2)
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
     assert plan.message.endswith("(slot 1, pod tiny-1-1, node node1); its pods go to another node")
@@ -130,7 +132,7 @@ def test_stall_with_a_failed_gpu_excludes_the_node_immediately() -> None:
 def test_custom_script_is_stalled_only_if_no_rank_logs() -> None:
     def silent_for(*seconds: float) -> tuple[Report, Report]:
         broken, other = ((RankState(rank=rank, no_output_seconds=since),) for rank, since in enumerate(seconds))
-        return trains(0, ranks=broken, gpu_faults=(UNCONTAINED,)), trains(1, ranks=other)
+        return training_report(0, ranks=broken, gpu_faults=(UNCONTAINED,)), training_report(1, ranks=other)
 
     script = job(status(), command=("python", "train.py"))
     assert plan_after_diagnostics(*silent_for(900.0, 310.0), target=script).reason is Reason.GPU_FAULT
@@ -139,11 +141,14 @@ def test_custom_script_is_stalled_only_if_no_rank_logs() -> None:
 
 def test_finished_rank_is_not_stalled() -> None:
     done = RankState(rank=1, phase=Phase.EXIT, step=100, exit_code=0, stalled_seconds=60.0)
-    assert plan_for(trains(0), trains(1, ranks=(done,), gpu_faults=(UNCONTAINED,))).reason is Reason.TRAINING
+    assert (
+        plan_for(training_report(0), training_report(1, ranks=(done,), gpu_faults=(UNCONTAINED,))).reason
+        is Reason.TRAINING
+    )
 
 
 def test_ranks_restart_in_place_if_no_node_is_free() -> None:
-    plan = plan_after_diagnostics(trains(0), report_with_fault(UNCONTAINED, 31.0))
+    plan = plan_after_diagnostics(training_report(0), report_with_fault(UNCONTAINED, 31.0))
     assert (plan.reason, plan.status.excluded_nodes) == (Reason.GPU_FAULT, ())
 
 
@@ -151,7 +156,8 @@ def test_ranks_do_not_start_on_a_failed_gpu() -> None:
     """The job waits until another node is free or the GPU is repaired."""
     wants_reset = GpuFault(gpu=3, recovery=1)
     reports = [
-        quiet(slot, 2, local_checkpoints=(checkpoint(16),), run=run_state(2) if slot == 0 else None) for slot in (0, 1)
+        quiesced_report(slot, 2, local_checkpoints=(checkpoint(16),), run=run_state(2) if slot == 0 else None)
+        for slot in (0, 1)
     ]
     broken = replace_struct(reports[1], gpu_faults=(wants_reset,))
     waits = plan_for(reports[0], broken, target=job(restarting()))
@@ -174,14 +180,14 @@ def test_relaxed_node_exclusion_is_retried_after_ten_minutes(minutes: int, leave
     last_choice = ExcludedNode(
         node="node1", reason=ExclusionReason.GPU_FAULT, message="a GPU was broken", until=until, required=False
     )
-    reports = quiet(0, 2), quiet(1, 2, gpu_faults=(GpuFault(gpu=3, recovery=1),))
+    reports = quiesced_report(0, 2), quiesced_report(1, 2, gpu_faults=(GpuFault(gpu=3, recovery=1),))
     plan = plan_for(*reports, target=job(restarting(excluded_nodes=(last_choice,))), free=("node2",))
     assert [item.required for item in plan.status.excluded_nodes] == [leaves]
 
 
 @pytest.mark.parametrize(("fault", "reason", "slot"), [(UNCONTAINED, "GpuFault", 1), (ILLEGAL_ACCESS, "RankFailed", 0)])
 def test_failed_gpu_is_blamed_for_a_rank_failure_in_another_pod(fault: GpuFault, reason: str, slot: int) -> None:
-    plan = plan_for(ended(0, 1, failure=FAILED), report_with_fault(fault, 1.0))
+    plan = plan_for(exited_report(0, 1, failure=FAILED), report_with_fault(fault, 1.0))
     assert plan.status.last_failure is not None
     assert (plan.status.last_failure.reason, plan.status.last_failure.slot) == (reason, slot)
 
@@ -191,5 +197,5 @@ def test_gpu_fault_is_only_reported_if_restarts_are_disabled(fields: dict[str, A
     item = job(QUICK, watchdog=fields.get("watchdog", True))
     if "mode" in fields:
         item = replace(item, spec=item.spec.model_copy(update={"watchdog": Watchdog.model_validate(fields)}))
-    plan = plan_for(trains(0), report_with_fault(UNCONTAINED, 31.0), target=item)
+    plan = plan_for(training_report(0), report_with_fault(UNCONTAINED, 31.0), target=item)
     assert plan.reason is Reason.TRAINING and get_warning(plan)

@@ -15,7 +15,20 @@ from ciuic_operator.core.model import DeletePod, Node, World
 from ciuic_operator.core.status import timestamp
 from ciuic_operator.diagnosis.heartbeats import Partition, find_lost_pods, find_partition_for_stall, get_peer_slots
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
-from tests.support.builders import NOW, State, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
+from tests.support.builders import (
+    NOW,
+    State,
+    exited_report,
+    job,
+    pod,
+    quiesced_report,
+    replace,
+    restarting,
+    spec,
+    status,
+    training_report,
+    world,
+)
 
 
 def make_peer_health(*pairs: tuple[int, float]) -> tuple[PeerHealth, ...]:
@@ -28,7 +41,7 @@ def make_ring(
     """Build a ring of pods. The two maps give the seconds since the operator and since peers last reached each slot."""
     pods = tuple(pod(slot) for slot in range(nodes))
     reports = {
-        slot: trains(
+        slot: training_report(
             slot, peers=make_peer_health(*((other, missed.get(other, 0.0)) for other in get_peer_slots(slot, nodes)))
         )
         for slot in range(nodes)
@@ -109,7 +122,7 @@ def test_partition_detection(description: str, subject: World, result: Partition
 
 def test_pod_is_not_lost_if_one_peer_reaches_it() -> None:
     subject = make_ring(3, {1: 60.0}, {1: 60.0})
-    reachable = trains(2, peers=make_peer_health((1, 0.0), (0, 0.0)))
+    reachable = training_report(2, peers=make_peer_health((1, 0.0), (0, 0.0)))
     subject = replace(
         subject, agents={**subject.agents, "pod-2-2": replace(subject.agents["pod-2-2"], report=reachable)}
     )
@@ -120,7 +133,7 @@ def test_peer_without_the_pod_address_cannot_confirm_its_loss() -> None:
     """This happens to a new pod shortly after an operator restart."""
     subject = make_ring(3, {1: 60.0}, {1: 60.0})
     assert find_lost_pods(subject)
-    unknowing = replace(subject.agents["pod-2-2"], report=trains(2))
+    unknowing = replace(subject.agents["pod-2-2"], report=training_report(2))
     assert find_lost_pods(replace(subject, agents={**subject.agents, "pod-2-2": unknowing})) == ()
 
 
@@ -227,7 +240,7 @@ def test_unreachable_pod_is_blamed_for_failures_of_other_ranks(
 ) -> None:
     """Ranks fail within seconds of losing a peer, so a shorter heartbeat timeout applies after a failure."""
     subject = make_ring(2, {1: disconnected}, {1: missed})
-    failed = replace(subject.agents["pod-0-0"], report=ended(0, 1, peers=make_peer_health((1, missed))))
+    failed = replace(subject.agents["pod-0-0"], report=exited_report(0, 1, peers=make_peer_health((1, missed))))
     unreachable = subject.agents["pod-1-1"]
     plan = planner.plan(replace(subject, agents={"pod-0-0": failed, "pod-1-1": unreachable}))
     assert (plan.status.attempt, plan.reason) == (attempt, reason)
@@ -242,7 +255,7 @@ def test_unreachable_pod_is_blamed_for_failures_of_other_ranks(
 
 def test_directives_include_peer_addresses() -> None:
     listeners = {slot: Listener(address=f"10.0.0.{slot}:1", certificate="aa") for slot in range(3)}
-    reports = {slot: quiet(slot, 2, listener=listeners[slot]) for slot in range(3)}
+    reports = {slot: quiesced_report(slot, 2, listener=listeners[slot]) for slot in range(3)}
     subject = world(job(restarting(), nodes=3), tuple(pod(slot) for slot in range(3)), reports)
     sent = planner.plan(subject).directives["pod-0-0"].peers
     assert [(item.slot, item.incarnation, item.listener) for item in sent] == [
@@ -256,7 +269,7 @@ def test_directives_include_peer_addresses() -> None:
 @pytest.mark.parametrize("nodes", [1, 2, 3])
 def test_surplus_pods_after_scale_down_have_no_peers(nodes: int) -> None:
     pods = tuple(pod(slot) for slot in range(5))
-    subject = world(job(restarting(), nodes=nodes), pods, {slot: quiet(slot, 2) for slot in range(5)})
+    subject = world(job(restarting(), nodes=nodes), pods, {slot: quiesced_report(slot, 2) for slot in range(5)})
     sent = planner.plan(subject).directives
     assert {item.slot for item in sent["pod-0-0"].peers} == set(get_peer_slots(0, nodes))
     assert sent["pod-4-4"].peers == ()

@@ -23,13 +23,13 @@ from tests.support.builders import (
     State,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
-    quiet,
+    quiesced_report,
     replace,
     restarting,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner.test_planner import CASES
@@ -85,10 +85,10 @@ def test_spec_valid_condition_follows_the_current_error(suspend: bool) -> None:
 def test_oversized_agent_values_are_cut_to_the_crd_limits() -> None:
     text = "x" * 5000
     failure = AgentFailure(reason="RankExited", message=text, cause=text, fingerprint=text)
-    dead = ended(1, 1, step=2**64 - 1, failure=failure, diagnostics=Diagnostics(attempt=1, uri=text))
+    dead = exited_report(1, 1, step=2**64 - 1, failure=failure, diagnostics=Diagnostics(attempt=1, uri=text))
     current = status()
     for _ in range(2):  # The location of the diagnostics is recorded in the second pass.
-        current = planner.plan(world(job(current), PODS, {0: trains(0), 1: dead})).status
+        current = planner.plan(world(job(current), PODS, {0: training_report(0), 1: dead})).status
         jsonschema.validate(current.to_json(), model_schema(JobStatus))
     assert current.highest_step == 2**63 - 1
     assert current.last_failure is not None and current.last_failure.diagnostics_uri == text[:1280]
@@ -106,7 +106,7 @@ def test_mistyped_nested_update_is_rejected(update: dict[str, object]) -> None:
 
 
 def test_highest_step_goes_back_to_the_restored_checkpoint() -> None:
-    reports = {slot: quiet(slot, 2, local_checkpoints=(checkpoint(10),)) for slot in (0, 1)}
+    reports = {slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(10),)) for slot in (0, 1)}
     after = planner.plan(world(job(restarting(highest_step=50)), PODS, reports)).status
     assert after.ranks_started and after.highest_step == 10
 

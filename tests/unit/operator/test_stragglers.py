@@ -11,7 +11,7 @@ from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import EmitEvent, Plan
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
-from tests.support.builders import NOW, PODS, JobStatus, job, status, trains, world
+from tests.support.builders import NOW, PODS, JobStatus, job, status, training_report, world
 
 
 def make_report(slot: int, *seconds: float, load: float = 0.5) -> Report:
@@ -21,7 +21,7 @@ def make_report(slot: int, *seconds: float, load: float = 0.5) -> Report:
         RankState(rank=first + index, phase=Phase.STEP, step=17, compute_seconds=duration)
         for index, duration in enumerate(seconds)
     )
-    return trains(slot, ranks=ranks, load=load)
+    return training_report(slot, ranks=ranks, load=load)
 
 
 @dataclass
@@ -113,5 +113,5 @@ def test_missing_report_keeps_the_straggler() -> None:
 def test_no_straggler_without_compute_times() -> None:
     scenario = Scenario()
     for seconds in (0, SUSTAINED_SECONDS):
-        scenario.at(seconds, trains(0), trains(1))
+        scenario.at(seconds, training_report(0), training_report(1))
     assert scenario.status.slow_rank is None

@@ -3,7 +3,7 @@
 from typing import Any
 
 from ciuic_api.wire.messages import Tier
-from tests.benchmarks.fault_matrix.__main__ import INJECTIONS, add, to_do
+from tests.benchmarks.fault_matrix.__main__ import INJECTIONS, add, list_pending
 from tests.benchmarks.fault_matrix.report import Injection, Record, table
 
 KILLED: dict[str, Any] = {
@@ -21,24 +21,24 @@ KILLED: dict[str, Any] = {
 }
 
 
-MADE = {"commit": "c", "code": "a b", "date": "d", "machine": "m"}
+PROVENANCE = {"commit": "c", "code": "a b", "date": "d", "machine": "m"}
 
 
 def test_measurements_resume_until_the_code_changes() -> None:
     """Old results are kept until the fault is measured again."""
     record: Record = {}
     for code in ("a b", "a b", "a c"):
-        left = [case.name for case in to_do(record, code, {"kill", "exit"})]
+        left = [case.name for case in list_pending(record, code, {"kill", "exit"})]
         assert left.count("exit") == INJECTIONS
         assert left.count("kill") == INJECTIONS - (len(record["kill"]["injections"]) if record and code == "a b" else 0)
-        add(record, Injection(**KILLED), MADE | {"code": code})
-    assert record["kill"] == MADE | {"code": "a c", "injections": [KILLED]}
+        add(record, Injection(**KILLED), PROVENANCE | {"code": code})
+    assert record["kill"] == PROVENANCE | {"code": "a c", "injections": [KILLED]}
 
 
 def test_table_shows_recovery_action() -> None:
     record: Record = {}
-    for one in (KILLED, KILLED | {"failure": "delete-pod", "replaced": 1}):
-        add(record, Injection(**one), MADE)
+    for item in (KILLED, KILLED | {"failure": "delete-pod", "replaced": 1}):
+        add(record, Injection(**item), PROVENANCE)
     head, line, *rows = table(record).splitlines()
     column = head.split(" | ").index("action")
     assert [row.split(" | ")[column] for row in rows] == ["ranks restarted in their pods", "pod replaced"]
@@ -48,7 +48,7 @@ def test_table_shows_recovery_action() -> None:
 def cells(**changes: Any) -> dict[str, str]:
     """Return the table cells for one injection, by column name."""
     record: Record = {}
-    add(record, Injection(**(KILLED | changes)), MADE)
+    add(record, Injection(**(KILLED | changes)), PROVENANCE)
     head, _, row = (line.strip("| ").split(" | ") for line in table(record).splitlines())
     return dict(zip(head, row, strict=True))
 
@@ -62,6 +62,6 @@ def test_next_step_target_applies_to_killed_ranks() -> None:
 
 
 def test_restart_during_outage_misses_target() -> None:
-    trouble = {"failure": "api-server", "reason": "", "hurt": None, "blamed": None, "tier": ""}
-    assert (row := cells(**trouble))["action"] == "nothing restarted" and row["target"] == "met"
-    assert (row := cells(**trouble, wrong=1))["action"] == "restarted" and row["target"] == "missed: no wrong action"
+    outage = {"failure": "api-server", "reason": "", "hurt": None, "blamed": None, "tier": ""}
+    assert (row := cells(**outage))["action"] == "nothing restarted" and row["target"] == "met"
+    assert (row := cells(**outage, wrong=1))["action"] == "restarted" and row["target"] == "missed: no wrong action"

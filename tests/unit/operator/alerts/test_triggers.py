@@ -39,21 +39,21 @@ from tests.support.builders import (
     State,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     report,
     restarting,
     run_state,
     spec,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
-KILLED = ended(
+KILLED = exited_report(
     1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
 )
 STALE = Condition(type="CheckpointStale", status="True", reason="x", last_transition_time="x")
@@ -84,12 +84,12 @@ def make_world(
 
 
 def test_healthy_job_raises_no_alerts() -> None:
-    assert get_alerts(make_world(status(), reports={0: trains(0), 1: trains(1)})) == []
+    assert get_alerts(make_world(status(), reports={0: training_report(0), 1: training_report(1)})) == []
     assert get_alerts(world(job())) == [], "creating pods"
 
 
 def test_restart_alert_has_reason_and_location() -> None:
-    (alert,) = get_alerts(make_world(status(highest_step=17), reports={0: trains(0), 1: KILLED}))
+    (alert,) = get_alerts(make_world(status(highest_step=17), reports={0: training_report(0), 1: KILLED}))
     assert get_kinds([alert]) == [("Restarting", False)] and alert.severity is Severity.WARNING
     assert (alert.reason, alert.slot, alert.rank, alert.node) == ("RankKilled", 1, 1, "node1")
     assert (alert.attempt, alert.restarts, alert.step, alert.lost_steps) == (2, 1, 17, None)
@@ -106,7 +106,9 @@ def make_recovering_status(**fields: Any) -> JobStatus:
         "highest_step": 17,
         "restarts": RestartCounts(total=1, software=1),
     }
-    failing = planner.plan(make_world(status(highest_step=17), reports={0: trains(0), 1: KILLED})).status.last_failure
+    failing = planner.plan(
+        make_world(status(highest_step=17), reports={0: training_report(0), 1: KILLED})
+    ).status.last_failure
     assert failing is not None
     base["last_failure"] = failing.model_copy(update={"at": "2026-11-30T11:59:52Z"})
     return status(**(base | fields))
@@ -114,7 +116,9 @@ def make_recovering_status(**fields: Any) -> JobStatus:
 
 def test_recovery_alert_has_duration_and_lost_steps() -> None:
     (alert,) = get_alerts(
-        make_world(make_recovering_status(), reports={0: trains(0, 2, step=11), 1: trains(1, 2, step=11)})
+        make_world(
+            make_recovering_status(), reports={0: training_report(0, 2, step=11), 1: training_report(1, 2, step=11)}
+        )
     )
     assert get_kinds([alert]) == [("Recovered", False)] and alert.severity is Severity.INFO
     assert (alert.seconds, alert.step, alert.checkpoint_step, alert.lost_steps) == (8, 17, 10, 7)
@@ -122,7 +126,9 @@ def test_recovery_alert_has_duration_and_lost_steps() -> None:
 
 
 def test_restart_alert_resolves_on_recovery_or_job_failure() -> None:
-    resumed = make_world(make_recovering_status(), reports={0: trains(0, 2, step=11), 1: trains(1, 2, step=11)})
+    resumed = make_world(
+        make_recovering_status(), reports={0: training_report(0, 2, step=11), 1: training_report(1, 2, step=11)}
+    )
     assert get_kinds(get_all_alerts(resumed)) == [("Recovered", False), ("Restarting", True)]
     failed = make_recovering_status(
         state=State.FAILED, reason="DeadlineExceeded", completion_time="2026-11-30T12:00:00Z"
@@ -131,9 +137,12 @@ def test_restart_alert_resolves_on_recovery_or_job_failure() -> None:
 
 
 def test_recovery_is_reported_once() -> None:
-    reports = {0: trains(0, 2, step=11), 1: trains(1, 2, step=11)}
+    reports = {0: training_report(0, 2, step=11), 1: training_report(1, 2, step=11)}
     after = planner.plan(make_world(make_recovering_status(), reports=reports)).status
-    assert get_alerts(make_world(after, reports={0: trains(0, 2, step=12), 1: trains(1, 2, step=12)})) == []
+    assert (
+        get_alerts(make_world(after, reports={0: training_report(0, 2, step=12), 1: training_report(1, 2, step=12)}))
+        == []
+    )
 
 
 def test_recovery_cost_includes_failed_recoveries() -> None:
@@ -154,22 +163,26 @@ def test_recovery_cost_includes_failed_recoveries() -> None:
 
 def test_restart_from_step_zero_reports_lost_steps() -> None:
     before = restarting(2, 1, failure_history=HISTORY, highest_step=17)
-    (alert,) = get_alerts(make_world(before, reports={0: quiet(0, 2), 1: quiet(1, 2)}))
+    (alert,) = get_alerts(make_world(before, reports={0: quiesced_report(0, 2), 1: quiesced_report(1, 2)}))
     assert get_kinds([alert]) == [("NoCheckpointYet", False)] and alert.lost_steps == 17
 
 
 def test_custom_script_alerts_have_no_steps() -> None:
     script = job(status(), command=["python", "x.py"])
-    killed = ended(1, -9)
-    (alert,) = get_alerts(world(script, PODS, {0: trains(0), 1: killed}))
+    killed = exited_report(1, -9)
+    (alert,) = get_alerts(world(script, PODS, {0: training_report(0), 1: killed}))
     assert get_kinds([alert]) == [("Restarting", False)] and alert.step is None and alert.lost_steps is None
-    again = world(job(restarting(2, 1), command=["python", "x.py"]), PODS, {0: quiet(0, 2), 1: quiet(1, 2)})
+    again = world(
+        job(restarting(2, 1), command=["python", "x.py"]), PODS, {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)}
+    )
     assert planner.plan(again).reason is Reason.SCRIPT_STARTED and get_alerts(again) == []
 
 
 def test_without_watchdog_a_failure_ends_the_job() -> None:
     before = make_world(
-        status(highest_step=17, last_committed=committed(10)), reports={0: trains(0), 1: KILLED}, watchdog=False
+        status(highest_step=17, last_committed=committed(10)),
+        reports={0: training_report(0), 1: KILLED},
+        watchdog=False,
     )
     (alert,) = get_alerts(before)
     assert get_kinds([alert]) == [("Failed", False)] and alert.severity is Severity.CRITICAL
@@ -180,7 +193,7 @@ def test_failed_alert_omits_location_of_earlier_failure() -> None:
     policy = {"activeDeadlineSeconds": 60}
     before = make_world(
         make_recovering_status(state=State.RUNNING, reason="Training"),
-        reports={0: trains(0, 2), 1: trains(1, 2)},
+        reports={0: training_report(0, 2), 1: training_report(1, 2)},
         runPolicy=policy,
     )
     (alert,) = get_alerts(before)
@@ -189,12 +202,14 @@ def test_failed_alert_omits_location_of_earlier_failure() -> None:
 
 def test_lost_steps_are_unknown_when_checkpoints_are_lost() -> None:
     gone = restarting(last_committed=committed(4990), highest_step=5000)
-    (alert,) = get_alerts(make_world(gone, reports={0: quiet(0, 2, run=run_state(2, manifests=())), 1: quiet(1, 2)}))
+    (alert,) = get_alerts(
+        make_world(gone, reports={0: quiesced_report(0, 2, run=run_state(2, manifests=())), 1: quiesced_report(1, 2)})
+    )
     assert (alert.reason, alert.step, alert.lost_steps) == ("CheckpointsLost", 5000, None)
 
 
 def test_completion_is_reported_once() -> None:
-    done = {slot: ended(slot, 0, step=100, uploads_done=True) for slot in (0, 1)}
+    done = {slot: exited_report(slot, 0, step=100, uploads_done=True) for slot in (0, 1)}
     before = status(highest_step=100, last_committed=committed(100))
     (alert,) = get_alerts(make_world(before, reports=done))
     assert get_kinds([alert]) == [("Complete", False)] and (alert.step, alert.seconds) == (100, 300)
@@ -224,7 +239,7 @@ def test_blocked_job_raises_waiting_alert(fields: dict[str, Any], reason: str) -
 
 
 def test_replaced_pod_raises_restarting_instead_of_waiting() -> None:
-    alerts = get_alerts(make_world(status(), (pod(0), pod(1, phase="Failed")), {0: trains(0)}))
+    alerts = get_alerts(make_world(status(), (pod(0), pod(1, phase="Failed")), {0: training_report(0)}))
     assert get_kinds(alerts) == [("Restarting", False)] and alerts[0].reason == "PodFailed"
 
 
@@ -232,9 +247,11 @@ def test_waiting_for_healthy_gpu_is_reported_after_restart() -> None:
     """The restart and the subsequent wait both have the reason GpuFault."""
 
     def checked(persisted: JobStatus, *faults: GpuFault) -> World:
-        return make_world(persisted, reports={0: quiet(0, 2), 1: quiet(1, 2, gpu_faults=faults)})
+        return make_world(persisted, reports={0: quiesced_report(0, 2), 1: quiesced_report(1, 2, gpu_faults=faults)})
 
-    failed = make_world(status(), reports={0: trains(0), 1: ended(1, 1, gpu_faults=(GpuFault(gpu=3, recovery=1),))})
+    failed = make_world(
+        status(), reports={0: training_report(0), 1: exited_report(1, 1, gpu_faults=(GpuFault(gpu=3, recovery=1),))}
+    )
     assert ("Waiting", False) not in get_kinds(get_alerts(failed))
     restarts = planner.plan(failed).status.model_copy(update={"conditions": ()})
     waiting = checked(restarts, GpuFault(gpu=3, recovery=1))
@@ -246,7 +263,8 @@ def test_waiting_for_healthy_gpu_is_reported_after_restart() -> None:
 def test_upload_failure_fires_and_resolves() -> None:
     stale = UploadState(failing_seconds=90, message="503 SlowDown")
     before = make_world(
-        status(highest_step=17, last_committed=committed(10)), reports={0: trains(0, upload=stale), 1: trains(1)}
+        status(highest_step=17, last_committed=committed(10)),
+        reports={0: training_report(0, upload=stale), 1: training_report(1)},
     )
     (alert,) = get_alerts(before)
     assert (
@@ -255,7 +273,7 @@ def test_upload_failure_fires_and_resolves() -> None:
     after = planner.plan(before).status
     result = get_alerts(make_world(after, (), runPolicy={"suspend": True}))
     assert result == [], "removing the pods does not prove that uploads work"
-    alerts = get_alerts(make_world(after, reports={0: trains(0), 1: trains(1)}))
+    alerts = get_alerts(make_world(after, reports={0: training_report(0), 1: training_report(1)}))
     assert get_kinds(alerts) == [("CheckpointStale", True)] and alerts[0].severity is Severity.INFO
 
 
@@ -265,7 +283,9 @@ def test_blocked_restore_is_not_reported_as_upload_failure() -> None:
     def at(seconds: float) -> World:
         waits = RestoreWait(seconds=seconds, message="checkpoint 10.a1 is waited for: buffers are being read")
         restores = report(1, 2, AgentState.RESTORING, restore_wait=waits)
-        return make_world(status(State.RESTARTING, 2, reason="Restoring"), reports={0: trains(0, 2), 1: restores})
+        return make_world(
+            status(State.RESTARTING, 2, reason="Restoring"), reports={0: training_report(0, 2), 1: restores}
+        )
 
     assert get_alerts(at(50.0)) == []
     (alert,) = get_alerts(at(70.0))
@@ -274,7 +294,10 @@ def test_blocked_restore_is_not_reported_as_upload_failure() -> None:
         "Training has not started yet: checkpoint 10.a1 is waited for: buffers are being read (slot 1, "
     )
     after = planner.plan(at(70.0)).status
-    assert planner.plan(make_world(after, reports={0: trains(0, 2), 1: trains(1, 2)})).reason is Reason.TRAINING
+    assert (
+        planner.plan(make_world(after, reports={0: training_report(0, 2), 1: training_report(1, 2)})).reason
+        is Reason.TRAINING
+    )
 
 
 def test_uploads_slower_than_checkpoint_interval_raise_alert() -> None:
@@ -282,8 +305,8 @@ def test_uploads_slower_than_checkpoint_interval_raise_alert() -> None:
 
     def at(step: int, waiting_seconds: float) -> list[tuple[str, bool]]:
         before = status(highest_step=step, step=step)
-        slow = trains(0, step=step, upload=UploadState(pending=1, waiting_seconds=waiting_seconds))
-        return get_kinds(get_alerts(make_world(before, reports={0: slow, 1: trains(1, step=step)})))
+        slow = training_report(0, step=step, upload=UploadState(pending=1, waiting_seconds=waiting_seconds))
+        return get_kinds(get_alerts(make_world(before, reports={0: slow, 1: training_report(1, step=step)})))
 
     assert at(199, 90.0) == at(200, 30.0) == []
     assert at(200, 90.0) == [("CheckpointStale", False)]
@@ -297,7 +320,8 @@ def test_persistently_slow_uploads_are_reported_once() -> None:
         before = persisted.model_copy(update={"step": 900, "highest_step": 900})
         metrics = Metrics(step=900, steps_per_second=steps_per_second)
         return make_world(
-            before, reports={0: trains(0, step=900, upload=upload, metrics=metrics), 1: trains(1, step=900)}
+            before,
+            reports={0: training_report(0, step=900, upload=upload, metrics=metrics), 1: training_report(1, step=900)},
         )
 
     slow = at(status(), 500, 90.0)
@@ -316,15 +340,15 @@ def test_alert_step_excludes_rolled_back_steps() -> None:
         marks=(ProgressMark(step=3013, elapsed_milliseconds=0, productive_milliseconds=0),),
     )
     rolled_back = status(highest_step=5000, last_committed=committed(3000), goodput=goodput)
-    low_memory = trains(0, step=3013, resource_pressure=("has 1 MiB of memory left",))
-    (alert,) = get_alerts(make_world(rolled_back, reports={0: low_memory, 1: trains(1, step=3013)}))
+    low_memory = training_report(0, step=3013, resource_pressure=("has 1 MiB of memory left",))
+    (alert,) = get_alerts(make_world(rolled_back, reports={0: low_memory, 1: training_report(1, step=3013)}))
     assert (alert.step, alert.lost_steps) == (3013, 13)
 
 
 def test_change_from_slow_to_failing_uploads_is_reported() -> None:
     def uploads(persisted: JobStatus, **fields: Any) -> World:
         upload = UploadState(pending=1, **fields)
-        return make_world(persisted, reports={slot: trains(slot, step=900, upload=upload) for slot in (0, 1)})
+        return make_world(persisted, reports={slot: training_report(slot, step=900, upload=upload) for slot in (0, 1)})
 
     slow = planner.plan(uploads(status(highest_step=900, step=900), waiting_seconds=100.0)).status
     before = replace(
@@ -346,7 +370,11 @@ def test_unschedulable_spare_is_reported_after_a_minute() -> None:
             SPARE, 9, phase="Pending", node=None, unschedulable="0/2 nodes are available", created_at=created_at
         )
         return get_kinds(
-            get_alerts(make_world(status(), (*PODS, spare), {0: trains(0), 1: trains(1)}, watchdog={"spares": 1}))
+            get_alerts(
+                make_world(
+                    status(), (*PODS, spare), {0: training_report(0), 1: training_report(1)}, watchdog={"spares": 1}
+                )
+            )
         )
 
     assert (at(59), at(61)) == ([], [("SpareNotReady", False)])
@@ -366,10 +394,12 @@ def test_stall_fires_and_resolves() -> None:
     (alert,) = get_alerts(before)
     assert get_kinds([alert]) == [("Stalled", False)] and "No rank has made progress" in alert.message
     after = planner.plan(before).status
-    assert get_kinds(get_alerts(make_world(after, reports={0: trains(0), 1: trains(1)}))) == [("Stalled", True)]
-    assert get_kinds(get_alerts(make_world(after, reports={0: trains(0), 1: KILLED}))) == [("Restarting", False)], (
-        "a restart does not resolve it"
-    )
+    assert get_kinds(get_alerts(make_world(after, reports={0: training_report(0), 1: training_report(1)}))) == [
+        ("Stalled", True)
+    ]
+    assert get_kinds(get_alerts(make_world(after, reports={0: training_report(0), 1: KILLED}))) == [
+        ("Restarting", False)
+    ], "a restart does not resolve it"
 
 
 def test_hang_without_watchdog_is_reported_once_with_diagnostics() -> None:
@@ -414,7 +444,7 @@ def test_hang_restart_raises_only_restarting() -> None:
 def make_log_world(persisted: JobStatus, *lines: tuple[LogObservation, ...]) -> World:
     """Build a world with two Notify log rules and the given matches for each slot."""
     rules = [{"name": name, "pattern": "x", "action": "Notify"} for name in ("slow-disk", "loss-nan")]
-    base = make_world(persisted, reports={slot: trains(slot, log=log) for slot, log in enumerate(lines)})
+    base = make_world(persisted, reports={slot: training_report(slot, log=log) for slot, log in enumerate(lines)})
     return replace(base, job=replace(base.job, spec=spec(watchdog={"logRules": rules})))
 
 
@@ -464,9 +494,9 @@ def test_simultaneous_matches_on_two_ranks_are_reported_once() -> None:
 def test_second_gpu_fault_is_reported_and_not_repeated_after_operator_restart() -> None:
     degraded, lost = (GpuFault(gpu=3, recovery=4),), (GpuFault(gpu=0, xid=79),)
     first = planner.plan(
-        make_world(status(highest_step=17), reports={0: trains(0, gpu_faults=degraded), 1: trains(1)})
+        make_world(status(highest_step=17), reports={0: training_report(0, gpu_faults=degraded), 1: training_report(1)})
     ).status
-    reports = {0: trains(0, gpu_faults=degraded), 1: trains(1, gpu_faults=lost)}
+    reports = {0: training_report(0, gpu_faults=degraded), 1: training_report(1, gpu_faults=lost)}
     (alert,) = get_alerts(make_world(first, reports=reports))
     assert "it has fallen off the bus" in alert.message and alert.node is None
     second = planner.plan(make_world(first, reports=reports)).status
@@ -480,8 +510,8 @@ def test_second_gpu_fault_is_reported_and_not_repeated_after_operator_restart() 
 def test_gpu_fault_and_straggler_alerts_have_a_location() -> None:
     """The command suggested in these alerts needs the node name."""
     slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
-    broken = trains(1, gpu_faults=(GpuFault(gpu=3, xid=95),))
-    alerts = get_alerts(make_world(status(highest_step=17, slow_rank=slow), reports={0: trains(0), 1: broken}))
+    broken = training_report(1, gpu_faults=(GpuFault(gpu=3, xid=95),))
+    alerts = get_alerts(make_world(status(highest_step=17, slow_rank=slow), reports={0: training_report(0), 1: broken}))
     locations = {str(alert.kind): (alert.slot, alert.rank, alert.node) for alert in alerts}
     assert locations == {"GpuFault": (1, None, "node1"), "SlowRank": (1, 1, "node1")}
 
@@ -489,11 +519,11 @@ def test_gpu_fault_and_straggler_alerts_have_a_location() -> None:
 def test_restart_resolves_straggler_alert_quietly() -> None:
     slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
     before = planner.plan(
-        make_world(status(highest_step=17, slow_rank=slow), reports={0: trains(0), 1: trains(1)})
+        make_world(status(highest_step=17, slow_rank=slow), reports={0: training_report(0), 1: training_report(1)})
     ).status
-    now, observed = planner.plan(make_world(before, reports={0: KILLED, 1: trains(1)})).status, []
+    now, observed = planner.plan(make_world(before, reports={0: KILLED, 1: training_report(1)})).status, []
     for _ in range(3):
-        result = make_world(now, reports={0: quiet(0, 2), 1: quiet(1, 2)})
+        result = make_world(now, reports={0: quiesced_report(0, 2), 1: quiesced_report(1, 2)})
         observed += [alert for alert in get_all_alerts(result) if alert.kind == "SlowRank"]
         now = planner.plan(result).status
     assert [(alert.resolved, alert.quiet) for alert in observed] == [(True, True)]
@@ -502,7 +532,9 @@ def test_restart_resolves_straggler_alert_quietly() -> None:
 def make_unreachable_world(persisted: JobStatus, attempt: int = 1) -> World:
     """Build a world in which the agent in slot 1 has sent no heartbeat for over a minute."""
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
-    return disconnect_agent(make_world(persisted, pods, {slot: trains(slot, attempt) for slot in (0, 1)}), 1, 61.0)
+    return disconnect_agent(
+        make_world(persisted, pods, {slot: training_report(slot, attempt) for slot in (0, 1)}), 1, 61.0
+    )
 
 
 def test_unreachable_agent_fires_and_resolves() -> None:
@@ -511,17 +543,17 @@ def test_unreachable_agent_fires_and_resolves() -> None:
     assert get_kinds([alert]) == [("AgentUnreachable", False)] and (alert.slot, alert.node) == (1, "node1")
     after = planner.plan(before).status
     assert get_alerts(make_unreachable_world(after)) == []
-    observed = make_world(after, reports={0: trains(0), 1: trains(1)})
+    observed = make_world(after, reports={0: training_report(0), 1: training_report(1)})
     assert get_kinds(get_alerts(observed)) == [("AgentUnreachable", True)]
-    assert get_kinds(get_alerts(make_world(after, reports={0: trains(0), 1: KILLED}))) == [("Restarting", False)], (
-        "another attempt"
-    )
+    assert get_kinds(get_alerts(make_world(after, reports={0: training_report(0), 1: KILLED}))) == [
+        ("Restarting", False)
+    ], "another attempt"
 
 
 def test_network_partition_fires_and_resolves() -> None:
     def make_partition(persisted: JobStatus, seconds: float) -> World:
-        first = trains(0, peers=(PeerHealth(incarnation=1, unreachable_seconds=seconds),))
-        second = trains(1, peers=(PeerHealth(incarnation=0, unreachable_seconds=seconds),))
+        first = training_report(0, peers=(PeerHealth(incarnation=1, unreachable_seconds=seconds),))
+        second = training_report(1, peers=(PeerHealth(incarnation=0, unreachable_seconds=seconds),))
         return make_world(persisted, reports={0: first, 1: second})
 
     before = make_partition(status(), 61.0)
@@ -533,18 +565,20 @@ def test_network_partition_fires_and_resolves() -> None:
 
 def test_completion_and_suspension_resolve_alerts_quietly() -> None:
     low_memory = ("has 1 MiB of memory left",)
-    before = make_world(status(highest_step=17), reports={0: trains(0, resource_pressure=low_memory), 1: trains(1)})
+    before = make_world(
+        status(highest_step=17), reports={0: training_report(0, resource_pressure=low_memory), 1: training_report(1)}
+    )
     assert get_kinds(get_alerts(before)) == [("ResourcePressure", False)]
     after = planner.plan(before).status
-    assert get_kinds(get_alerts(make_world(after, reports={0: trains(0), 1: trains(1)}))) == [
+    assert get_kinds(get_alerts(make_world(after, reports={0: training_report(0), 1: training_report(1)}))) == [
         ("ResourcePressure", True)
     ]
-    done = {slot: ended(slot, 0, step=100, uploads_done=True) for slot in (0, 1)}
+    done = {slot: exited_report(slot, 0, step=100, uploads_done=True) for slot in (0, 1)}
     complete = make_world(after.model_copy(update={"last_committed": committed(100)}), reports=done)
     assert get_kinds(get_alerts(complete)) == [("Complete", False)]
     assert get_kinds(get_all_alerts(complete)) == [("ResourcePressure", True), ("Complete", False)]
     suspended = planner.plan(
-        make_world(after, reports={0: trains(0), 1: trains(1)}, runPolicy={"suspend": True})
+        make_world(after, reports={0: training_report(0), 1: training_report(1)}, runPolicy={"suspend": True})
     ).status
     assert get_kinds(get_all_alerts(make_world(after), suspended)) == [("ResourcePressure", True)] and not get_alerts(
         make_world(after), suspended
@@ -569,7 +603,7 @@ def test_job_deletion_resolves_open_alerts(persisted: JobStatus, policy: dict[st
 
 def test_merged_status_changes_raise_all_alerts() -> None:
     """If the response to a status write is lost, the dispatcher observes two changes as one."""
-    healthy = make_world(status(highest_step=17), reports={0: trains(0), 1: KILLED})
+    healthy = make_world(status(highest_step=17), reports={0: training_report(0), 1: KILLED})
     failing = planner.plan(healthy).status
     stale = failing.model_copy(update={"conditions": (STALE,)})
     assert get_kinds(get_alerts(healthy, stale)) == [("Restarting", False), ("CheckpointStale", False)]

@@ -18,11 +18,11 @@ from tests.support.builders import (
     JobStatus,
     State,
     committed,
-    ended,
+    exited_report,
     job,
     pod,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import KILLED, ONE_DEAD
@@ -134,7 +134,7 @@ def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
     [({}, False), ({"last_committed": committed(10)}, True), ({"min_uptime_reached": True}, True)],
 )
 def test_only_jobs_that_made_progress_are_exempt(fields: dict[str, Any], backs_off: bool) -> None:
-    dead = {0: trains(0, step=0), 1: ended(1, -9, step=0, failure=KILLED.failure)}
+    dead = {0: training_report(0, step=0), 1: exited_report(1, -9, step=0, failure=KILLED.failure)}
     backoffs, last = fail_repeatedly(world(job(status(**fields)), PODS, dead, namespace_health=MANY_FAILING))
     assert (bool(backoffs), last.reason) == (backs_off, Reason.CRASH_LOOP)
 
@@ -166,7 +166,7 @@ def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
         return count_failing_jobs([job(persisted)], NOW + timedelta(seconds=seconds))[job().namespace].failing
 
     waiting = plan_killed_rank(RESTARTED_ONCE).status
-    dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
+    dead = {0: training_report(0), 1: exited_report(1, -9, failure=FAILED_LONG_AGO)}
     restarted = planner.plan(replace(world(job(waiting), PODS, dead), now=NOW + timedelta(seconds=60))).status
     assert (count(waiting, 1), count(waiting, 61), count(restarted, 61)) == (1, 0, 0)
 
@@ -193,7 +193,10 @@ def test_manual_restart_clears_backoff_while_ranks_are_running() -> None:
     """The ranks were stalled when the backoff began, so there is no rank failure that would clear it."""
     delayed = plan_killed_rank(RESTARTED_ONCE).status
     base = world(
-        replace(job(delayed), restart_request="now"), PODS, {0: trains(0), 1: trains(1)}, namespace_health=MANY_FAILING
+        replace(job(delayed), restart_request="now"),
+        PODS,
+        {0: training_report(0), 1: training_report(1)},
+        namespace_health=MANY_FAILING,
     )
     plan = planner.plan(base)
     assert (plan.reason, plan.status.attempt, plan.status.backoff) == (Reason.RESTART_REQUESTED, 2, None)
@@ -201,7 +204,7 @@ def test_manual_restart_clears_backoff_while_ranks_are_running() -> None:
 
 def test_backoff_does_not_count_as_detection_time() -> None:
     delayed = plan_killed_rank(RESTARTED_ONCE).status
-    dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
+    dead = {0: training_report(0), 1: exited_report(1, -9, failure=FAILED_LONG_AGO)}
     plan = planner.plan(replace(world(job(delayed), PODS, dead), now=NOW + timedelta(seconds=60)))
     entry = plan.status.failure_history[-1]
     assert plan.status.attempt == 2 and entry.stages is not None
@@ -218,7 +221,9 @@ def test_recovery_time_of_a_pod_failure_includes_backoff() -> None:
 def test_ranks_that_recover_during_backoff_are_not_restarted() -> None:
     """This happens when shared storage returns after an outage."""
     delayed = plan_killed_rank(RESTARTED_ONCE)
-    base = world(job(delayed.status), PODS, {0: trains(0), 1: trains(1)}, namespace_health=MANY_FAILING)
+    base = world(
+        job(delayed.status), PODS, {0: training_report(0), 1: training_report(1)}, namespace_health=MANY_FAILING
+    )
     plan = planner.plan(base)
     assert (plan.reason, plan.status.state, plan.status.backoff) == (Reason.TRAINING, State.RUNNING, None)
 
@@ -237,7 +242,10 @@ def test_job_without_watchdog_fails_without_backoff() -> None:
 def two_lost_nodes(persisted: JobStatus) -> World:
     lost = {name: Node(name=name, ready=False, unreachable=True) for name in ("node0", "node1")}
     return world(
-        job(persisted, nodes=3), (pod(0, deleting=True), pod(1, deleting=True), pod(2)), {2: trains(2)}, nodes=lost
+        job(persisted, nodes=3),
+        (pod(0, deleting=True), pod(1, deleting=True), pod(2)),
+        {2: training_report(2)},
+        nodes=lost,
     )
 
 
@@ -251,6 +259,6 @@ def test_repeated_multi_node_failure_backs_off() -> None:
 
 
 def test_cascading_rank_failures_are_not_correlated() -> None:
-    base = world(job(status()), PODS, {0: ended(0, 1), 1: KILLED})
+    base = world(job(status()), PODS, {0: exited_report(0, 1), 1: KILLED})
     plan = planner.plan(base)
     assert plan.status.failure_history[-1].node == "node1" and not plan.status.failure_history[-1].correlated

@@ -11,13 +11,26 @@ from ciuic_api.status.job import Failure
 from ciuic_api.wire.messages import Diagnostics, Metrics, PeerHealth, RankWarning, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import EmitEvent, Plan, World
-from tests.support.builders import NOW, PODS, JobStatus, State, job, pod, quiet, restarting, spec, status, trains, world
+from tests.support.builders import (
+    NOW,
+    PODS,
+    JobStatus,
+    State,
+    job,
+    pod,
+    quiesced_report,
+    restarting,
+    spec,
+    status,
+    training_report,
+    world,
+)
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent, make_history
 
 
 def receiver_world(persisted: JobStatus, *named: str, known: tuple[str, ...] = ("oncall",)) -> World:
     item = job(persisted, alerts=[{"receiver": name} for name in named] or None)
-    return world(item, PODS, {0: trains(0), 1: trains(1)}, receivers=frozenset(known))
+    return world(item, PODS, {0: training_report(0), 1: training_report(1)}, receivers=frozenset(known))
 
 
 def receiver_condition(plan: Plan) -> tuple[str, str] | None:
@@ -61,7 +74,7 @@ def test_finished_job_still_gets_warnings() -> None:
 
 def test_resource_pressure_is_reported_once() -> None:
     def after(persisted: JobStatus, *problems: str) -> tuple[Plan, tuple[str, str]]:
-        reports = {0: trains(0), 1: trains(1, resource_pressure=problems)}
+        reports = {0: training_report(0), 1: training_report(1, resource_pressure=problems)}
         plan = planner.plan(world(job(persisted), PODS, reports))
         (warning,) = (c for c in plan.status.conditions if c.type == "ResourcePressure")
         return plan, (warning.status, warning.message)
@@ -80,7 +93,7 @@ def test_diagnostics_uri_is_reported_once() -> None:
     failure = Failure(reason="Hang", message="", attempt=1, at="2026-11-30T11:59:00Z")
     uploaded = Diagnostics(attempt=1, request_id=1, uri="s3://b/runs/tiny/evidence/a1/slot-00001-1.json")
     failed = status(last_failure=failure, failure_history=make_history(17, reason="Hang"), diagnostics_request_id=1)
-    base = world(job(failed), PODS, {0: trains(0), 1: trains(1, diagnostics=uploaded)})
+    base = world(job(failed), PODS, {0: training_report(0), 1: training_report(1, diagnostics=uploaded)})
     first = planner.plan(base)
     (event,) = first.actions
     assert isinstance(event, EmitEvent) and event.reason is Reason.HANG and uploaded.uri in event.message
@@ -96,7 +109,7 @@ def test_diagnostics_of_the_suspect_slot_are_preferred() -> None:
     uploaded = [Diagnostics(attempt=1, request_id=1, uri=uri) for uri in uris]
 
     def known(persisted: JobStatus, *bundles: Diagnostics | None) -> JobStatus:
-        reports = {slot: trains(slot, diagnostics=item) for slot, item in enumerate(bundles)}
+        reports = {slot: training_report(slot, diagnostics=item) for slot, item in enumerate(bundles)}
         return planner.plan(world(job(persisted), PODS, reports)).status
 
     failed = status(last_failure=failure, failure_history=make_history(17, reason="Hang"), diagnostics_request_id=1)
@@ -118,14 +131,14 @@ def test_operator_mismatch_is_reported_until_the_pods_are_replaced() -> None:
     assert "wss://there:8443/v1/agent." in condition.message
     assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.OPERATOR_MISMATCH]
     assert planner.plan(base.with_status(first.status)).actions == ()
-    here = world(job(first.status), PODS, {0: trains(0), 1: trains(1)})
+    here = world(job(first.status), PODS, {0: training_report(0), 1: training_report(1)})
     assert "OperatorMismatch" not in {c.type for c in planner.plan(here).status.conditions if c.status == "True"}
 
 
 def plan_disconnected(persisted: JobStatus, seconds: float, *slots: int) -> Plan:
     """Plan a running job in which the agents of `slots` have been disconnected for `seconds`."""
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
-    base = world(job(persisted), pods, {0: trains(0), 1: trains(1)})
+    base = world(job(persisted), pods, {0: training_report(0), 1: training_report(1)})
     for slot in slots:
         base = disconnect_agent(base, slot, seconds)
     return planner.plan(base)
@@ -144,7 +157,7 @@ def test_unreachable_agent_is_reported_once_and_not_counted_as_training() -> Non
     finished = status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:59:59Z")
     assert condition(plan_disconnected(finished, 61.0, 1), "AgentUnreachable") is None
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
-    since = planner.plan(world(job(first.status), pods, {0: trains(0)}, server_uptime_seconds=20.0))
+    since = planner.plan(world(job(first.status), pods, {0: training_report(0)}, server_uptime_seconds=20.0))
     assert condition(since, "AgentUnreachable") == ("True", message), "a new operator does not know yet"
     again = plan_disconnected(first.status, 0.0)
     assert (
@@ -155,8 +168,8 @@ def test_unreachable_agent_is_reported_once_and_not_counted_as_training() -> Non
 
 def plan_with_warnings(persisted: JobStatus, *warnings: RankWarning, step: int = 17, skipped: int = 0) -> Plan:
     """Plan a job whose rank 0 reports the given warnings."""
-    first = trains(0, step=step, warnings=warnings, metrics=Metrics(step=step, skipped_steps=skipped))
-    return planner.plan(world(job(persisted), PODS, {0: first, 1: trains(1, step=step)}))
+    first = training_report(0, step=step, warnings=warnings, metrics=Metrics(step=step, skipped_steps=skipped))
+    return planner.plan(world(job(persisted), PODS, {0: first, 1: training_report(1, step=step)}))
 
 
 def condition(plan: Plan, kind: str) -> tuple[str, str] | None:
@@ -191,9 +204,13 @@ def test_precision_warning_lasts_until_an_attempt_trains_without_it() -> None:
     much_later = plan_with_warnings(first.status, warning, step=100_000)
     assert condition(much_later, "PrecisionUnavailable") == ("True", warning.message) and emitted(much_later) == []
     conditions = much_later.status.conditions
-    starts = planner.plan(world(job(restarting(conditions=conditions)), PODS, {0: quiet(0, 2), 1: quiet(1, 2)}))
+    starts = planner.plan(
+        world(job(restarting(conditions=conditions)), PODS, {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)})
+    )
     assert condition(starts, "PrecisionUnavailable") == ("True", warning.message), "clearing it would repeat the event"
-    trains_now = world(job(status(attempt=2, conditions=conditions)), PODS, {0: trains(0, 2), 1: trains(1, 2)})
+    trains_now = world(
+        job(status(attempt=2, conditions=conditions)), PODS, {0: training_report(0, 2), 1: training_report(1, 2)}
+    )
     supported = planner.plan(trains_now)
     assert condition(supported, "PrecisionUnavailable") == ("False", "")
 
@@ -202,7 +219,9 @@ def test_long_warning_is_truncated_and_reported_once() -> None:
     """An oversized message would make the API server reject the whole status."""
 
     def after(persisted: JobStatus) -> Plan:
-        return planner.plan(world(job(persisted), PODS, {0: trains(0), 1: trains(1, resource_pressure=("x" * 5000,))}))
+        return planner.plan(
+            world(job(persisted), PODS, {0: training_report(0), 1: training_report(1, resource_pressure=("x" * 5000,))})
+        )
 
     first = after(status())
     assert JobStatus.model_validate(first.status.to_json()) == first.status
@@ -212,7 +231,7 @@ def test_long_warning_is_truncated_and_reported_once() -> None:
 def test_upload_failure_in_one_pod_names_that_pod() -> None:
     pods = tuple(pod(slot) for slot in range(4))
     upload = UploadState(pending=1, failing_seconds=400.0, message="name resolution")
-    reports = {slot: trains(slot, upload=upload if slot == 2 else UploadState()) for slot in range(4)}
+    reports = {slot: training_report(slot, upload=upload if slot == 2 else UploadState()) for slot in range(4)}
     first = planner.plan(world(job(status(), nodes=4), pods, reports))
     actual = condition(first, "CheckpointStale")
     assert actual is not None and "in 1 of 4 pods (slot 2, pod tiny-2-2, node node2) for 400 s: name" in actual[1]
@@ -226,7 +245,7 @@ def test_changing_scheduler_counts_do_not_repeat_the_spare_warning() -> None:
             SPARE, 2, phase="Pending", node=None, created_at=NOW - timedelta(seconds=700), unschedulable=message
         )
         item = replace(job(persisted), spec=spec(watchdog={"spares": 1}))
-        actual = world(item, (*PODS, spare), {0: trains(0), 1: trains(1)})
+        actual = world(item, (*PODS, spare), {0: training_report(0), 1: training_report(1)})
         plan = planner.plan(actual)
         events += sum(reason is Reason.SPARE_NOT_READY for reason, _ in emitted(plan))
         persisted = plan.status
@@ -237,7 +256,9 @@ def partitioned_world(persisted: JobStatus, *seconds: float) -> World:
     """Build a world in which each slot has been unable to reach the next one for the given time."""
     nodes = len(seconds)
     reports = {
-        slot: trains(slot, peers=(PeerHealth(incarnation=(slot + 1) % nodes, unreachable_seconds=silent_seconds),))
+        slot: training_report(
+            slot, peers=(PeerHealth(incarnation=(slot + 1) % nodes, unreachable_seconds=silent_seconds),)
+        )
         for slot, silent_seconds in enumerate(seconds)
     }
     return world(job(persisted, nodes=nodes), tuple(map(pod, range(nodes))), reports)

@@ -11,7 +11,18 @@ from ciuic_api.status.job import MAX_FAILURE_HISTORY, CheckpointRef, FailureReco
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS
-from tests.support.builders import NOW, PODS, AgentFailure, JobStatus, State, ended, job, status, trains, world
+from tests.support.builders import (
+    NOW,
+    PODS,
+    AgentFailure,
+    JobStatus,
+    State,
+    exited_report,
+    job,
+    status,
+    training_report,
+    world,
+)
 
 
 def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = True) -> FailureRecord:
@@ -62,7 +73,7 @@ def test_repeated_failures_without_progress_fail_the_job(
     base = world(
         job(persisted, training={"steps": 5000}),
         PODS,
-        {0: ended(0, 1, step=step, failure=error), 1: trains(1, step=step)},
+        {0: exited_report(0, 1, step=step, failure=error), 1: training_report(1, step=step)},
     )
     assert (planner.plan(base).reason is Reason.CRASH_LOOP) == ends
 
@@ -86,7 +97,10 @@ def stale_handle_world(
         cause="Stale file handle",
         at_seconds_ago=2 + seconds,
     )
-    reports = {0: trains(0, persisted.attempt, step), 1: ended(1, 1, persisted.attempt, step, failure=error)}
+    reports = {
+        0: training_report(0, persisted.attempt, step),
+        1: exited_report(1, 1, persisted.attempt, step, failure=error),
+    }
     return replace(
         world(job(persisted, **fields or {"training": {"steps": 5000}}), PODS, reports),
         now=NOW + timedelta(seconds=seconds),
@@ -153,7 +167,7 @@ def test_script_past_minimum_uptime_backs_off() -> None:
 def test_restarts_with_future_timestamps_do_not_count() -> None:
     """Future timestamps appear when the clock is set back."""
     spent = status(budget=RestartBudget(times=("2026-12-01T12:00:00Z",) * 10))
-    after = planner.plan(world(job(spent), PODS, {0: ended(0, 1), 1: trains(1)})).status
+    after = planner.plan(world(job(spent), PODS, {0: exited_report(0, 1), 1: training_report(1)})).status
     assert after.state is State.RESTARTING and after.budget == RestartBudget(times=("2026-11-30T12:00:00Z",))
 
 
@@ -167,7 +181,7 @@ def test_restart_limit_uses_a_sliding_window(recent: int, reason: Reason) -> Non
 
 def preempt_repeatedly(current: JobStatus) -> JobStatus:
     for _ in range(MAX_FAILURE_HISTORY + 1):
-        plan = planner.plan(world(job(current), PODS[:1], {0: trains(0, current.attempt)}))
+        plan = planner.plan(world(job(current), PODS[:1], {0: training_report(0, current.attempt)}))
         assert plan.reason is Reason.POD_DELETED
         current = start_ranks(plan)
     return current

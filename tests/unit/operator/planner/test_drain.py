@@ -15,15 +15,15 @@ from ciuic_operator.core.model import Agent, DeletePod, Node, Pod, World
 from tests.support.builders import (
     PODS,
     AgentFailure,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     restarting,
     spec,
     status,
-    trains,
+    training_report,
     world,
 )
 
@@ -39,17 +39,17 @@ def draining_world(first: Report, second: Report | None, silent_seconds: float =
 
 
 def stalled_report(slot: int, seconds: float, phase: str = "step") -> Report:
-    return trains(slot, ranks=(RankState(rank=slot, phase=Phase(phase), step=17, stalled_seconds=seconds),))
+    return training_report(slot, ranks=(RankState(rank=slot, phase=Phase(phase), step=17, stalled_seconds=seconds),))
 
 
 @pytest.mark.parametrize(
     "base",
     [
-        draining_world(trains(0), trains(1)),
-        draining_world(trains(0), trains(1), deleting=True),
-        draining_world(ended(0, STOPPED), ended(1, STOPPED, uploads_done=True)),
-        draining_world(ended(0, STOPPED), None),
-        draining_world(ended(0, STOPPED), ended(1, STOPPED, terminating=True), phase="Running"),
+        draining_world(training_report(0), training_report(1)),
+        draining_world(training_report(0), training_report(1), deleting=True),
+        draining_world(exited_report(0, STOPPED), exited_report(1, STOPPED, uploads_done=True)),
+        draining_world(exited_report(0, STOPPED), None),
+        draining_world(exited_report(0, STOPPED), exited_report(1, STOPPED, terminating=True), phase="Running"),
     ],
     ids=["evicted", "deleted manually", "peer still uploading", "pod exited before its peer", "node shutdown"],
 )
@@ -62,22 +62,24 @@ def test_restart_waits_for_the_final_checkpoint(base: World) -> None:
     ("base", "reason"),
     [
         (
-            draining_world(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True)),
+            draining_world(exited_report(0, STOPPED, uploads_done=True), exited_report(1, STOPPED, uploads_done=True)),
             Reason.POD_EVICTED,
         ),
-        (draining_world(ended(0, STOPPED, uploads_done=True), None), Reason.POD_EVICTED),
-        (draining_world(trains(0), None), Reason.POD_EVICTED),
-        (draining_world(trains(0), trains(1), silent_seconds=6.0), Reason.POD_EVICTED),
-        (draining_world(stalled_report(0, 31.0), trains(1)), Reason.POD_EVICTED),
-        (draining_world(stalled_report(0, 1.0, "restore"), trains(1)), Reason.POD_EVICTED),
+        (draining_world(exited_report(0, STOPPED, uploads_done=True), None), Reason.POD_EVICTED),
+        (draining_world(training_report(0), None), Reason.POD_EVICTED),
+        (draining_world(training_report(0), training_report(1), silent_seconds=6.0), Reason.POD_EVICTED),
+        (draining_world(stalled_report(0, 31.0), training_report(1)), Reason.POD_EVICTED),
+        (draining_world(stalled_report(0, 1.0, "restore"), training_report(1)), Reason.POD_EVICTED),
         (
-            draining_world(trains(0), ended(1, 1, failure=AgentFailure(reason="RankExited", message=""))),
+            draining_world(
+                training_report(0), exited_report(1, 1, failure=AgentFailure(reason="RankExited", message=""))
+            ),
             Reason.POD_EVICTED,
         ),
         (
             draining_world(
-                ended(0, STOPPED, uploads_done=True),
-                ended(1, STOPPED, uploads_done=True, terminating=True),
+                exited_report(0, STOPPED, uploads_done=True),
+                exited_report(1, STOPPED, uploads_done=True, terminating=True),
                 phase="Running",
             ),
             Reason.POD_DELETED,
@@ -101,7 +103,7 @@ def test_restart_proceeds_when_the_final_checkpoint_is_done_or_impossible(base: 
 
 @pytest.mark.parametrize("connected", [(), (0,), (1,)])
 def test_restarted_operator_waits_for_terminating_agents(connected: tuple[int, ...]) -> None:
-    base = draining_world(trains(0), trains(1))
+    base = draining_world(training_report(0), training_report(1))
     agents = {pod.uid: base.agents[pod.uid] for pod in base.pods if pod.slot in connected}
     plan = planner.plan(replace(base, agents=agents, server_uptime_seconds=1.0))
     assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
@@ -111,27 +113,29 @@ def test_restarted_operator_waits_for_terminating_agents(connected: tuple[int, .
 
 def test_resume_waits_for_the_final_checkpoint_of_a_terminating_pod() -> None:
     stops = job(status(State.SUSPENDING, reason="Suspending"))
-    plan = planner.plan(replace(draining_world(trains(0), trains(1)), job=stops))
+    plan = planner.plan(replace(draining_world(training_report(0), training_report(1)), job=stops))
     assert (plan.status.state, plan.status.attempt) == (State.SUSPENDING, 1)
     assert all(directive.stop for directive in plan.directives.values())
-    done = draining_world(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True))
-    for base in (done, world(stops, PODS, {0: trains(0), 1: trains(1)})):
+    done = draining_world(exited_report(0, STOPPED, uploads_done=True), exited_report(1, STOPPED, uploads_done=True))
+    for base in (done, world(stops, PODS, {0: training_report(0), 1: training_report(1)})):
         assert planner.plan(replace(base, job=stops)).status.attempt == 2
 
 
 def test_script_that_exits_zero_on_sigterm_is_not_complete() -> None:
     """Many scripts save and exit with code 0 on SIGTERM. The API server does not know about the node shutdown yet."""
-    terminated = ended(0, 0, terminating=True, uploads_done=True)
+    terminated = exited_report(0, 0, terminating=True, uploads_done=True)
     base = world(job(status(), nodes=1, command=["python", "x.py"]), (pod(0),), {0: terminated})
     assert planner.plan(base).status.state is State.RUNNING
     gone = planner.plan(replace(base, pods=(pod(0, phase="Succeeded"),)))
     assert (gone.reason, gone.status.restarts.disruption) == (Reason.POD_DELETED, 1)
-    done = replace(base, agents={"pod-0-0": replace(base.agents["pod-0-0"], report=ended(0, 0, uploads_done=True))})
+    done = replace(
+        base, agents={"pod-0-0": replace(base.agents["pod-0-0"], report=exited_report(0, 0, uploads_done=True))}
+    )
     assert planner.plan(done).status.state is State.COMPLETE
 
 
 def test_longer_grace_period_allows_a_longer_final_step() -> None:
-    base = draining_world(stalled_report(0, 290.0), trains(1))
+    base = draining_world(stalled_report(0, 290.0), training_report(1))
     long = job(status(), podTemplate={"spec": {"terminationGracePeriodSeconds": 600}})
     plan = planner.plan(replace(base, job=long))
     assert plan.reason is Reason.DRAINING
@@ -142,7 +146,7 @@ def test_longer_grace_period_allows_a_longer_final_step() -> None:
 def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, reason: Reason) -> None:
     """The script reports no progress, so the time since its last output is used."""
     rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, no_output_seconds=seconds)
-    assert planner.plan(draining_world(ended(0, STOPPED, ranks=(rank,)), None)).reason is reason
+    assert planner.plan(draining_world(exited_report(0, STOPPED, ranks=(rank,)), None)).reason is reason
 
 
 @pytest.mark.parametrize(
@@ -152,7 +156,7 @@ def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, rea
 def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: str, reason: Reason) -> None:
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")}
     base = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
-    observed = world(base, PODS, {0: trains(0), 1: trains(1)}, nodes=nodes)
+    observed = world(base, PODS, {0: training_report(0), 1: training_report(1)}, nodes=nodes)
     assert planner.plan(observed).reason is reason
 
 
@@ -169,7 +173,7 @@ def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: 
 def test_terminating_node_is_excluded(pod_1: Pod, node: dict[str, Any], excluded: bool) -> None:
     """Otherwise a job that tolerates all taints would be scheduled there and drained repeatedly."""
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, **node)}
-    observed = world(job(status()), (pod(0), pod_1), {0: trains(0)}, nodes=nodes)
+    observed = world(job(status()), (pod(0), pod_1), {0: training_report(0)}, nodes=nodes)
     left = planner.plan(observed).status
     assert [item.node for item in left.excluded_nodes] == ["node1"] * excluded
     if not excluded:
@@ -196,6 +200,6 @@ def test_terminating_nodes_beyond_the_exclusion_list_limit_are_drained() -> None
     slots = range(40)
     taint = "karpenter.sh/disrupted"
     nodes = {f"node{n}": Node(name=f"node{n}", ready=True, unreachable=False, termination_taint=taint) for n in slots}
-    reports = {slot: quiet(slot, 2) for slot in slots}
+    reports = {slot: quiesced_report(slot, 2) for slot in slots}
     plan = planner.plan(world(job(restarting(), nodes=len(slots)), tuple(map(pod, slots)), reports, nodes=nodes))
     assert len([action for action in plan.actions if isinstance(action, DeletePod)]) == len(slots)

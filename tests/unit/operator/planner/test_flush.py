@@ -27,15 +27,15 @@ from tests.support.builders import (
     State,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     restarting,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import creates, deletes, disconnect_agent, drain_pod, make_history
@@ -55,14 +55,16 @@ MEMORY = ObservedCheckpoint(step=90, attempt=1, tier=Tier.MEMORY, at="2026-11-30
 
 def preparing_world(persisted: JobStatus, suspend: bool = False, **fields: Any) -> World:
     """Build a world with no running ranks and snapshot 90 in every pod. `fields` apply to both reports."""
-    reports = {slot: quiet(slot, 2, **({"local_checkpoints": SNAPSHOTS} | fields)) for slot in (0, 1)}
+    reports = {slot: quiesced_report(slot, 2, **({"local_checkpoints": SNAPSHOTS} | fields)) for slot in (0, 1)}
     return world(job(persisted, runPolicy={"suspend": suspend}), PODS, reports)
 
 
 def after_upload(base: World) -> World:
     """Advance the world until slot 0 has committed the requested snapshot."""
-    first = quiet(0, 2, local_checkpoints=SNAPSHOTS, run=run_state(2, manifests=(SNAPSHOTS[0],)), uploads_done=True)
-    second = quiet(1, 2, local_checkpoints=SNAPSHOTS, uploads_done=True)
+    first = quiesced_report(
+        0, 2, local_checkpoints=SNAPSHOTS, run=run_state(2, manifests=(SNAPSHOTS[0],)), uploads_done=True
+    )
+    second = quiesced_report(1, 2, local_checkpoints=SNAPSHOTS, uploads_done=True)
     return replace(world(base.job, PODS, {0: first, 1: second}), now=base.now + timedelta(seconds=5))
 
 
@@ -134,7 +136,7 @@ def test_drain_during_backoff_flushes_the_snapshot(again: bool) -> None:
         message="x",
         cause=BackoffCause.REPEATED_FAILURE if again else BackoffCause.MULTIPLE_NODES,
     )
-    dead = {0: trains(0, local_checkpoints=SNAPSHOTS), 1: ended(1, 1, local_checkpoints=SNAPSHOTS)}
+    dead = {0: training_report(0, local_checkpoints=SNAPSHOTS), 1: exited_report(1, 1, local_checkpoints=SNAPSHOTS)}
     before = world(job(status(State.RESTARTING, highest_step=95, backoff=backoff)), PODS, dead)
     plan = planner.plan(drain_pod(before, 1))
     assert plan.reason is (Reason.POD_DELETED if again else Reason.CORRELATED_FAILURE)
@@ -199,8 +201,8 @@ def test_restarted_operator_keeps_pods_that_may_hold_snapshots() -> None:
 
 def test_peer_replica_makes_the_flush_unnecessary() -> None:
     reports = {
-        0: quiet(0, 2, local_checkpoints=SNAPSHOTS, replica_checkpoints=SNAPSHOTS),
-        1: quiet(1, 2, local_checkpoints=SNAPSHOTS, replica_checkpoints=SNAPSHOTS),
+        0: quiesced_report(0, 2, local_checkpoints=SNAPSHOTS, replica_checkpoints=SNAPSHOTS),
+        1: quiesced_report(1, 2, local_checkpoints=SNAPSHOTS, replica_checkpoints=SNAPSHOTS),
     }
     assert deletes("tiny-1-1")(planner.plan(world(job(NODE_EXCLUDED), PODS, reports)))
 
@@ -222,7 +224,7 @@ def test_suspension_during_backoff_flushes_the_snapshot() -> None:
         until="2026-11-30T12:10:00Z", message="9 of 20 jobs failed recently", cause=BackoffCause.MULTIPLE_JOBS
     )
     paused = status(State.RESTARTING, reason="CorrelatedFailure", highest_step=95, backoff=backoff)
-    dead = {slot: ended(slot, 1, step=95, local_checkpoints=SNAPSHOTS, uploads_done=True) for slot in (0, 1)}
+    dead = {slot: exited_report(slot, 1, step=95, local_checkpoints=SNAPSHOTS, uploads_done=True) for slot in (0, 1)}
     before = world(job(paused, runPolicy={"suspend": True}), PODS, dead)
     first = planner.plan(before)
     plan = planner.plan(advance(before, first))
@@ -232,17 +234,17 @@ def test_suspension_during_backoff_flushes_the_snapshot() -> None:
 
 
 def test_no_flush_is_requested_while_ranks_are_running() -> None:
-    running = {slot: trains(slot, local_checkpoints=SNAPSHOTS) for slot in (0, 1)}
+    running = {slot: training_report(slot, local_checkpoints=SNAPSHOTS) for slot in (0, 1)}
     assert requested_uploads(planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, running))) == {None}
 
 
 def test_failed_job_flushes_its_snapshot() -> None:
-    dead = {0: trains(0, local_checkpoints=SNAPSHOTS), 1: ended(1, 1, local_checkpoints=SNAPSHOTS)}
+    dead = {0: training_report(0, local_checkpoints=SNAPSHOTS), 1: exited_report(1, 1, local_checkpoints=SNAPSHOTS)}
     before = world(job(status(highest_step=95), watchdog=False), PODS, dead)
     plan = planner.plan(before)
     assert plan.status.state is State.FAILED and requested_uploads(plan) == {SNAPSHOTS[0]}
     assert all(directive.finish and directive.grace_seconds == 300 for directive in plan.directives.values())
-    uploads = {slot: quiet(slot, 1, local_checkpoints=SNAPSHOTS, uploads_done=slot == 1) for slot in (0, 1)}
+    uploads = {slot: quiesced_report(slot, 1, local_checkpoints=SNAPSHOTS, uploads_done=slot == 1) for slot in (0, 1)}
     later = replace(world(replace(before.job, status=plan.status), PODS, uploads), now=before.now)
     assert deletes("tiny-1-1")(planner.plan(advance(later, plan, 300.0))), "it has nothing to upload, and lingers"
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(advance(later, plan, 331.0)))
@@ -259,8 +261,8 @@ def test_corrupt_snapshot_is_not_flushed() -> None:
     """A resubmitted job would otherwise resume from it."""
     failure = RestoreFailure(checkpoint=SNAPSHOTS[0], message="it differs from what was saved")
     ranks = {
-        0: trains(0, local_checkpoints=SNAPSHOTS),
-        1: ended(1, 1, local_checkpoints=SNAPSHOTS, restore_failed=failure),
+        0: training_report(0, local_checkpoints=SNAPSHOTS),
+        1: exited_report(1, 1, local_checkpoints=SNAPSHOTS, restore_failed=failure),
     }
     plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, ranks))
     assert (plan.reason, plan.status.state) == (Reason.WATCHDOG_OFF, State.FAILED) and requested_uploads(plan) == {None}
@@ -271,7 +273,7 @@ def test_corrupt_snapshot_is_not_flushed() -> None:
 @pytest.mark.parametrize(("to_step", "reason"), [(None, Reason.DIVERGED), (80, Reason.WATCHDOG_OFF)])
 def test_diverged_model_is_not_flushed(to_step: int | None, reason: Reason) -> None:
     request = Rollback(message="the loss stays high", to_step=to_step)
-    wrong = {slot: trains(slot, local_checkpoints=SNAPSHOTS, rollback=request) for slot in (0, 1)}
+    wrong = {slot: training_report(slot, local_checkpoints=SNAPSHOTS, rollback=request) for slot in (0, 1)}
     plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, wrong))
     assert plan.reason is reason and requested_uploads(plan) == {None}
 
@@ -283,7 +285,7 @@ def test_flush_waits_for_slow_uploads() -> None:
 
 
 def starting(slot: int) -> Report:
-    return trains(slot, 2, local_checkpoints=SNAPSHOTS, ranks=(RankState(rank=slot, phase=Phase.RESTORE),))
+    return training_report(slot, 2, local_checkpoints=SNAPSHOTS, ranks=(RankState(rank=slot, phase=Phase.RESTORE),))
 
 
 def test_drain_waits_for_the_first_step() -> None:
@@ -293,9 +295,12 @@ def test_drain_waits_for_the_first_step() -> None:
     persisted = status(State.RESTARTING, 2, reason="Restoring", restored=restored, lineage=lineage)
     loads = replace(world(job(persisted), PODS, {0: starting(0), 1: starting(1)}), nodes=TERMINATING_NODES)
     assert planner.plan(loads).reason is Reason.RESTORING
-    idle = {slot: quiet(slot, 2, local_checkpoints=SNAPSHOTS) for slot in (0, 1)}
+    idle = {slot: quiesced_report(slot, 2, local_checkpoints=SNAPSHOTS) for slot in (0, 1)}
     assert planner.plan(replace(world(job(persisted), PODS, idle), nodes=TERMINATING_NODES)).reason is Reason.RESTORING
-    moves = replace(world(job(persisted), PODS, {0: trains(0, 2, 91), 1: trains(1, 2, 91)}), nodes=TERMINATING_NODES)
+    moves = replace(
+        world(job(persisted), PODS, {0: training_report(0, 2, 91), 1: training_report(1, 2, 91)}),
+        nodes=TERMINATING_NODES,
+    )
     assert planner.plan(moves).reason is Reason.DRAINING
 
 
@@ -343,7 +348,7 @@ def test_all_terminating_nodes_are_drained_together() -> None:
     """Their exclusions must not displace the exclusion of a failed node."""
     nodes = {f"node{n}": replace(TERMINATING_NODES["node1"], name=f"node{n}") for n in range(1, 12)}
     pods = tuple(map(pod, range(12)))
-    reports = {slot: quiet(slot, 2) for slot in range(12)}
+    reports = {slot: quiesced_report(slot, 2) for slot in range(12)}
     failed = SUSPECT.model_copy(update={"node": "bad"})
     plan = planner.plan(world(job(restarting(excluded_nodes=(failed,)), nodes=12), pods, reports, nodes=nodes))
     assert deletes(*(item.name for item in pods[1:]))(plan)

@@ -17,7 +17,7 @@ from ciuic_operator.core.phase_timeouts import hash_timing_fields
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
-from tests.support.builders import NOW, PODS, job, pod, status, trains, world
+from tests.support.builders import NOW, PODS, job, pod, status, training_report, world
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
 IN_COLLECTIVE = ("torch/distributed/distributed_c10d.py:3000 all_reduce", "train/loop.py:200 step")
@@ -35,7 +35,7 @@ def learned(**fields: Any) -> JobStatus:
 
 def stalled_report(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
     rank = RankState(rank=slot, phase=Phase(phase), step=17, stalled_seconds=seconds)
-    return trains(slot, ranks=(rank,), **fields)
+    return training_report(slot, ranks=(rank,), **fields)
 
 
 def make_diagnostics(slot: int, frames: tuple[str, ...], number: int = 1, **fields: Any) -> Diagnostics:
@@ -310,7 +310,7 @@ def test_healed_partition_clears_backoff() -> None:
     waits = plan(partitioned_world(2, first)).status
     assert waits.reason == Reason.CORRELATED_FAILURE and waits.backoff is not None
     starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, stalled_seconds=1.0) for slot in (0, 1))
-    healed = plan(world(job(waits), PODS, {rank.rank: trains(rank.rank, ranks=(rank,)) for rank in starts}))
+    healed = plan(world(job(waits), PODS, {rank.rank: training_report(rank.rank, ranks=(rank,)) for rank in starts}))
     assert (healed.reason, healed.status.backoff, healed.status.attempt) == (Reason.RESTORING, None, 1)
 
 
@@ -412,7 +412,7 @@ def test_initial_timeout_is_ten_minutes() -> None:
 def test_phase_durations_are_learned_and_reset_when_the_spec_changes() -> None:
     def reported(count: int, p99: float) -> tuple[Report, ...]:
         times = (PhaseTime(phase=Phase.STEP, count=count, p99_seconds=p99),)
-        return tuple(trains(slot, phase_times=times) for slot in (0, 1))
+        return tuple(training_report(slot, phase_times=times) for slot in (0, 1))
 
     def learn_durations(base: JobStatus, count: int, p99: float) -> dict[str, int]:
         return {

@@ -8,7 +8,18 @@ from ciuic_api.status.job import FailureRecord
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, Pod
-from tests.support.builders import NOW, JobStatus, State, ended, job, pod, quiet, status, trains, world
+from tests.support.builders import (
+    NOW,
+    JobStatus,
+    State,
+    exited_report,
+    job,
+    pod,
+    quiesced_report,
+    status,
+    training_report,
+    world,
+)
 
 FULL = 'Usage of EmptyDir volume "scratch" exceeds the limit "20Mi". '
 
@@ -31,16 +42,20 @@ class DiskFillingJob:
         number = self.status.attempt
         current = pod(1, self.incarnation)
         stopped = {
-            0: ended(0, STOPPED_EXIT_CODE, number, uploads_done=True),
-            1: ended(1, STOPPED_EXIT_CODE, number, uploads_done=True, terminating=True),
+            0: exited_report(0, STOPPED_EXIT_CODE, number, uploads_done=True),
+            1: exited_report(1, STOPPED_EXIT_CODE, number, uploads_done=True, terminating=True),
         }
         first = self.plan_at(pod(0), current, reports=stopped, after=5.0)
         dead = replace(current, phase="Failed", status_reason="Evicted", status_message=cause)
-        second = self.plan_at(pod(0), dead, pod(1, self.incarnation + 1), reports={0: quiet(0, number + 1)})
+        second = self.plan_at(pod(0), dead, pod(1, self.incarnation + 1), reports={0: quiesced_report(0, number + 1)})
         self.incarnation += 1
         if self.status.state is not State.FAILED:
             self.status = self.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
-            self.plan_at(pod(0), pod(1, self.incarnation), reports={0: trains(0, number + 1), 1: trains(1, number + 1)})
+            self.plan_at(
+                pod(0),
+                pod(1, self.incarnation),
+                reports={0: training_report(0, number + 1), 1: training_report(1, number + 1)},
+            )
         return first, second
 
 
@@ -75,9 +90,9 @@ def test_eviction_of_an_older_pod_is_ignored() -> None:
     job.fill_disk()
     job.status = job.status.model_copy(update={"failure_history": ()})  # Simulate pruning.
     old = pod(1, 1, phase="Failed", status_reason="Evicted", status_message=FULL)
-    plan = job.plan_at(pod(0), old, pod(1, 2, deleting=True), reports={0: trains(0, 2)}, after=60.0)
+    plan = job.plan_at(pod(0), old, pod(1, 2, deleting=True), reports={0: training_report(0, 2)}, after=60.0)
     assert (plan.reason, plan.status.attempt) == (Reason.POD_DELETED, 3)
-    plan = job.plan_at(pod(0), old, pod(1, 3), reports={0: quiet(0, 3)})
+    plan = job.plan_at(pod(0), old, pod(1, 3), reports={0: quiesced_report(0, 3)})
     assert job.status.restarts.software == 1 and plan.reason is not Reason.STORAGE_EXCEEDED
 
 

@@ -23,13 +23,13 @@ from tests.support.builders import (
     RestoreFailure,
     State,
     checkpoint,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     status,
-    trains,
+    training_report,
     world,
 )
 
@@ -73,17 +73,17 @@ class Job:
             at_seconds_ago=0.1,
             kind=classify_error(cause),
         )
-        dead = ended(slot, exit_code, number, step, failure=detail)
-        reports = [dead if item == slot else trains(item, number, step) for item in (0, 1)]
+        dead = exited_report(slot, exit_code, number, step, failure=detail)
+        reports = [dead if item == slot else training_report(item, number, step) for item in (0, 1)]
         return self.plan_at(seconds, *reports)
 
     def fail_restore(self, step: int, *slots: int) -> Plan:
         """Fail the restore of checkpoint `step` in `slots`, by default slot 1. The other slots start training."""
         number = self.status.attempt
         failed = RestoreFailure(checkpoint=checkpoint(step), message="rank-00001 fails its checksum")
-        reports = [trains(item, number, step) for item in (0, 1)]
+        reports = [training_report(item, number, step) for item in (0, 1)]
         for slot in slots or (1,):
-            reports[slot] = quiet(slot, number, restore_failed=failed)
+            reports[slot] = quiesced_report(slot, number, restore_failed=failed)
         self.start_ranks(0)
         return self.plan_at(100 - step, *reports)
 
@@ -118,9 +118,11 @@ def test_two_consecutive_failures_exclude_the_node() -> None:
     )
     assert simulated.status.last_failure is not None and simulated.status.last_failure.message == plan.message
     assert simulated.exclusions() == {"node1": True} and simulated.status.attempt == 3
-    assert deleted(simulated.plan_at(61, quiet(0, 3), quiet(1, 3))) == ["tiny-1-1"], "the pod of the other node stays"
+    assert deleted(simulated.plan_at(61, quiesced_report(0, 3), quiesced_report(1, 3))) == ["tiny-1-1"], (
+        "the pod of the other node stays"
+    )
     simulated.pods = (pod(0),)
-    plan = simulated.plan_at(62, quiet(0, 3))
+    plan = simulated.plan_at(62, quiesced_report(0, 3))
     assert [action.slot for action in plan.actions if isinstance(action, CreatePod)] == [1]
 
 
@@ -206,17 +208,19 @@ def test_exclusion_is_relaxed_when_the_pod_is_unschedulable() -> None:
     made = NOW + timedelta(seconds=62)
     waiting = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", excluded_nodes=("node1",), created_at=made)
     simulated.pods = (pod(0), waiting)
-    early = simulated.plan_at(62 + UNSCHEDULABLE_SECONDS - 1, quiet(0, 3))
+    early = simulated.plan_at(62 + UNSCHEDULABLE_SECONDS - 1, quiesced_report(0, 3))
     assert early.reason == "Unschedulable" and simulated.exclusions() == {"node1": True}
-    plan = simulated.plan_at(62 + UNSCHEDULABLE_SECONDS, quiet(0, 3))
+    plan = simulated.plan_at(62 + UNSCHEDULABLE_SECONDS, quiesced_report(0, 3))
     assert (
         plan.message
         == "Pod tiny-1-2 cannot be scheduled on any other node. Allowing node1 again despite earlier failures."
     )
     assert simulated.exclusions() == {"node1": False} and plan.urgent
-    assert deleted(simulated.plan_at(74, quiet(0, 3))) == ["tiny-1-2"]
+    assert deleted(simulated.plan_at(74, quiesced_report(0, 3))) == ["tiny-1-2"]
     simulated.pods = (pod(0), pod(1, 3))
-    assert deleted(simulated.plan_at(76, quiet(0, 3), quiet(1, 3))) == [], "the pod may return to its old node"
+    assert deleted(simulated.plan_at(76, quiesced_report(0, 3), quiesced_report(1, 3))) == [], (
+        "the pod may return to its old node"
+    )
     simulated.start_ranks(77)
     simulated.fail_rank(90, step=19)
     simulated.start_ranks(91)
@@ -230,7 +234,7 @@ def test_manual_exclusion_is_never_relaxed() -> None:
         pod(0),
         pod(1, 2, node=None, phase="Pending", unschedulable="0/3", excluded_nodes=("node1",), created_at=NOW),
     )
-    assert simulated.plan_at(HOUR, quiet(0, 1)).reason == "Unschedulable"
+    assert simulated.plan_at(HOUR, quiesced_report(0, 1)).reason == "Unschedulable"
 
 
 def test_exclusion_expires_after_a_day() -> None:
@@ -238,9 +242,9 @@ def test_exclusion_expires_after_a_day() -> None:
     simulated.fail_repeatedly(1, 1)
     simulated.pods = (pod(0), pod(1, 2, node="spare", excluded_nodes=("node1",)))
     simulated.start_ranks(61)
-    simulated.plan_at(60 + EXCLUSION_SECONDS - 1, trains(0, 3), trains(1, 3))
+    simulated.plan_at(60 + EXCLUSION_SECONDS - 1, training_report(0, 3), training_report(1, 3))
     assert simulated.exclusions() == {"node1": True}
-    plan = simulated.plan_at(60 + EXCLUSION_SECONDS + 1, trains(0, 3), trains(1, 3))
+    plan = simulated.plan_at(60 + EXCLUSION_SECONDS + 1, training_report(0, 3), training_report(1, 3))
     assert simulated.exclusions() == {} and plan.actions == ()
 
 
@@ -292,8 +296,8 @@ def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
 def test_node_of_a_healthy_spare_counts_as_free(faults: tuple[GpuFault, ...], excluded: bool) -> None:
     spare = pod(SPARE, 3, name="tiny-spare-3", node="warm")
     nodes = {name: node(name, "gpu") for name in ("node0", "node1", "warm")}
-    base = world(job(status()), (*PODS, spare), {0: trains(0), 1: trains(1)}, nodes=nodes)
-    agent = replace(base.agents["pod-0-0"], pod_uid=spare.uid, report=quiet(SPARE, 1, gpu_faults=faults))
+    base = world(job(status()), (*PODS, spare), {0: training_report(0), 1: training_report(1)}, nodes=nodes)
+    agent = replace(base.agents["pod-0-0"], pod_uid=spare.uid, report=quiesced_report(SPARE, 1, gpu_faults=faults))
     base = replace(base, agents={**base.agents, spare.uid: agent})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
     assert decide_exclusion(base, base.job.status, broken).excluded is excluded

@@ -21,15 +21,15 @@ from tests.support.builders import (
     State,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     restarting,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases import completion, divergence, recovery, running, spares, startup, user_requests
@@ -101,15 +101,19 @@ def count_instructions(world: World) -> int:
 
 
 def large_world(situation: str, nodes: int) -> World:
-    pods, reports, persisted = [*map(pod, range(nodes))], {slot: trains(slot) for slot in range(nodes)}, status()
+    pods, reports, persisted = (
+        [*map(pod, range(nodes))],
+        {slot: training_report(slot) for slot in range(nodes)},
+        status(),
+    )
     match situation:
         case "created":
             persisted, pods = NEW_STATUS, []
         case "starting ranks":
             persisted = restarting(last_committed=committed(10))
-            reports = {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in range(nodes)}
+            reports = {slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in range(nodes)}
         case "a rank dies":
-            reports[1] = ended(1, -9)
+            reports[1] = exited_report(1, -9)
         case "half are lost":
             pods = pods[::2]
     present = {item.slot: reports[item.slot] for item in pods}
@@ -124,13 +128,15 @@ def test_planning_cost_is_linear_in_the_pod_count(situation: str) -> None:
 
 def test_highest_step_is_the_one_that_all_ranks_completed() -> None:
     ranks = (RankState(rank=1, phase=Phase.STEP, step=16),)
-    plan = planner.plan(world(job(status()), PODS, {0: trains(0, step=17), 1: trains(1, ranks=ranks)}))
+    plan = planner.plan(
+        world(job(status()), PODS, {0: training_report(0, step=17), 1: training_report(1, ranks=ranks)})
+    )
     assert plan.status.highest_step == 16
 
 
 def test_old_peer_report_does_not_lower_the_highest_step() -> None:
     """Ranks are one step apart at most: a rank that died after step 20 had peers that completed 19."""
-    plan = planner.plan(world(job(status()), PODS, {0: trains(0, step=17), 1: ended(1, -9, step=20)}))
+    plan = planner.plan(world(job(status()), PODS, {0: training_report(0, step=17), 1: exited_report(1, -9, step=20)}))
     assert plan.status.highest_step == 19
 
 
@@ -148,11 +154,13 @@ def test_checkpoint_stays_on_the_lineage_after_many_failed_attempts() -> None:
     persisted = restarting(last_committed=committed(20))
     for number in range(2, 40):
         run = run_state(number, manifests=(checkpoint(20),), attempts=(Attempt(attempt=1),))
-        started = planner.plan(world(job(persisted), PODS, {0: quiet(0, number, run=run), 1: quiet(1, number)}))
+        started = planner.plan(
+            world(job(persisted), PODS, {0: quiesced_report(0, number, run=run), 1: quiesced_report(1, number)})
+        )
         assert (started.reason, started.status.restored) == (Reason.RESTORING, CheckpointRef(step=20, attempt=1))
         lineage = started.directives["pod-0-0"].lineage
         assert filter_by_lineage([checkpoint(20)], number, lineage) == [checkpoint(20)], "agents see it on the lineage"
-        lost = planner.plan(world(job(started.status), (pod(0),), {0: trains(0, number, 21)}))
+        lost = planner.plan(world(job(started.status), (pod(0),), {0: training_report(0, number, 21)}))
         assert lost.reason is Reason.POD_DELETED
         persisted = lost.status
 
@@ -161,15 +169,17 @@ def test_new_job_fails_if_the_checkpoints_of_its_run_were_deleted() -> None:
     """The remaining attempt records prove that checkpoints once existed."""
     run = {"attempts": (Attempt(attempt=3),), "owner": None}
     numbered = planner.plan(
-        world(job(NEW_STATUS), PODS, {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)})
+        world(job(NEW_STATUS), PODS, {0: quiesced_report(0, 0, run=run_state(0, **run)), 1: quiesced_report(1, 0)})
     ).status
     assert (numbered.attempt, numbered.ranks_started) == (4, False)
-    plan = planner.plan(world(job(numbered), PODS, {0: quiet(0, 4, run=run_state(4, **run)), 1: quiet(1, 4)}))
+    plan = planner.plan(
+        world(job(numbered), PODS, {0: quiesced_report(0, 4, run=run_state(4, **run)), 1: quiesced_report(1, 4)})
+    )
     assert (plan.reason, plan.status.state) == (Reason.CHECKPOINTS_LOST, State.FAILED)
 
 
 def test_peer_that_has_not_reconnected_is_assumed_to_have_a_replica() -> None:
     """Otherwise the slot would search only S3 and report a memory-only snapshot as unrestorable."""
-    reports = {0: quiet(0, 2, local_checkpoints=(checkpoint(17),)), 1: quiet(1, 2)}
+    reports = {0: quiesced_report(0, 2, local_checkpoints=(checkpoint(17),)), 1: quiesced_report(1, 2)}
     assert [select_tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
-    assert select_tier(checkpoint(17), 1, reports | {2: quiet(2, 2)}, nodes=3) == "s3"
+    assert select_tier(checkpoint(17), 1, reports | {2: quiesced_report(2, 2)}, nodes=3) == "s3"

@@ -10,13 +10,15 @@ from ciuic_api.status.job import SlowRank, State
 from ciuic_api.wire.messages import Metrics, RankState
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
-from tests.support.builders import PODS, job, status, trains, world
+from tests.support.builders import PODS, job, status, training_report, world
 
 
 @pytest.mark.parametrize("number", [1e300, math.inf, -math.inf, math.nan])
 def test_out_of_range_metrics_are_omitted(number: float) -> None:
     metrics = Metrics(step=17, loss=number, tokens_per_second=number, steps_per_second=1e-300)
-    updated = planner.plan(world(job(status()), PODS, {0: trains(0, metrics=metrics), 1: trains(1)})).status
+    updated = planner.plan(
+        world(job(status()), PODS, {0: training_report(0, metrics=metrics), 1: training_report(1)})
+    ).status
     assert (updated.step, updated.tokens_per_second, updated.eta_seconds) == (17, None, None)
     assert updated.loss is not None and len(updated.loss) < 12
 
@@ -24,7 +26,10 @@ def test_out_of_range_metrics_are_omitted(number: float) -> None:
 def test_stalled_job_has_no_throughput() -> None:
     metrics = Metrics(step=17, tokens_per_second=2267.0, steps_per_second=1.0)
     stalled = (RankState(rank=0, phase=Phase.STEP, step=17, stalled_seconds=950.0),)
-    reports = {0: trains(0, metrics=metrics, ranks=stalled), 1: trains(1, ranks=(changed(stalled[0], rank=1),))}
+    reports = {
+        0: training_report(0, metrics=metrics, ranks=stalled),
+        1: training_report(1, ranks=(changed(stalled[0], rank=1),)),
+    }
     plan = planner.plan(world(job(status(), watchdog=False), PODS, reports))
     assert plan.reason is Reason.STALLED and plan.status.tokens_per_second is None
 
@@ -32,7 +37,9 @@ def test_stalled_job_has_no_throughput() -> None:
 @pytest.mark.parametrize("state", [State.COMPLETE, State.FAILED, State.SUSPENDED])
 def test_finished_or_suspended_job_has_no_straggler(state: State) -> None:
     slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
-    before = planner.plan(world(job(status(slow_rank=slow)), PODS, {0: trains(0), 1: trains(1)})).status
+    before = planner.plan(
+        world(job(status(slow_rank=slow)), PODS, {0: training_report(0), 1: training_report(1)})
+    ).status
     assert [condition.status for condition in before.conditions if condition.type == "SlowRank"] == ["True"]
     suspended = {"suspend": state is State.SUSPENDED}
     finished = before.model_copy(update={"state": state, "completion_time": "2026-11-30T11:59:00Z"})

@@ -7,7 +7,18 @@ from ciuic_api.status.job import BackoffCause, RestartBackoff
 from ciuic_api.wire.messages import Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import World
-from tests.support.builders import PODS, JobStatus, State, committed, ended, job, replace, status, trains, world
+from tests.support.builders import (
+    PODS,
+    JobStatus,
+    State,
+    committed,
+    exited_report,
+    job,
+    replace,
+    status,
+    training_report,
+    world,
+)
 
 
 def restart_operator(base: World, seconds: float = 2.0) -> World:
@@ -23,7 +34,7 @@ def test_backoff_survives_an_operator_restart() -> None:
         until="2026-11-30T12:07:00Z", message="9 of 20 jobs failed recently", cause=BackoffCause.MULTIPLE_JOBS
     )
     waits = status(State.RESTARTING, reason="CorrelatedFailure", message="9 of 20 jobs", backoff=backoff)
-    base = world(job(waits), PODS, {slot: ended(slot, 1) for slot in (0, 1)})
+    base = world(job(waits), PODS, {slot: exited_report(slot, 1) for slot in (0, 1)})
     plan = planner.plan(restart_operator(base))
     assert (plan.reason, plan.status.backoff) == (Reason.CORRELATED_FAILURE, backoff)
     assert planner.plan(restart_operator(base, 16.0)).status.backoff is None, "the reconnect period has ended"
@@ -31,7 +42,7 @@ def test_backoff_survives_an_operator_restart() -> None:
 
 def test_warnings_remain_until_agents_report_recovery() -> None:
     def make_reports(**fields: Any) -> dict[int, Report]:
-        return {slot: trains(slot, **fields) for slot in (0, 1)}
+        return {slot: training_report(slot, **fields) for slot in (0, 1)}
 
     unhealthy = make_reports(
         upload=UploadState(pending=1, failing_seconds=3600.0), resource_pressure=("has 1 MiB of memory left",)

@@ -22,7 +22,7 @@ from tests.support.builders import (
     checkpoint,
     committed,
     job,
-    quiet,
+    quiesced_report,
     restarting,
     run_state,
     world,
@@ -51,8 +51,8 @@ TO_90 = restarting(
 def plan_start(status: JobStatus, snapshots: tuple[CheckpointId, ...], **run: Any) -> Plan:
     """Plan the start of an attempt when both pods have the given snapshots."""
     reports = {
-        0: quiet(0, status.attempt, local_checkpoints=snapshots, run=run_state(status.attempt, **run)),
-        1: quiet(1, status.attempt, local_checkpoints=snapshots),
+        0: quiesced_report(0, status.attempt, local_checkpoints=snapshots, run=run_state(status.attempt, **run)),
+        1: quiesced_report(1, status.attempt, local_checkpoints=snapshots),
     }
     test_job = job(status, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
     return planner.plan(world(test_job, PODS, reports))
@@ -67,7 +67,7 @@ def test_resubmitted_job_inherits_the_rollback(retained: tuple[int, ...], step: 
         "manifests": tuple(checkpoint(number) for number in retained),
     }
     test_job = job(NEW_STATUS, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
-    reported = {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)}
+    reported = {0: quiesced_report(0, 0, run=run_state(0, **run)), 1: quiesced_report(1, 0)}
     numbered = planner.plan(world(test_job, PODS, reported, owner_alive=False)).status
     assert (numbered.attempt, numbered.parent) == (3, 2)
     plan = plan_start(numbered, (), **(run | {"owner": Owner(uid=job().uid, cluster=CLUSTER, attempt=3)}))
@@ -79,7 +79,12 @@ def test_attempt_number_with_uploaded_shards_is_not_reused() -> None:
     """The old shards would be mistaken for those of the new attempt."""
     reported = run_state(0, owner=None, attempts=(Attempt(attempt=1),), manifests=(checkpoint(10),), highest_attempt=5)
     test_job = job(NEW_STATUS, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
-    assert planner.plan(world(test_job, PODS, {0: quiet(0, 0, run=reported), 1: quiet(1, 0)})).status.attempt == 6
+    assert (
+        planner.plan(
+            world(test_job, PODS, {0: quiesced_report(0, 0, run=reported), 1: quiesced_report(1, 0)})
+        ).status.attempt
+        == 6
+    )
 
 
 def test_restart_does_not_wait_for_an_abandoned_checkpoint() -> None:

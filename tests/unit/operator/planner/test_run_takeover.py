@@ -5,7 +5,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import Owner
 from ciuic_operator import planner
-from tests.support.builders import CLUSTER, PODS, JobStatus, job, quiet, run_state, world
+from tests.support.builders import CLUSTER, PODS, JobStatus, job, quiesced_report, run_state, world
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ def test_takeover_across_namespaces_needs_the_annotation_and_a_deleted_owner(
     namespace: str, annotation: str, owner_exists: bool, refusal: Reason | None
 ) -> None:
     owner = Owner(uid="owner-uid", cluster=CLUSTER, namespace=namespace, name="first", attempt=1)
-    reports = {0: quiet(0, 0, run=run_state(0, owner=owner)), 1: quiet(1, 0)}
+    reports = {0: quiesced_report(0, 0, run=run_state(0, owner=owner)), 1: quiesced_report(1, 0)}
     new_job = job(JobStatus(next_incarnation=2), take_over=annotation)
     plan = planner.plan(world(new_job, PODS, reports, owner_alive=owner_exists))
     assert plan.reason is (refusal or Reason.WAITING_FOR_AGENTS)

@@ -16,14 +16,14 @@ from tests.support.builders import (
     PODS,
     JobStatus,
     State,
-    ended,
+    exited_report,
     job,
-    quiet,
+    quiesced_report,
     replace,
     restarting,
     spec,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import make_history
@@ -39,7 +39,7 @@ def test_resume_resets_crash_loop_detection(started_at: str, reason: Reason) -> 
     """The job fails twice before the suspension and once after it."""
     before = make_history(17, 17, fingerprint="signal 9")
     persisted = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
-    killed = {0: trains(0, 3, 17), 1: ended(1, -9, 3, 17)}
+    killed = {0: training_report(0, 3, 17), 1: exited_report(1, -9, 3, 17)}
     plan = planner.plan(world(job(persisted), PODS, killed))
     fingerprint = plan.status.failure_history[-1].fingerprint
     again = persisted.model_copy(update={"failure_history": make_history(17, 17, fingerprint=fingerprint)})
@@ -51,14 +51,16 @@ def test_resume_resets_the_rollback_limit(started_at: str, reason: Reason) -> No
     """The job rolled back twice before the user lowered its learning rate."""
     before = make_history(17, 17, reason="RolledBack")
     persisted = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
-    diverged = trains(0, 3, 17, rollback=Rollback(to_step=10, message="losses went bad"))
-    assert planner.plan(world(job(persisted), PODS, {0: diverged, 1: trains(1, 3, 17)})).reason is reason
+    diverged = training_report(0, 3, 17, rollback=Rollback(to_step=10, message="losses went bad"))
+    assert planner.plan(world(job(persisted), PODS, {0: diverged, 1: training_report(1, 3, 17)})).reason is reason
 
 
 def test_pending_rollback_survives_suspension() -> None:
     skip = Skip(first=160, end=272)
-    diverged = trains(0, 1, 17, rollback=Rollback(to_step=10, message="losses went bad", skip=skip))
-    plan = planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, {0: diverged, 1: trains(1, 1, 17)}))
+    diverged = training_report(0, 1, 17, rollback=Rollback(to_step=10, message="losses went bad", skip=skip))
+    plan = planner.plan(
+        world(job(status(), runPolicy={"suspend": True}), PODS, {0: diverged, 1: training_report(1, 1, 17)})
+    )
     back = PendingRollback(to_step=10, skip=SkippedSamples(first=160, end=272))
     assert plan.status.state is State.SUSPENDING and plan.status.rollback == back
     resumed = planner.plan(world(job(plan.status.model_copy(update={"state": State.SUSPENDED})), ()))
@@ -77,7 +79,7 @@ def test_resume_resets_the_restart_limit() -> None:
 def test_suspension_waits_for_a_large_upload(failing_seconds: float, progressing: bool, deleted: bool) -> None:
     """The pods stay past the normal timeout unless the upload fails without progress."""
     upload = UploadState(pending=1, failing_seconds=failing_seconds, progressing=progressing)
-    reports = {slot: ended(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
+    reports = {slot: exited_report(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
     stops = status(State.SUSPENDING, state_since="2026-11-30T11:54:00Z")
     plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, reports))
     assert any(isinstance(action, DeletePod) for action in plan.actions) is deleted
@@ -101,7 +103,7 @@ def test_startup_deadline_applies_only_before_the_first_progress(highest_step: i
 
 def ignored(base: Any) -> str:
     """Return the message of the SpecIgnored condition, or an empty string if it is not set."""
-    conditions = planner.plan(world(base, PODS, {slot: trains(slot) for slot in (0, 1)})).status.conditions
+    conditions = planner.plan(world(base, PODS, {slot: training_report(slot) for slot in (0, 1)})).status.conditions
     return next(
         (
             condition.message
@@ -121,5 +123,5 @@ def test_ignored_spec_changes_are_reported() -> None:
     changed = job(recorded, podTemplate={"spec": {"priorityClassName": "high"}})
     assert ignored(changed).startswith("podTemplate was changed on a running job")
     resumed = restarting(pod_template_hash=None)
-    plan = planner.plan(world(job(resumed), PODS, {slot: quiet(slot, 2) for slot in (0, 1)}))
+    plan = planner.plan(world(job(resumed), PODS, {slot: quiesced_report(slot, 2) for slot in (0, 1)}))
     assert all(condition.type != "SpecIgnored" for condition in plan.status.conditions)

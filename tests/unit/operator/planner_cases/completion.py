@@ -2,7 +2,19 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_operator.core.model import DeleteJob, Node
-from tests.support.builders import PODS, JobStatus, State, committed, ended, job, pod, restarting, status, trains, world
+from tests.support.builders import (
+    PODS,
+    JobStatus,
+    State,
+    committed,
+    exited_report,
+    job,
+    pod,
+    restarting,
+    status,
+    training_report,
+    world,
+)
 from tests.unit.operator.planner_cases.fixtures import (
     MISMATCHED_PODS,
     Case,
@@ -22,7 +34,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(status(last_committed=committed(100))),
             PODS,
-            {0: ended(0, 0, step=100, uploads_done=True), 1: ended(1, 0, step=100, uploads_done=True)},
+            {0: exited_report(0, 0, step=100, uploads_done=True), 1: exited_report(1, 0, step=100, uploads_done=True)},
         ),
         Reason.COMPLETED,
         all_of(lambda p: p.status.state is State.COMPLETE and all(d.finish for d in p.directives.values())),
@@ -32,7 +44,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(status(last_committed=committed(90))),
             PODS,
-            {0: ended(0, 0, step=100, uploads_done=True), 1: ended(1, 0, step=100, uploads_done=True)},
+            {0: exited_report(0, 0, step=100, uploads_done=True), 1: exited_report(1, 0, step=100, uploads_done=True)},
         ),
         Reason.CHECKPOINT_INCOMPLETE,
         all_of(attempt(2, False, State.RESTARTING), message_contains("after step 100", "at step 90")),
@@ -42,32 +54,38 @@ CASES: tuple[Case, ...] = (
         world(
             job(status()),
             PODS,
-            {0: ended(0, 0, step=100, uploads_done=False), 1: ended(1, 0, step=100, uploads_done=True)},
+            {0: exited_report(0, 0, step=100, uploads_done=False), 1: exited_report(1, 0, step=100, uploads_done=True)},
         ),
         Reason.TRAINING,
         message_contains("Uploading the final checkpoint"),
     ),
     Case(
         "a hang at exit after the final commit completes the job",
-        world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: stuck_at_exit(1)}),
+        world(
+            job(status(last_committed=committed(100))), PODS, {0: exited_report(0, 0, step=100), 1: stuck_at_exit(1)}
+        ),
         Reason.COMPLETED,
         lambda p: p.status.state is State.COMPLETE,
     ),
     Case(
         "a rank may exit slowly within its timeout",
-        world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: stuck_at_exit(1, 500.0)}),
+        world(
+            job(status(last_committed=committed(100))),
+            PODS,
+            {0: exited_report(0, 0, step=100), 1: stuck_at_exit(1, 500.0)},
+        ),
         Reason.TRAINING,
         all_of(no_action, attempt(1, True, State.RUNNING)),
     ),
     Case(
         "a hang at exit before the final commit is a stall",
-        world(job(status(last_committed=committed(90))), PODS, {0: ended(0, 0, step=100), 1: stuck_at_exit(1)}),
+        world(job(status(last_committed=committed(90))), PODS, {0: exited_report(0, 0, step=100), 1: stuck_at_exit(1)}),
         Reason.STALLED,
         all_of(attempt(1, True, State.RUNNING), message_contains("phase exit")),
     ),
     Case(
         "a pod lost after the last step was committed",
-        world(job(status(last_committed=committed(100))), (pod(0),), {0: ended(0, 0, step=100)}),
+        world(job(status(last_committed=committed(100))), (pod(0),), {0: exited_report(0, 0, step=100)}),
         Reason.COMPLETED,
         lambda p: p.status.state is State.COMPLETE,
     ),
@@ -110,7 +128,9 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "the active deadline is exceeded",
-        world(job(status(), runPolicy={"activeDeadlineSeconds": 60}), PODS, {0: trains(0), 1: trains(1)}),
+        world(
+            job(status(), runPolicy={"activeDeadlineSeconds": 60}), PODS, {0: training_report(0), 1: training_report(1)}
+        ),
         Reason.DEADLINE_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
     ),
@@ -136,7 +156,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "suspend stops gracefully",
-        world(job(status(), runPolicy={"suspend": True}), PODS, {0: trains(0), 1: trains(1)}),
+        world(job(status(), runPolicy={"suspend": True}), PODS, {0: training_report(0), 1: training_report(1)}),
         Reason.SUSPENDING,
         all_of(
             no_action,
@@ -191,7 +211,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}),
             PODS,
-            {0: ended(0, 75, uploads_done=True), 1: ended(1, 75, uploads_done=True)},
+            {0: exited_report(0, 75, uploads_done=True), 1: exited_report(1, 75, uploads_done=True)},
         ),
         Reason.SUSPENDING,
         deletes("tiny-0-0", "tiny-1-1"),
@@ -204,14 +224,14 @@ CASES: tuple[Case, ...] = (
                 runPolicy={"suspend": True},
             ),
             PODS,
-            {0: ended(0, 75, uploads_done=True), 1: trains(1)},
+            {0: exited_report(0, 75, uploads_done=True), 1: training_report(1)},
         ),
         Reason.SUSPENDING,
         no_action,
     ),
     Case(
         "suspension message while training",
-        world(job(status(), runPolicy={"suspend": True}), PODS, {0: trains(0), 1: trains(1)}),
+        world(job(status(), runPolicy={"suspend": True}), PODS, {0: training_report(0), 1: training_report(1)}),
         Reason.SUSPENDING,
         message_contains("Writing and uploading a final checkpoint"),
     ),
@@ -223,7 +243,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "suspension message for a custom script",
-        world(job(status(), command=["python", "x.py"], runPolicy={"suspend": True}), PODS, {0: trains(0)}),
+        world(job(status(), command=["python", "x.py"], runPolicy={"suspend": True}), PODS, {0: training_report(0)}),
         Reason.SUSPENDING,
         message_contains("Stopping the ranks"),
     ),
@@ -232,7 +252,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(status(), command=["python", "x.py"], checkpoint={"path": "s3://ckpt/a"}, runPolicy={"suspend": True}),
             PODS,
-            {0: trains(0)},
+            {0: training_report(0)},
         ),
         Reason.SUSPENDING,
         message_contains("Writing and uploading a final checkpoint"),
@@ -245,7 +265,7 @@ CASES: tuple[Case, ...] = (
                 runPolicy={"suspend": True},
             ),
             PODS,
-            {0: ended(0, 75), 1: ended(1, 75)},
+            {0: exited_report(0, 75), 1: exited_report(1, 75)},
         ),
         Reason.SUSPENDING,
         all_of(
@@ -295,7 +315,11 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "an invalid label edit does not stop training",
-        world(job(status(), problems=((Reason.INVALID_SPEC, "both"),)), PODS, {0: trains(0), 1: trains(1)}),
+        world(
+            job(status(), problems=((Reason.INVALID_SPEC, "both"),)),
+            PODS,
+            {0: training_report(0), 1: training_report(1)},
+        ),
         Reason.TRAINING,
         no_action,
     ),

@@ -15,13 +15,13 @@ from tests.support.builders import (
     StoreState,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
-    quiet,
+    quiesced_report,
     restarting,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
@@ -44,7 +44,7 @@ FAILED = AgentFailure(reason="RankExited", message="", rank=1, fingerprint="bad"
 
 def diverged(request: Rollback) -> dict[int, Report]:
     """Build reports in which slot 1 requests a rollback while slot 0 still appears to be training."""
-    return {0: trains(0), 1: ended(1, 1, rollback=request, failure=FAILED)}
+    return {0: training_report(0), 1: exited_report(1, 1, rollback=request, failure=FAILED)}
 
 
 def rollback_history(*steps: int) -> tuple[FailureRecord, ...]:
@@ -77,8 +77,8 @@ def after_rollback(*steps: int, persisted: JobStatus | None = None, **run: objec
     """Build a world in which attempt 2 is about to start, with snapshots of these steps from attempt 1."""
     snapshots = tuple(checkpoint(step) for step in steps)
     reports = {
-        0: quiet(0, 2, local_checkpoints=snapshots, run=run_state(2, **run)),
-        1: quiet(1, 2, local_checkpoints=snapshots),
+        0: quiesced_report(0, 2, local_checkpoints=snapshots, run=run_state(2, **run)),
+        1: quiesced_report(1, 2, local_checkpoints=snapshots),
     }
     return world(job(persisted or restarting(rollback=PENDING)), PODS, reports)
 
@@ -92,12 +92,12 @@ FAILED_AFTER_ROLLBACK = restarting(
     ),
 )
 WITHOUT_NEW_CHECKPOINT = {
-    0: quiet(0, 3, run=run_state(3, manifests=(checkpoint(16), checkpoint(12)))),
-    1: quiet(1, 3),
+    0: quiesced_report(0, 3, run=run_state(3, manifests=(checkpoint(16), checkpoint(12)))),
+    1: quiesced_report(1, 3),
 }
 WITH_NEW_CHECKPOINT = {
-    0: quiet(0, 3, run=run_state(3, manifests=(checkpoint(20, 2), checkpoint(12)))),
-    1: quiet(1, 3),
+    0: quiesced_report(0, 3, run=run_state(3, manifests=(checkpoint(20, 2), checkpoint(12)))),
+    1: quiesced_report(1, 3),
 }
 
 CASES: tuple[Case, ...] = (
@@ -109,7 +109,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a rollback request from an old attempt is ignored",
-        world(job(status(attempt=2)), PODS, {0: trains(0, 2), 1: trains(1, 1, rollback=ROLLBACK)}),
+        world(job(status(attempt=2)), PODS, {0: training_report(0, 2), 1: training_report(1, 1, rollback=ROLLBACK)}),
         Reason.AGENT_RESTARTED,
     ),
     Case(
@@ -190,7 +190,10 @@ CASES: tuple[Case, ...] = (
                 )
             ),
             PODS,
-            {0: quiet(0, 3, run=run_state(3, manifests=(checkpoint(12), checkpoint(8)))), 1: quiet(1, 3)},
+            {
+                0: quiesced_report(0, 3, run=run_state(3, manifests=(checkpoint(12), checkpoint(8)))),
+                1: quiesced_report(1, 3),
+            },
         ),
         Reason.RESTORING,
         all_of(restores(8, 1, "s3", "s3"), skips(SKIPPED, SKIPPED.model_copy(update={"end": 300}))),

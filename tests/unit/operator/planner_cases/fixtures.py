@@ -27,17 +27,17 @@ from tests.support.builders import (
     State,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     report,
     restarting,
     run_state,
     spec,
     status,
-    trains,
+    training_report,
     world,
 )
 
@@ -58,7 +58,7 @@ def stalled_rank(slot: int) -> RankState:
 
 def stuck_at_exit(slot: int, seconds: float = 700.0) -> Report:
     """Build the report of a rank that has completed its last step but does not exit."""
-    return trains(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, stalled_seconds=seconds),))
+    return training_report(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, stalled_seconds=seconds),))
 
 
 def stopped(slot: int, seconds_ago: float) -> Report:
@@ -125,7 +125,7 @@ def log_rule_world(
     patterns = {item.name: item.pattern for item in get_active_rules(test_job) if not old}
     lines = {slot: changed(line, pattern=patterns.get(line.name, "")) for slot, line in lines.items()}
     reports = {
-        slot: trains(
+        slot: training_report(
             slot,
             log=(lines[slot],) if slot in lines else (),
             ranks=(RankState(rank=slot, step=17, stalled_seconds=stalled_seconds, no_output_seconds=seconds),),
@@ -133,7 +133,7 @@ def log_rule_world(
         for slot, seconds in enumerate(no_output_seconds)
     }
     if exit_code is not None:
-        reports[1] = ended(1, exit_code, step=100, log=reports[1].log)
+        reports[1] = exited_report(1, exit_code, step=100, log=reports[1].log)
     return world(test_job, PODS, reports)
 
 
@@ -190,8 +190,8 @@ def preflight_world(persisted: JobStatus, *slots: int, free: bool = True, new: b
     """Build a world in which `slots` fail preflight. `free` adds a free node, and `new` makes the pods newly created."""
     advice = "available interfaces: eth0, lo; delete the job and apply it again with another"
     down = PreflightProblem(code="InterfaceDown", message="network.interface ib0 is down", advice=advice)
-    reports = {slot: quiet(slot, 2, **fields) for slot in (0, 1)}
-    reports |= {slot: quiet(slot, 2, preflight=Preflight(problems=(down,)), **fields) for slot in slots}
+    reports = {slot: quiesced_report(slot, 2, **fields) for slot in (0, 1)}
+    reports |= {slot: quiesced_report(slot, 2, preflight=Preflight(problems=(down,)), **fields) for slot in slots}
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
     pods = tuple(replace(item, created_at=NOW if new else None) for item in PODS)
     return world(job(persisted), pods, reports, nodes=nodes, free_nodes={"free": nodes["free"]} if free else {})
@@ -202,25 +202,30 @@ def excludes(*nodes: str) -> Check:
 
 
 def second_attempt_reports(**fields: object) -> dict[int, Report]:
-    return {0: quiet(0, 2, **fields), 1: quiet(1, 2)}
+    return {0: quiesced_report(0, 2, **fields), 1: quiesced_report(1, 2)}
 
 
 def replica_reports(**fields: object) -> dict[int, Report]:
     """Build reports in which slot 1 has a new pod and slot 0 holds replicas of its snapshots."""
     snapshots = (checkpoint(17), checkpoint(16))
-    return {0: quiet(0, 2, local_checkpoints=snapshots, replica_checkpoints=snapshots, **fields), 1: quiet(1, 2)}
+    return {
+        0: quiesced_report(0, 2, local_checkpoints=snapshots, replica_checkpoints=snapshots, **fields),
+        1: quiesced_report(1, 2),
+    }
 
 
 RUN_WITH_STEP_10 = run_state(2, manifests=(checkpoint(10),))
 QUARANTINED_17 = Quarantined(step=17, attempt=1, message="fails its checksum")
 NEW_STATUS = JobStatus(next_incarnation=2, state=State.PENDING, reason="WaitingForPods")
 NUMBERED = status(State.PENDING, 1, ranks_started=False, reason="WaitingForAgents")
-HEALTHY = world(job(status()), PODS, {0: trains(0), 1: trains(1)})
-KILLED = ended(
+HEALTHY = world(job(status()), PODS, {0: training_report(0), 1: training_report(1)})
+KILLED = exited_report(
     1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
 )
-BROKEN = ended(0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="b", at_seconds_ago=0.1))
-FAILED_SECOND = ended(
+BROKEN = exited_report(
+    0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="b", at_seconds_ago=0.1)
+)
+FAILED_SECOND = exited_report(
     0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="l", at_seconds_ago=1.2)
 )
 LOST_PEER = report(
@@ -239,7 +244,7 @@ LOST_PEER = report(
     ),
 )
 MISMATCHED_PODS = (pod(0, server_identity="wss://there#1"), pod(1, server_identity="wss://there#1"))
-ONE_DEAD = {0: trains(0), 1: KILLED}
+ONE_DEAD = {0: training_report(0), 1: KILLED}
 
 
 _AT = "2026-11-30T11:59:58Z"

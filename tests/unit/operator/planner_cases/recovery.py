@@ -19,12 +19,12 @@ from tests.support.builders import (
     committed,
     job,
     pod,
-    quiet,
+    quiesced_report,
     report,
     restarting,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
@@ -69,13 +69,13 @@ CASES: tuple[Case, ...] = (
     # Recovery
     Case(
         "a restart waits for old ranks to exit",
-        world(job(restarting()), PODS, {0: quiet(0, 2), 1: report(1, 1, AgentState.KILLING)}),
+        world(job(restarting()), PODS, {0: quiesced_report(0, 2), 1: report(1, 1, AgentState.KILLING)}),
         Reason.QUIESCING,
         runs(),
     ),
     Case(
         "only the lost slot gets a pod",
-        world(job(restarting()), (pod(0), pod(1, deleting=True)), {0: quiet(0, 2)}),
+        world(job(restarting()), (pod(0), pod(1, deleting=True)), {0: quiesced_report(0, 2)}),
         Reason.CREATING_PODS,
         all_of(creates(2), lambda p: p.status.next_incarnation == 3),
     ),
@@ -83,7 +83,9 @@ CASES: tuple[Case, ...] = (
         "a terminating pod uploads its snapshot first",
         drain_pod(
             world(
-                job(restarting()), PODS, {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in (0, 1)}
+                job(restarting()),
+                PODS,
+                {slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in (0, 1)},
             ),
             1,
         ),
@@ -96,7 +98,7 @@ CASES: tuple[Case, ...] = (
             job(restarting()),
             PODS,
             {
-                0: quiet(0, 2),
+                0: quiesced_report(0, 2),
                 1: report(1, 2, AgentState.KILLING, failure=AgentFailure(reason=RANKS_REMAIN, message="")),
             },
         ),
@@ -183,8 +185,8 @@ CASES: tuple[Case, ...] = (
             job(restarting()),
             PODS,
             {
-                0: quiet(0, 2, local_checkpoints=(checkpoint(16), checkpoint(12))),
-                1: quiet(1, 2, local_checkpoints=(checkpoint(16), checkpoint(12))),
+                0: quiesced_report(0, 2, local_checkpoints=(checkpoint(16), checkpoint(12))),
+                1: quiesced_report(1, 2, local_checkpoints=(checkpoint(16), checkpoint(12))),
             },
         ),
         Reason.RESTORING,
@@ -196,13 +198,13 @@ CASES: tuple[Case, ...] = (
             job(restarting()),
             PODS,
             {
-                0: quiet(
+                0: quiesced_report(
                     0,
                     2,
                     local_checkpoints=(checkpoint(16), checkpoint(18)),
                     run=run_state(2, manifests=(checkpoint(16),)),
                 ),
-                1: quiet(1, 2),
+                1: quiesced_report(1, 2),
             },
         ),
         Reason.RESTORING,
@@ -223,8 +225,8 @@ CASES: tuple[Case, ...] = (
             ),
             PODS,
             {
-                0: quiet(0, 4, local_checkpoints=(checkpoint(16, 2), checkpoint(15, 2))),
-                1: quiet(1, 4, local_checkpoints=(checkpoint(16, 3), checkpoint(15, 2))),
+                0: quiesced_report(0, 4, local_checkpoints=(checkpoint(16, 2), checkpoint(15, 2))),
+                1: quiesced_report(1, 4, local_checkpoints=(checkpoint(16, 3), checkpoint(15, 2))),
             },
         ),
         Reason.RESTORING,
@@ -244,7 +246,10 @@ CASES: tuple[Case, ...] = (
                 )
             ),
             PODS,
-            {0: quiet(0, 4, run=run_state(4, manifests=(checkpoint(20, 2), checkpoint(10, 2)))), 1: quiet(1, 4)},
+            {
+                0: quiesced_report(0, 4, run=run_state(4, manifests=(checkpoint(20, 2), checkpoint(10, 2)))),
+                1: quiesced_report(1, 4),
+            },
         ),
         Reason.RESTORING,
         restores(10, 2, "s3", "s3"),
@@ -258,7 +263,10 @@ CASES: tuple[Case, ...] = (
                 )
             ),
             PODS,
-            {0: quiet(0, 2, run=run_state(2, manifests=(checkpoint(16), checkpoint(8)))), 1: quiet(1, 2)},
+            {
+                0: quiesced_report(0, 2, run=run_state(2, manifests=(checkpoint(16), checkpoint(8)))),
+                1: quiesced_report(1, 2),
+            },
         ),
         Reason.RESTORING,
         restores(8, 1, "s3", "s3"),
@@ -269,7 +277,7 @@ CASES: tuple[Case, ...] = (
             job(restarting(last_committed=committed(10), quarantined=(QUARANTINED_17,))),
             PODS,
             {
-                slot: quiet(slot, 2, local_checkpoints=(checkpoint(17), checkpoint(16)), run=RUN_WITH_STEP_10)
+                slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(17), checkpoint(16)), run=RUN_WITH_STEP_10)
                 for slot in (0, 1)
             },
         ),
@@ -282,8 +290,10 @@ CASES: tuple[Case, ...] = (
             job(restarting()),
             PODS,
             {
-                0: quiet(0, 2, run=run_state(2, manifests=(checkpoint(8),), refused=("16.a1: rank-00001 is missing",))),
-                1: quiet(1, 2),
+                0: quiesced_report(
+                    0, 2, run=run_state(2, manifests=(checkpoint(8),), refused=("16.a1: rank-00001 is missing",))
+                ),
+                1: quiesced_report(1, 2),
             },
         ),
         Reason.RESTORING,
@@ -309,7 +319,11 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "never step 0 of a run that another job trained",
-        world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, attempts=(Attempt(attempt=3),))), 1: quiet(1, 1)}),
+        world(
+            job(NUMBERED),
+            PODS,
+            {0: quiesced_report(0, 1, run=run_state(1, attempts=(Attempt(attempt=3),))), 1: quiesced_report(1, 1)},
+        ),
         Reason.CHECKPOINTS_LOST,
         message_contains("Attempt 3 of this run wrote checkpoints", "no checkpoint can be restored"),
     ),
@@ -340,13 +354,13 @@ CASES: tuple[Case, ...] = (
             job(restarting(last_committed=committed(8))),
             PODS,
             {
-                0: quiet(
+                0: quiesced_report(
                     0,
                     2,
                     local_checkpoints=(checkpoint(12),),
                     run=run_state(2, store=StoreState.UNREACHABLE, owner=None),
                 ),
-                1: quiet(1, 2, local_checkpoints=(checkpoint(12),)),
+                1: quiesced_report(1, 2, local_checkpoints=(checkpoint(12),)),
             },
         ),
         Reason.RESTORING,
@@ -358,13 +372,13 @@ CASES: tuple[Case, ...] = (
             job(restarting(last_committed=committed(16))),
             PODS,
             {
-                0: quiet(
+                0: quiesced_report(
                     0,
                     2,
                     local_checkpoints=(checkpoint(12),),
                     run=run_state(2, store=StoreState.UNREACHABLE, owner=None),
                 ),
-                1: quiet(1, 2, local_checkpoints=(checkpoint(12),)),
+                1: quiesced_report(1, 2, local_checkpoints=(checkpoint(12),)),
             },
         ),
         Reason.WAITING_FOR_STORE,
@@ -382,7 +396,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a pod lost again during recovery",
-        world(job(restarting()), (pod(0),), {0: quiet(0, 2)}),
+        world(job(restarting()), (pod(0),), {0: quiesced_report(0, 2)}),
         Reason.CREATING_PODS,
         all_of(creates(2), lambda p: p.status.attempt == 2),
     ),
@@ -415,7 +429,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "two pods of one slot",
-        world(job(status()), (pod(0), pod(1), pod(1, 5)), {0: trains(0), 1: trains(1)}),
+        world(job(status()), (pod(0), pod(1), pod(1, 5)), {0: training_report(0), 1: training_report(1)}),
         Reason.TRAINING,
         all_of(deletes("tiny-1-1"), attempt(1, True, State.RUNNING)),
     ),

@@ -13,16 +13,16 @@ from tests.support.builders import (
     State,
     checkpoint,
     committed,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     report,
     restarting,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
@@ -61,7 +61,7 @@ CASES: tuple[Case, ...] = (
     # Stalls
     Case(
         "a stall requests diagnostics",
-        world(job(status()), PODS, {slot: trains(slot, ranks=(stalled_rank(slot),)) for slot in (0, 1)}),
+        world(job(status()), PODS, {slot: training_report(slot, ranks=(stalled_rank(slot),)) for slot in (0, 1)}),
         Reason.STALLED,
         all_of(
             attempt(1, True, State.RUNNING), lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1}
@@ -70,19 +70,23 @@ CASES: tuple[Case, ...] = (
     # Training
     Case(
         "the first step makes the job Running",
-        world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: trains(0), 1: trains(1)}),
+        world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: training_report(0), 1: training_report(1)}),
         Reason.TRAINING,
         all_of(attempt(1, True, State.RUNNING), no_action),
     ),
     Case(
         "minimum uptime is reached after ten minutes",
-        world(job(status(state_since="2026-11-30T11:50:00Z")), PODS, {0: trains(0), 1: trains(1)}),
+        world(job(status(state_since="2026-11-30T11:50:00Z")), PODS, {0: training_report(0), 1: training_report(1)}),
         Reason.TRAINING,
         lambda p: p.status.min_uptime_reached,
     ),
     Case(
         "ranks are still loading",
-        world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: trains(0, step=0), 1: trains(1, step=0)}),
+        world(
+            job(status(State.STARTING, reason="FirstStart")),
+            PODS,
+            {0: training_report(0, step=0), 1: training_report(1, step=0)},
+        ),
         Reason.FIRST_START,
         no_action,
     ),
@@ -104,13 +108,13 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "only slot 1 has reconnected",
-        world(job(status()), PODS, {1: trains(1)}),
+        world(job(status()), PODS, {1: training_report(1)}),
         Reason.TRAINING,
         all_of(no_action, runs(1)),
     ),
     Case(
         "ranks do not start without a rendezvous address",
-        world(job(status()), PODS, {1: quiet(1, 1)}),
+        world(job(status()), PODS, {1: quiesced_report(1, 1)}),
         Reason.TRAINING,
         runs(),
     ),
@@ -123,7 +127,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a lost pod is replaced in the next attempt",
-        isolate_pod(world(job(restarting()), PODS, {0: quiet(0, 2), 1: trains(1)}), 1),
+        isolate_pod(world(job(restarting()), PODS, {0: quiesced_report(0, 2), 1: training_report(1)}), 1),
         Reason.POD_LOST,
         all_of(attempt(2, False, State.RESTARTING), deletes("tiny-1-1")),
     ),
@@ -153,7 +157,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a deleted pod",
-        world(job(status()), (pod(0), pod(1, deleting=True)), {0: trains(0)}),
+        world(job(status()), (pod(0), pod(1, deleting=True)), {0: training_report(0)}),
         Reason.POD_DELETED,
         all_of(
             attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1 and p.status.budget is None
@@ -161,37 +165,39 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a pod that vanished",
-        world(job(status()), (pod(0),), {0: trains(0)}),
+        world(job(status()), (pod(0),), {0: training_report(0)}),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "an evicted pod",
-        world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="Evicted")), {0: trains(0)}),
+        world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="Evicted")), {0: training_report(0)}),
         Reason.POD_EVICTED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "a pod evicted for disk pressure",
-        world(job(status()), (pod(0), full_disk("3Gi")), {0: trains(0)}),
+        world(job(status()), (pod(0), full_disk("3Gi")), {0: training_report(0)}),
         Reason.POD_EVICTED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "a pod that has filled its node's disk",
-        world(job(status()), (pod(0), full_disk("830Gi")), {0: trains(0)}),
+        world(job(status()), (pod(0), full_disk("830Gi")), {0: training_report(0)}),
         Reason.STORAGE_EXCEEDED,
         message_contains("Container trainer was using 830Gi", "set requests.ephemeral-storage of container trainer"),
     ),
     Case(
         "a pod whose node was deleted",
-        world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="DeletionByPodGC")), {0: trains(0)}),
+        world(
+            job(status()), (pod(0), pod(1, phase="Failed", status_reason="DeletionByPodGC")), {0: training_report(0)}
+        ),
         Reason.NODE_LOST,
         all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
     ),
     Case(
         "a pod evicted for exceeding its storage limit",
-        world(job(status()), (pod(0), OVER_STORAGE_LIMIT), {0: trains(0)}),
+        world(job(status()), (pod(0), OVER_STORAGE_LIMIT), {0: training_report(0)}),
         Reason.STORAGE_EXCEEDED,
         all_of(
             attempt(2, False, State.RESTARTING),
@@ -204,7 +210,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(status(attempt=2, **AFTER_POD_DELETION)),
             (pod(0), OVER_STORAGE_LIMIT, pod(1, 2)),
-            {0: trains(0, 2), 1: trains(1, 2)},
+            {0: training_report(0, 2), 1: training_report(1, 2)},
         ),
         Reason.STORAGE_EXCEEDED,
         all_of(attempt(2, True, State.RUNNING), lambda p: p.status.restarts.software == 1),
@@ -218,32 +224,36 @@ CASES: tuple[Case, ...] = (
                 )
             ),
             (pod(0), OVER_STORAGE_LIMIT),
-            {0: trains(0)},
+            {0: training_report(0)},
         ),
         Reason.CRASH_LOOP,
         all_of(attempt(1, True, State.FAILED), message_contains("3 times without progress past step 17", "cache.size")),
     ),
     Case(
         "an eviction explains the failures of peers",
-        world(job(status()), (pod(0), pod(1, status_reason="EvictionByEvictionAPI")), {0: BROKEN, 1: trains(1)}),
+        world(
+            job(status()), (pod(0), pod(1, status_reason="EvictionByEvictionAPI")), {0: BROKEN, 1: training_report(1)}
+        ),
         Reason.POD_EVICTED,
         all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
     ),
     Case(
         "a pod evicted by a taint",
-        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": READY_NODE}),
+        world(job(status()), (pod(0), TAINTED), {0: training_report(0)}, nodes={"node1": READY_NODE}),
         Reason.POD_EVICTED,
         all_of(attempt(2, False, State.RESTARTING), message_contains("was evicted because of a node taint")),
     ),
     Case(
         "a pod evicted from an unready node",
-        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": replace(READY_NODE, ready=False)}),
+        world(
+            job(status()), (pod(0), TAINTED), {0: training_report(0)}, nodes={"node1": replace(READY_NODE, ready=False)}
+        ),
         Reason.NODE_LOST,
         message_contains("was lost because its node is unavailable"),
     ),
     Case(
         "a failed pod",
-        world(job(status()), (pod(0), pod(1, phase="Failed", exit_message="exit code 3")), {0: trains(0)}),
+        world(job(status()), (pod(0), pod(1, phase="Failed", exit_message="exit code 3")), {0: training_report(0)}),
         Reason.POD_FAILED,
         message_contains("exit code 3"),
     ),
@@ -253,7 +263,7 @@ CASES: tuple[Case, ...] = (
             job(status()),
             PODS,
             {
-                0: trains(0),
+                0: training_report(0),
                 1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message="OOM")),
             },
         ),
@@ -266,7 +276,7 @@ CASES: tuple[Case, ...] = (
             job(status()),
             (pod(0), pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True)),
             {
-                0: trains(0),
+                0: training_report(0),
                 1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message="")),
             },
         ),
@@ -292,7 +302,7 @@ CASES: tuple[Case, ...] = (
                     pod(0),
                     pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True, waiting_reason="CrashLoopBackOff"),
                 ),
-                {0: BROKEN, 1: trains(1)},
+                {0: BROKEN, 1: training_report(1)},
             ),
             1,
             6.0,
@@ -305,44 +315,44 @@ CASES: tuple[Case, ...] = (
         world(
             job(status()),
             (pod(0), pod(1, waiting_reason="CrashLoopBackOff", running_since=NOW)),
-            {0: trains(0), 1: trains(1)},
+            {0: training_report(0), 1: training_report(1)},
         ),
         Reason.TRAINING,
         no_action,
     ),
     Case(
         "an agent that lost its state",
-        world(job(status()), PODS, {0: trains(0), 1: quiet(1, 0)}),
+        world(job(status()), PODS, {0: training_report(0), 1: quiesced_report(1, 0)}),
         Reason.AGENT_RESTARTED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "a rank that stopped by itself",
-        world(job(status()), PODS, {0: ended(0, 75), 1: ended(1, 75)}),
+        world(job(status()), PODS, {0: exited_report(0, 75), 1: exited_report(1, 75)}),
         Reason.RANK_STOPPED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "an unexplained stop waits for its cause",
-        world(job(status()), PODS, {0: stopped(0, 1.0), 1: trains(1)}),
+        world(job(status()), PODS, {0: stopped(0, 1.0), 1: training_report(1)}),
         Reason.TRAINING,
         all_of(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
     ),
     Case(
         "the wait for the cause of a stop times out",
-        world(job(status()), PODS, {0: stopped(0, 6.0), 1: trains(1)}),
+        world(job(status()), PODS, {0: stopped(0, 6.0), 1: training_report(1)}),
         Reason.RANK_STOPPED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "a rank failure waits for a recently disconnected peer",
-        disconnect_agent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 2.0),
+        disconnect_agent(world(job(status()), PODS, {0: BROKEN, 1: training_report(1)}), 1, 2.0),
         Reason.TRAINING,
         all_of(attempt(1, True, State.RUNNING), no_action),
     ),
     Case(
         "the wait for a disconnected peer times out",
-        disconnect_agent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 6.0),
+        disconnect_agent(world(job(status()), PODS, {0: BROKEN, 1: training_report(1)}), 1, 6.0),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
@@ -360,13 +370,13 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a connection error waits for the peer's next report",
-        with_heartbeat_age(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.6),
+        with_heartbeat_age(world(job(status()), PODS, {0: LOST_PEER, 1: training_report(1)}), 1, 0.6),
         Reason.TRAINING,
         all_of(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
     ),
     Case(
         "a connection error is the cause if the peer is healthy",
-        with_heartbeat_age(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.05),
+        with_heartbeat_age(world(job(status()), PODS, {0: LOST_PEER, 1: training_report(1)}), 1, 0.05),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
@@ -378,7 +388,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "exit code 0 before the last step is a failure",
-        world(job(status()), PODS, {0: ended(0, 0), 1: ended(1, 0)}),
+        world(job(status()), PODS, {0: exited_report(0, 0), 1: exited_report(1, 0)}),
         Reason.RANK_STOPPED,
         all_of(attempt(2, False, State.RESTARTING), message_contains("before its last step")),
     ),
@@ -388,7 +398,7 @@ CASES: tuple[Case, ...] = (
             job(status()),
             PODS,
             {
-                0: trains(0),
+                0: training_report(0),
                 1: report(
                     1, 1, AgentState.QUIESCED, restore_failed=RestoreFailure(checkpoint=checkpoint(16), message="crc")
                 ),
@@ -399,7 +409,11 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "the final checkpoint cannot be restored",
-        world(job(FROM_100), PODS, {0: report(0, 2, AgentState.QUIESCED, restore_failed=DAMAGED), 1: quiet(1, 2)}),
+        world(
+            job(FROM_100),
+            PODS,
+            {0: report(0, 2, AgentState.QUIESCED, restore_failed=DAMAGED), 1: quiesced_report(1, 2)},
+        ),
         Reason.RESTORE_FAILED,
         all_of(
             attempt(3, False, State.RESTARTING),
@@ -408,7 +422,11 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a failure after the final checkpoint was abandoned",
-        world(job(FROM_90), PODS, {0: trains(0, 3, 93, run=run_state(3, manifests=MANIFESTS)), 1: ended(1, -9, 3, 93)}),
+        world(
+            job(FROM_90),
+            PODS,
+            {0: training_report(0, 3, 93, run=run_state(3, manifests=MANIFESTS)), 1: exited_report(1, -9, 3, 93)},
+        ),
         Reason.RANK_KILLED,
         all_of(
             attempt(4, False, State.RESTARTING),
@@ -417,7 +435,11 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a failure after the last step's checkpoint is in S3",
-        world(job(status(last_committed=committed(100))), PODS, {0: trains(0, 1, 100), 1: ended(1, -9, 1, 100)}),
+        world(
+            job(status(last_committed=committed(100))),
+            PODS,
+            {0: training_report(0, 1, 100), 1: exited_report(1, -9, 1, 100)},
+        ),
         Reason.COMPLETED,
         all_of(attempt(1, True, State.COMPLETE), message_contains("The last checkpoint is at step 100")),
     ),
@@ -479,7 +501,9 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a disruption is exempt from the restart limit",
-        world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: trains(0)}),
+        world(
+            job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: training_report(0)}
+        ),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
@@ -500,7 +524,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(status()),
             PODS,
-            {0: trains(0), 1: trains(1)},
+            {0: training_report(0), 1: training_report(1)},
             nodes={
                 "node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")
             },

@@ -12,15 +12,15 @@ from tests.support.builders import (
     Preflight,
     PreflightProblem,
     State,
-    ended,
+    exited_report,
     job,
     pod,
-    quiet,
+    quiesced_report,
     replace,
     report,
     restarting,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
@@ -71,14 +71,16 @@ def lost_slot_world(*spares: Pod, **reports: Report) -> World:
     return with_spare_count(
         1,
         with_spare_reports(
-            world(job(restarting(next_incarnation=5)), (pod(0), LOST, *spares), {0: quiet(0, 2)}), **reports
+            world(job(restarting(next_incarnation=5)), (pod(0), LOST, *spares), {0: quiesced_report(0, 2)}), **reports
         ),
     )
 
 
 def training_world(wanted: int, *spares: Pod, **fields: Any) -> World:
     test_job = job(status(next_incarnation=5))
-    return with_spare_count(wanted, world(test_job, (pod(0), pod(1), *spares), {0: trains(0), 1: trains(1)}, **fields))
+    return with_spare_count(
+        wanted, world(test_job, (pod(0), pod(1), *spares), {0: training_report(0), 1: training_report(1)}, **fields)
+    )
 
 
 def stays_idle(plan: Plan) -> bool:
@@ -190,7 +192,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "spares are not created before the ranks start",
-        with_spare_count(2, world(job(restarting()), (pod(0), pod(1)), {0: quiet(0, 1)})),
+        with_spare_count(2, world(job(restarting()), (pod(0), pod(1)), {0: quiesced_report(0, 1)})),
         Reason.WAITING_FOR_AGENTS,
         no_action,
     ),
@@ -244,7 +246,7 @@ CASES: tuple[Case, ...] = (
         with_spare_reports(
             replace(
                 training_world(1, spare(3)),
-                agents=world(job(), (pod(0), pod(1)), {0: trains(0), 1: ended(1, -9)}).agents,
+                agents=world(job(), (pod(0), pod(1)), {0: training_report(0), 1: exited_report(1, -9)}).agents,
             ),
             n3=idle_report(),
         ),

@@ -16,11 +16,11 @@ from tests.support.builders import (
     committed,
     job,
     pod,
-    quiet,
+    quiesced_report,
     restarting,
     run_state,
     status,
-    trains,
+    training_report,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
@@ -101,13 +101,13 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "an agent that keeps crashing",
-        world(job(NUMBERED), (pod(0), pod(1, restarts=3, exit_message="exit code 1")), {0: quiet(0, 1)}),
+        world(job(NUMBERED), (pod(0), pod(1, restarts=3, exit_message="exit code 1")), {0: quiesced_report(0, 1)}),
         Reason.POD_FAILED,
         message_contains("tiny-1-1", "exit code 1"),
     ),
     Case(
         "agents connect",
-        world(job(NEW_STATUS), PODS, {1: quiet(1, 0)}),
+        world(job(NEW_STATUS), PODS, {1: quiesced_report(1, 0)}),
         Reason.WAITING_FOR_AGENTS,
         message_contains("tiny-0-0"),
     ),
@@ -116,7 +116,10 @@ CASES: tuple[Case, ...] = (
         world(
             job(NEW_STATUS),
             PODS,
-            {0: quiet(0, 0, run=run_state(0, store=StoreState.UNREACHABLE, message="timeout")), 1: quiet(1, 0)},
+            {
+                0: quiesced_report(0, 0, run=run_state(0, store=StoreState.UNREACHABLE, message="timeout")),
+                1: quiesced_report(1, 0),
+            },
         ),
         Reason.WAITING_FOR_STORE,
         message_contains("timeout"),
@@ -126,14 +129,19 @@ CASES: tuple[Case, ...] = (
         world(
             job(NEW_STATUS),
             PODS,
-            {0: quiet(0, 0, run=run_state(0, store=StoreState.REFUSED, message="403 for bucket ckpt")), 1: quiet(1, 0)},
+            {
+                0: quiesced_report(0, 0, run=run_state(0, store=StoreState.REFUSED, message="403 for bucket ckpt")),
+                1: quiesced_report(1, 0),
+            },
         ),
         Reason.STORE_REFUSED,
         message_contains("403 for bucket ckpt"),
     ),
     Case(
         "the first attempt gets a number",
-        world(job(NEW_STATUS), PODS, {0: quiet(0, 0, run=run_state(0, owner=None)), 1: quiet(1, 0)}),
+        world(
+            job(NEW_STATUS), PODS, {0: quiesced_report(0, 0, run=run_state(0, owner=None)), 1: quiesced_report(1, 0)}
+        ),
         Reason.WAITING_FOR_AGENTS,
         all_of(attempt(1, False, State.PENDING), lambda p: p.urgent and runs()(p)),
     ),
@@ -143,8 +151,10 @@ CASES: tuple[Case, ...] = (
             job(NUMBERED),
             PODS,
             {
-                0: quiet(0, 1, run=run_state(1, store=StoreState.UNREACHABLE, message="timeout", claimed_attempt=0)),
-                1: quiet(1, 1),
+                0: quiesced_report(
+                    0, 1, run=run_state(1, store=StoreState.UNREACHABLE, message="timeout", claimed_attempt=0)
+                ),
+                1: quiesced_report(1, 1),
             },
         ),
         Reason.WAITING_FOR_STORE,
@@ -155,7 +165,10 @@ CASES: tuple[Case, ...] = (
         world(
             job(NEW_STATUS),
             PODS,
-            {0: quiet(0, 0, run=run_state(0, owner=None, manifests=(checkpoint(5000, 3),))), 1: quiet(1, 0)},
+            {
+                0: quiesced_report(0, 0, run=run_state(0, owner=None, manifests=(checkpoint(5000, 3),))),
+                1: quiesced_report(1, 0),
+            },
         ),
         Reason.WAITING_FOR_AGENTS,
         all_of(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
@@ -165,7 +178,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(status(State.PENDING, 4, ranks_started=False, parent=3, reason="WaitingForAgents")),
             PODS,
-            {0: quiet(0, 4, run=run_state(4, manifests=(checkpoint(5000, 3),))), 1: quiet(1, 4)},
+            {0: quiesced_report(0, 4, run=run_state(4, manifests=(checkpoint(5000, 3),))), 1: quiesced_report(1, 4)},
         ),
         Reason.RESTORING,
         restores(5000, 3, "s3", "s3"),
@@ -182,7 +195,7 @@ CASES: tuple[Case, ...] = (
             job(NEW_STATUS),
             PODS,
             {
-                0: quiet(
+                0: quiesced_report(
                     0,
                     0,
                     run=run_state(
@@ -192,7 +205,7 @@ CASES: tuple[Case, ...] = (
                         owner=Owner(uid="dead", namespace="team", cluster="cluster-1", attempt=5),
                     ),
                 ),
-                1: quiet(1, 0),
+                1: quiesced_report(1, 0),
             },
             owner_alive=False,
         ),
@@ -208,7 +221,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(NEW_STATUS),
             PODS,
-            {0: trains(0, 3, upload=UploadState(committed=checkpoint(30, 3))), 1: trains(1, 3)},
+            {0: training_report(0, 3, upload=UploadState(committed=checkpoint(30, 3))), 1: training_report(1, 3)},
         ),
         Reason.WAITING_FOR_AGENTS,
         all_of(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
@@ -219,12 +232,12 @@ CASES: tuple[Case, ...] = (
             job(NEW_STATUS),
             PODS,
             {
-                0: quiet(
+                0: quiesced_report(
                     0,
                     0,
                     run=run_state(0, owner=Owner(uid="other", cluster="cluster-1", namespace="team", name="first")),
                 ),
-                1: quiet(1, 0),
+                1: quiesced_report(1, 0),
             },
             owner_alive=True,
         ),
@@ -237,8 +250,10 @@ CASES: tuple[Case, ...] = (
             job(NEW_STATUS),
             PODS,
             {
-                0: quiet(0, 0, run=run_state(0, owner=Owner(uid="other", cluster="cluster-1", namespace="team"))),
-                1: quiet(1, 0),
+                0: quiesced_report(
+                    0, 0, run=run_state(0, owner=Owner(uid="other", cluster="cluster-1", namespace="team"))
+                ),
+                1: quiesced_report(1, 0),
             },
         ),
         Reason.SELECTING_CHECKPOINT,
@@ -249,7 +264,10 @@ CASES: tuple[Case, ...] = (
         world(
             job(NEW_STATUS),
             PODS,
-            {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2"))), 1: quiet(1, 0)},
+            {
+                0: quiesced_report(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2"))),
+                1: quiesced_report(1, 0),
+            },
         ),
         Reason.RUN_OWNERSHIP_CONFLICT,
         message_contains("ciuic.io/take-over-run: far"),
@@ -259,7 +277,10 @@ CASES: tuple[Case, ...] = (
         world(
             job(NEW_STATUS, take_over="far"),
             PODS,
-            {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2", attempt=2))), 1: quiet(1, 0)},
+            {
+                0: quiesced_report(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2", attempt=2))),
+                1: quiesced_report(1, 0),
+            },
         ),
         Reason.WAITING_FOR_AGENTS,
         attempt(3, False, State.PENDING),
@@ -270,8 +291,8 @@ CASES: tuple[Case, ...] = (
             job(NEW_STATUS, checkpoint={"path": "s3://ckpt/a", "resume": "Never"}),
             PODS,
             {
-                0: quiet(0, 0, run=run_state(0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),))),
-                1: quiet(1, 0),
+                0: quiesced_report(0, 0, run=run_state(0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),))),
+                1: quiesced_report(1, 0),
             },
         ),
         Reason.RUN_HAS_CHECKPOINTS,
@@ -283,14 +304,14 @@ CASES: tuple[Case, ...] = (
             job(NEW_STATUS),
             PODS,
             {
-                0: quiet(
+                0: quiesced_report(
                     0,
                     0,
                     run=run_state(
                         0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),), compatibility_key="other"
                     ),
                 ),
-                1: quiet(1, 0),
+                1: quiesced_report(1, 0),
             },
         ),
         Reason.CHECKPOINT_INCOMPATIBLE,
@@ -302,8 +323,8 @@ CASES: tuple[Case, ...] = (
             job(NUMBERED),
             PODS,
             {
-                0: quiet(0, 1),
-                1: quiet(
+                0: quiesced_report(0, 1),
+                1: quiesced_report(
                     1,
                     1,
                     preflight=Preflight(
@@ -317,25 +338,33 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "preflight is still running",
-        world(job(NUMBERED), PODS, {0: quiet(0, 1), 1: quiet(1, 1, preflight=None)}),
+        world(job(NUMBERED), PODS, {0: quiesced_report(0, 1), 1: quiesced_report(1, 1, preflight=None)}),
         Reason.QUIESCING,
         runs(),
     ),
     Case(
         "ranks do not start before the run is claimed",
-        world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, claimed_attempt=0)), 1: quiet(1, 1)}),
+        world(
+            job(NUMBERED),
+            PODS,
+            {0: quiesced_report(0, 1, run=run_state(1, claimed_attempt=0)), 1: quiesced_report(1, 1)},
+        ),
         Reason.SELECTING_CHECKPOINT,
         runs(),
     ),
     Case(
         "ranks do not start with an outdated scan of the run",
-        world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, scanned_attempt=0)), 1: quiet(1, 1)}),
+        world(
+            job(NUMBERED),
+            PODS,
+            {0: quiesced_report(0, 1, run=run_state(1, scanned_attempt=0)), 1: quiesced_report(1, 1)},
+        ),
         Reason.SELECTING_CHECKPOINT,
         runs(),
     ),
     Case(
         "a new run starts at step 0",
-        world(job(NUMBERED), PODS, {0: quiet(0, 1), 1: quiet(1, 1)}),
+        world(job(NUMBERED), PODS, {0: quiesced_report(0, 1), 1: quiesced_report(1, 1)}),
         Reason.FIRST_START,
         all_of(from_zero, runs(0, 1), attempt(1, True, State.STARTING), lambda p: p.urgent),
     ),
@@ -355,14 +384,21 @@ CASES: tuple[Case, ...] = (
                 )
             ),
             PODS,
-            {0: quiet(0, 4, run=run_state(4, manifests=(checkpoint(16, 3), checkpoint(8, 1)))), 1: quiet(1, 4)},
+            {
+                0: quiesced_report(0, 4, run=run_state(4, manifests=(checkpoint(16, 3), checkpoint(8, 1)))),
+                1: quiesced_report(1, 4),
+            },
         ),
         Reason.RESTORING,
         restores(16, 3, "s3", "s3"),
     ),
     Case(
         "a custom script starts without checkpoint storage",
-        world(job(NUMBERED, command=["python", "x.py"]), PODS, {0: quiet(0, 1, run=None), 1: quiet(1, 1)}),
+        world(
+            job(NUMBERED, command=["python", "x.py"]),
+            PODS,
+            {0: quiesced_report(0, 1, run=None), 1: quiesced_report(1, 1)},
+        ),
         Reason.SCRIPT_STARTED,
         all_of(from_zero, runs(0, 1), lambda p: p.status.step is None),
     ),
@@ -375,7 +411,10 @@ CASES: tuple[Case, ...] = (
                 checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "9Mi"}},
             ),
             PODS,
-            {0: quiet(0, 2, local_checkpoints=(checkpoint(20),)), 1: quiet(1, 2, local_checkpoints=(checkpoint(20),))},
+            {
+                0: quiesced_report(0, 2, local_checkpoints=(checkpoint(20),)),
+                1: quiesced_report(1, 2, local_checkpoints=(checkpoint(20),)),
+            },
         ),
         Reason.RESTORING,
         restores(20, 1, "memory", "memory"),
@@ -402,8 +441,10 @@ CASES: tuple[Case, ...] = (
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
             PODS,
             {
-                0: quiet(0, 2, local_checkpoints=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))),
-                1: quiet(1, 2),
+                0: quiesced_report(
+                    0, 2, local_checkpoints=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))
+                ),
+                1: quiesced_report(1, 2),
             },
         ),
         Reason.RESTORING,
@@ -415,8 +456,10 @@ CASES: tuple[Case, ...] = (
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
             PODS,
             {
-                0: quiet(0, 2, local_checkpoints=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))),
-                1: quiet(1, 2, local_checkpoints=(checkpoint(20),)),
+                0: quiesced_report(
+                    0, 2, local_checkpoints=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))
+                ),
+                1: quiesced_report(1, 2, local_checkpoints=(checkpoint(20),)),
             },
         ),
         Reason.RESTORING,

@@ -3,7 +3,18 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import LogObservation
 from ciuic_operator.core.model import World
-from tests.support.builders import PODS, State, job, pod, quiet, replace, restarting, status, trains, world
+from tests.support.builders import (
+    PODS,
+    State,
+    job,
+    pod,
+    quiesced_report,
+    replace,
+    restarting,
+    status,
+    training_report,
+    world,
+)
 from tests.unit.operator.planner_cases.fixtures import (
     COLLECTED,
     HEALTHY,
@@ -48,7 +59,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "pods of another installation are replaced at the next restart",
-        world(job(restarting()), (pod(0, server_identity="wss://there#1"), pod(1)), {1: quiet(1, 2)}),
+        world(job(restarting()), (pod(0, server_identity="wss://there#1"), pod(1)), {1: quiesced_report(1, 2)}),
         Reason.CREATING_PODS,
         deletes("tiny-0-0"),
     ),
@@ -299,14 +310,17 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a manual restart without the watchdog",
-        request_restart(world(job(status(), watchdog=False), PODS, {0: trains(0), 1: trains(1)}), "again"),
+        request_restart(
+            world(job(status(), watchdog=False), PODS, {0: training_report(0), 1: training_report(1)}), "again"
+        ),
         Reason.RESTART_REQUESTED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "a restart request is handled only once",
         request_restart(
-            world(job(status(handled_restart_request="again")), PODS, {0: trains(0), 1: trains(1)}), "again"
+            world(job(status(handled_restart_request="again")), PODS, {0: training_report(0), 1: training_report(1)}),
+            "again",
         ),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
