@@ -7,7 +7,10 @@ from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.alerts.model import Alert, Message
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
-HOSTILE_TEXT = 'boom <@all> <!channel> [click](http://evil) ![](http://evil/x.png) `rm` **b** & <at user_id="all"></at>\n# head\u202e'
+HOSTILE_TEXT = (
+    "boom <@all> <!channel> [click](http://evil) ![](http://evil/x.png) `rm` **b**"
+    ' & <at user_id="all"></at>\n# head\u202e'
+)
 
 RESTARTING = Alert(
     kind=AlertKind.RESTARTING,
