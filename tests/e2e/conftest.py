@@ -115,7 +115,7 @@ def namespace(kubectl: Command) -> Iterator[str]:
 
 
 @pytest.fixture
-def lives(namespace: str) -> Iterator[PodTransitions]:
+def pod_transitions(namespace: str) -> Iterator[PodTransitions]:
     """Record the state transitions of the pods in the test's namespace."""
     with record_pod_transitions(namespace) as result:
         yield result

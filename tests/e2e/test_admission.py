@@ -19,7 +19,7 @@ from tests.support.cluster.cleanup import fresh_namespace
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("policies_in_force")]
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("policies_active")]
 
 Json = dict[str, Any]
 LABEL = "ciuic.io/checkpoint-path"
@@ -214,7 +214,7 @@ ACCEPTED: dict[str, Json] = {
 
 
 @pytest.fixture(scope="module")
-def policies_in_force(operator: Operator, kubectl: Command) -> None:
+def policies_active(operator: Operator, kubectl: Command) -> None:
     """The API server reads new policies within some seconds of their creation."""
     _wait_for_policies(kubectl)
 
@@ -236,12 +236,12 @@ def _dry_run(kubectl: Command, namespace: str, body: Json) -> subprocess.Complet
 
 @pytest.mark.parametrize("case", REFUSED)
 def test_invalid_job_is_rejected(kubectl: Command, case: str) -> None:
-    body, sentence = REFUSED[case]
+    body, message = REFUSED[case]
     result = _dry_run(kubectl, "default", body)
     assert result.returncode != 0, f"accepted: {result.stdout}"
     # Kubernetes 1.34 and older report the field's type instead of its value.
-    older_wording = sentence.replace("Invalid value: -1", 'Invalid value: "integer"')
-    assert sentence in result.stderr or older_wording in result.stderr
+    older_wording = message.replace("Invalid value: -1", 'Invalid value: "integer"')
+    assert message in result.stderr or older_wording in result.stderr
 
 
 @pytest.mark.parametrize("case", ACCEPTED)
@@ -307,7 +307,7 @@ MUTABLE = {
 
 
 @pytest.fixture(scope="module")
-def existing(policies_in_force: None, kubectl: Command) -> Iterator[str]:
+def existing(policies_active: None, kubectl: Command) -> Iterator[str]:
     """Yield a namespace that contains one suspended job."""
     name = fresh_namespace(kubectl)
     kubectl("-n", name, "create", "-f", "-", stdin=FULL)
@@ -369,7 +369,7 @@ def test_mutable_field_can_be_edited(kubectl: Command, existing: str, dotted: st
 
 
 @pytest.fixture(scope="class")
-def operator_away(operator: Operator, kubectl: Command) -> Iterator[None]:
+def operator_stopped(operator: Operator, kubectl: Command) -> Iterator[None]:
     """Stop the operator so that tests can set a job's state. Later tests need its webhook again."""
     operator.scale(0)
     yield
@@ -380,7 +380,7 @@ def operator_away(operator: Operator, kubectl: Command) -> Iterator[None]:
 class TestWithoutOperator:
     @pytest.mark.parametrize("dotted", WHILE_SUSPENDED)
     def test_field_can_be_edited_only_while_suspended(
-        self, kubectl: Command, namespace: str, operator_away: None, dotted: str
+        self, kubectl: Command, namespace: str, operator_stopped: None, dotted: str
     ) -> None:
         kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
         _set_state(kubectl, namespace, "Running")
@@ -479,7 +479,7 @@ def test_submit_prints_concise_validation_errors(deepseek: Command, namespace: s
     article = labeled("s3://my-bucket/deepseek-ckpts")
     assert "deepseekjob bad-input created" in submit(article).stdout
     assert "deepseekjob bad-input applied" in submit(article).stdout
-    for spec, sentence in (
+    for spec, message in (
         ({"checkpoint": None, "nodes": -1}, "spec.nodes is -1: nodes must be from 1 to 4096"),
         ({"checkpoint": None, "nodes": 3}, "nodes cannot be changed; delete the job and apply it again"),
         (
@@ -489,5 +489,5 @@ def test_submit_prints_concise_validation_errors(deepseek: Command, namespace: s
     ):
         refused = submit(labeled("s3://my-bucket/deepseek-ckpts", job(**spec)))
         assert refused.returncode == 1
-        assert sentence in refused.stderr
+        assert message in refused.stderr
         assert refused.stderr.count("error: ") == 1 and "admissionregistration" not in refused.stderr

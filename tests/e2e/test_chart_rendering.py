@@ -143,7 +143,7 @@ def test_receiver_secrets_are_mounted_as_files() -> None:
 
 
 @pytest.mark.parametrize(
-    ("release", "setting", "sentence"),
+    ("release", "setting", "message"),
     [
         (
             "deepseekjob",
@@ -163,9 +163,9 @@ def test_receiver_secrets_are_mounted_as_files() -> None:
         ("deepseekjob", "podLabels=null,serviceAccount=null,image.repository=registry.corp:5000/ml/operator", ""),
     ],
 )
-def test_unusable_values_are_rejected(release: str, setting: str, sentence: str) -> None:
+def test_unusable_values_are_rejected(release: str, setting: str, message: str) -> None:
     result = helm("template", release, str(CHART), "--set", *setting.split())
-    assert (result.returncode != 0) == bool(sentence) and sentence in result.stderr, result.stderr
+    assert (result.returncode != 0) == bool(message) and message in result.stderr, result.stderr
 
 
 def test_receiver_namespaces_reach_the_operator() -> None:

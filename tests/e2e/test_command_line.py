@@ -63,27 +63,27 @@ def test_manual_restart_keeps_pods(apply: Apply, deepseek: Command, namespace: s
 
 
 def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, namespace: str, run_name: str) -> None:
-    body = counting("hurt", run_name, steps=100_000)
+    body = counting("target", run_name, steps=100_000)
     body["spec"]["podTemplate"]["spec"]["containers"][0]["resources"] = {"limits": {"memory": "1Gi"}}
     job = apply(body)
     job.wait_state("Running")
     uids = job.uids()
-    deepseek("chaos", "disk", "hurt", "--rank", "1", "-n", namespace)
+    deepseek("chaos", "disk", "target", "--rank", "1", "-n", namespace)
     status = job.wait("the condition is set", lambda status: _has_condition(status, "ResourcePressure"))
     (short,) = (item["message"] for item in status["conditions"] if item["type"] == "ResourcePressure")
     assert short.endswith(" MiB of 64 MiB left in /dev/shm; raise memory.shm") and job.pod_name(1) in short
-    output = deepseek("chaos", "memory", "hurt", "--rank", "1", "-n", namespace).stdout
+    output = deepseek("chaos", "memory", "target", "--rank", "1", "-n", namespace).stdout
     assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))
     assert (status["lastFailure"]["reason"], status["lastFailure"]["rank"]) == ("RankKilled", 1)
     assert "out of memory at the container's limit of 1.0 GiB" in status["lastFailure"]["message"]
     assert job.uids() == uids
-    deepseek("chaos", "evict-pod", "hurt", "-n", namespace)
+    deepseek("chaos", "evict-pod", "target", "-n", namespace)
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 3))
     assert status["restarts"] == restarts(software=1, disruption=1)
     assert status["lastFailure"]["reason"] == "PodEvicted" and job.uids()[1] == uids[1]
-    refused = deepseek("chaos", "kill", "hurt", "--rank", "2", "-n", namespace, check=False)
-    assert refused.stderr == "error: hurt has no rank 2; its ranks are 0 to 1\n"
+    refused = deepseek("chaos", "kill", "target", "--rank", "2", "-n", namespace, check=False)
+    assert refused.stderr == "error: target has no rank 2; its ranks are 0 to 1\n"
 
 
 def _is_running_attempt(attempt: int, status: dict[str, Any]) -> bool:

@@ -92,7 +92,7 @@ def test_node_is_excluded_after_two_failures(second_node: str, apply: Apply, kub
 
 
 def test_a_lost_node_costs_one_restart(
-    second_node: str, apply: Apply, kubectl: Command, namespace: str, run_name: str, lives: PodTransitions
+    second_node: str, apply: Apply, kubectl: Command, namespace: str, run_name: str, pod_transitions: PodTransitions
 ) -> None:
     spread = {"spec": {"affinity": SPREAD}}
     job = apply(counting("spread", run_name, image=IMAGE, command=["sh", "-c", IDLING_SCRIPT], podTemplate=spread))
@@ -110,7 +110,9 @@ def test_a_lost_node_costs_one_restart(
     assert nodes_of(job) == {lost: "node1", stays: "node1"} and after[stays] == uids[stays]
     wait_until("the second Training event", lambda: [reason for reason, _ in job.events()].count("Training") == 2)
     assert_matches_trace(
-        "lost", job.events(), lives if lost == 1 else {SWAPPED_SLOTS[pod]: history for pod, history in lives.items()}
+        "lost",
+        job.events(),
+        pod_transitions if lost == 1 else {SWAPPED_SLOTS[pod]: history for pod, history in pod_transitions.items()},
     )
     localcluster("start", second_node)
     wait_until("the lost node's pod has ended", lambda: uids[lost] not in _all_uids(kubectl, namespace))

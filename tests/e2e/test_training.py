@@ -44,7 +44,7 @@ def pause_after_training_event(job: TrainingJob, step: int, slot: int = 0, attem
 
 
 def test_killed_rank_resumes_from_memory(
-    uninterrupted: Reference, apply: Apply, run_name: str, lives: PodTransitions
+    uninterrupted: Reference, apply: Apply, run_name: str, pod_transitions: PodTransitions
 ) -> None:
     job = apply(tiny("tiny", run_name))
     at = pause_after_training_event(job, 12)
@@ -59,12 +59,12 @@ def test_killed_rank_resumes_from_memory(
     assert status["lastFailure"]["rank"] == 1 and "recoveredSeconds" in status["lastFailure"]
     assert 0 < float(status["progress"]["ettr"]) < 1, "recovery time lowers the ETTR"
     assert any(reason == "Restoring" and "from memory" in note for reason, note in job.events()), job.events()
-    assert_matches_trace("killed", job.all_events(), lives)
+    assert_matches_trace("killed", job.all_events(), pod_transitions)
     assert_same_losses(job, uninterrupted.run)
 
 
 def test_a_deleted_pod_is_replaced(
-    uninterrupted: Reference, apply: Apply, run_name: str, lives: PodTransitions
+    uninterrupted: Reference, apply: Apply, run_name: str, pod_transitions: PodTransitions
 ) -> None:
     job = apply(tiny("tiny", run_name))
     at = pause_after_training_event(job, 12)
@@ -80,7 +80,7 @@ def test_a_deleted_pod_is_replaced(
     after = job.uids()
     assert after[0] == before[0] and after[1] != before[1]
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
-    assert_matches_trace("deleted", job.all_events(), lives)
+    assert_matches_trace("deleted", job.all_events(), pod_transitions)
     assert_same_losses(job, uninterrupted.run)
 
 
@@ -107,7 +107,7 @@ def test_hung_rank_is_identified_and_restarted(
     s3: S3,
     deepseek: Command,
     namespace: str,
-    lives: PodTransitions,
+    pod_transitions: PodTransitions,
 ) -> None:
     job = apply(tiny("tiny", run_name))
     at = pause_after_training_event(job, 12, slot=1)
@@ -128,12 +128,12 @@ def test_hung_rank_is_identified_and_restarted(
     kept = deepseek("diagnostics", "tiny", "-n", namespace).stdout
     assert "2 ranks from 2 pods" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
     assert job.uids() == before
-    assert_matches_trace("hung", job.all_events(), lives)
+    assert_matches_trace("hung", job.all_events(), pod_transitions)
     assert_same_losses(job, uninterrupted.run)
 
 
 def test_operator_restarts_do_not_affect_training(
-    uninterrupted: Reference, apply: Apply, run_name: str, operator: Operator, lives: PodTransitions
+    uninterrupted: Reference, apply: Apply, run_name: str, operator: Operator, pod_transitions: PodTransitions
 ) -> None:
     job = apply(tiny("tiny", run_name))
     pause_after_training_event(job, 5)
@@ -144,12 +144,12 @@ def test_operator_restarts_do_not_affect_training(
     job.resume_ranks()
     status = job.wait_state("Complete")
     assert job.uids() == before and status["attempt"] == 1 and status["restarts"]["total"] == 0
-    assert_matches_trace("nothing", job.all_events(), lives)
+    assert_matches_trace("nothing", job.all_events(), pod_transitions)
     assert_same_losses(job, uninterrupted.run)
 
 
 def test_suspend_and_resume(
-    apply: Apply, deepseek: Command, namespace: str, run_name: str, s3: S3, lives: PodTransitions
+    apply: Apply, deepseek: Command, namespace: str, run_name: str, s3: S3, pod_transitions: PodTransitions
 ) -> None:
     job = apply(tiny("tiny", run_name))
     pause_after_training_event(job, 12)
@@ -168,7 +168,7 @@ def test_suspend_and_resume(
     assert status["attempt"] == 2 and status["restarts"]["total"] == 0
     losses = {step: loss for (attempt, step), loss in job.run().losses.items() if attempt == 2}
     assert min(losses) == stopped_at + 1, "training resumes at the next step"
-    assert_matches_trace("suspended", job.all_events(), lives)
+    assert_matches_trace("suspended", job.all_events(), pod_transitions)
 
 
 def test_job_without_watchdog_fails_with_a_remedy(apply: Apply, run_name: str) -> None:

@@ -112,8 +112,8 @@ def test_graceful_pod_deletion_loses_no_steps() -> None:
     run_to_completion(cluster)
 
 
-@pytest.mark.parametrize("why", ["the job is suspended", "the node is terminating"])
-def test_drain_between_attempts_uploads_snapshots(why: str) -> None:
+@pytest.mark.parametrize("cause", ["the job is suspended", "the node is terminating"])
+def test_drain_between_attempts_uploads_snapshots(cause: str) -> None:
     """S3 starts empty, and no rank is running to write a final checkpoint."""
     cluster = start_cluster(persist_every=NEVER)
     cluster.upload_seconds, cluster.spare_nodes = (0.5, 1.5), 1
@@ -122,7 +122,7 @@ def test_drain_between_attempts_uploads_snapshots(why: str) -> None:
     wait_until(cluster, lambda: cluster.status.attempt == 2)
     assert len(starts(cluster)) == 1
     before = slot(cluster, 1).uid
-    if why == "the job is suspended":
+    if cause == "the job is suspended":
         cluster.suspended = True
         wait_until(cluster, lambda: cluster.status.state is State.SUSPENDED)
         cluster.suspended = False
@@ -135,8 +135,8 @@ def test_drain_between_attempts_uploads_snapshots(why: str) -> None:
 
 
 @pytest.mark.parametrize("moment", ["after-persist", "after-act"])
-@pytest.mark.parametrize("of", ["the attempt's number", "the pod's number", "the rank start"])
-def test_operator_crash_around_status_write_repeats_nothing(moment: str, of: str) -> None:
+@pytest.mark.parametrize("write", ["the attempt's number", "the pod's number", "the rank start"])
+def test_operator_crash_around_status_write_repeats_nothing(moment: str, write: str) -> None:
     """The operator crashes at each critical write, which random scenarios rarely hit."""
     cluster = start_cluster()
     wait_until(cluster, lambda: has_reached_step(cluster, 10))
@@ -146,11 +146,11 @@ def test_operator_crash_around_status_write_repeats_nothing(moment: str, of: str
         "the pod's number": lambda: cluster.status.attempt == 2,
         "the rank start": lambda: cluster.status.attempt == 2 and cluster.status.next_incarnation == 3,
     }
-    wait_until(cluster, status[of])
+    wait_until(cluster, status[write])
     cluster.crash_next = moment
     wait_until(cluster, lambda: cluster.operator is None)
     assert cluster.status.attempt == 2
-    assert cluster.status.ranks_started == (of == "the rank start")
+    assert cluster.status.ranks_started == (write == "the rank start")
     run_to_completion(cluster)
     assert [attempt for attempt, _ in starts(cluster)] == [1, 2]
     assert cluster.status.restarts.total == 1

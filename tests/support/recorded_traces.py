@@ -19,19 +19,19 @@ PodTransitions = dict[str, list[tuple[str, float]]]
 """Maps "slot-incarnation" to the pod's states, each with the time in seconds at which it was observed."""
 
 
-def assert_matches_trace(name: str, events: Iterable[tuple[str, str]], lives: PodTransitions) -> None:
+def assert_matches_trace(name: str, events: Iterable[tuple[str, str]], transitions: PodTransitions) -> None:
     """Assert that events and pod states match a recorded trace. Durations are recorded but not compared."""
     reasons = [str(reason) for reason, message in events if not message.startswith(AT_ANY_TIME)]
     if os.environ.get("GOLDEN") == "write":
         durations = {
             pod: [(state, round(at - before, 2)) for (_, before), (state, at) in pairwise(history)]
-            for pod, history in lives.items()
+            for pod, history in transitions.items()
         }
         text = json.dumps({"events": reasons, "pods": durations}, indent=1)
         (FOLDER / f"{name}.json").write_text(text + "\n")
     expected = load_trace(name)
     assert reasons == expected["events"]
-    assert {pod: [state for state, _ in history[1:]] for pod, history in lives.items()} == {
+    assert {pod: [state for state, _ in history[1:]] for pod, history in transitions.items()} == {
         pod: [state for state, _ in history] for pod, history in expected["pods"].items()
     }
 

@@ -78,8 +78,8 @@ class TrainingLoop:
             while "loss" not in (message := self._receive(rank, pipe)):
                 self.stage, self.local_parameters, self.total_parameters = (
                     message["stage"],
-                    message["held"],
-                    message["whole"],
+                    message["local"],
+                    message["total"],
                 )
             losses.append(message["loss"])
         self.losses.append(statistics.mean(losses))

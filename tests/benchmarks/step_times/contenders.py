@@ -61,7 +61,7 @@ class StepBarrier:
         """Send the ZeRO stage and parameter counts to the driver, which verifies the partitioning."""
         parameters = list(engine.module.parameters())
         held, whole = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
-        self._driver.send({"stage": engine.zero_optimization_stage(), "held": held, "whole": whole})
+        self._driver.send({"stage": engine.zero_optimization_stage(), "local": held, "total": whole})
 
     def wait(self, loss: float) -> None:
         self._driver.send({"loss": loss})

@@ -16,7 +16,7 @@ from tests.support.recorded_traces import PodTransitions
 @contextmanager
 def record_pod_transitions(namespace: str) -> Iterator[PodTransitions]:
     """Record the state transitions of every pod created in the namespace while the context is active."""
-    lives: PodTransitions = {}
+    transitions: PodTransitions = {}
     get = [str(CACHE / "bin/current/kubectl"), "get", "--raw"]
     path = f"/api/v1/namespaces/{namespace}/pods"
     environment = os.environ | {"KUBECONFIG": str(kubeconfig())}
@@ -29,21 +29,21 @@ def record_pod_transitions(namespace: str) -> Iterator[PodTransitions]:
         def follow() -> None:
             assert watching.stdout is not None
             for line in watching.stdout:
-                _record_event(lives, json.loads(line), time.monotonic())
+                _record_event(transitions, json.loads(line), time.monotonic())
 
         following = threading.Thread(target=follow)
         try:
             following.start()
-            yield lives
+            yield transitions
         finally:
             watching.kill()
             if following.is_alive():
                 following.join()
 
 
-def _record_event(lives: PodTransitions, event: dict[str, Any], now: float) -> None:
+def _record_event(transitions: PodTransitions, event: dict[str, Any], now: float) -> None:
     labels, state = event["object"]["metadata"].get("labels", {}), _state(event)
-    history = lives.setdefault(f"{labels.get('ciuic.io/slot')}-{labels.get('ciuic.io/incarnation')}", [])
+    history = transitions.setdefault(f"{labels.get('ciuic.io/slot')}-{labels.get('ciuic.io/incarnation')}", [])
     if state and (not history or history[-1][0] != state):
         history.append((state, now))
 

@@ -9,7 +9,7 @@ from tests.benchmarks.fault_matrix.report import Injection, Record, table
 KILLED: dict[str, Any] = {
     "failure": "kill",
     "reason": "RankKilled",
-    "hurt": 1,
+    "target": 1,
     "blamed": 1,
     "detected": 0.03,
     "running": 2.4,
@@ -62,6 +62,6 @@ def test_next_step_target_applies_to_killed_ranks() -> None:
 
 
 def test_restart_during_outage_misses_target() -> None:
-    outage = {"failure": "api-server", "reason": "", "hurt": None, "blamed": None, "tier": ""}
+    outage = {"failure": "api-server", "reason": "", "target": None, "blamed": None, "tier": ""}
     assert (row := cells(**outage))["action"] == "nothing restarted" and row["target"] == "met"
     assert (row := cells(**outage, wrong=1))["action"] == "restarted" and row["target"] == "missed: no wrong action"
