@@ -32,7 +32,7 @@ from ciuic_trainer.agent.operator_client import OperatorClient
 from localcluster import binaries, go_build, locking
 from localcluster.layout import Layout
 from tests.benchmarks.bench import kubectl
-from tests.benchmarks.comparison.peers import download_source
+from tests.benchmarks.comparison.baselines import download_source
 from tests.benchmarks.fault_matrix.__main__ import install
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit

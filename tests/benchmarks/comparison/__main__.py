@@ -19,7 +19,7 @@ from rich.progress import Progress
 from localcluster import binaries
 from localcluster.layout import Layout
 from tests.benchmarks.bench import kubectl
-from tests.benchmarks.comparison import peers
+from tests.benchmarks.comparison import baselines
 from tests.benchmarks.fault_matrix import __main__
 from tests.support import ROOT
 from tests.support.benchmark_report import describe_machine, get_commit
@@ -169,7 +169,7 @@ def main() -> None:
             "`python3 deploy/localcluster down --purge` and then `DEEPSEEKJOB_KUBERNETES=newest make demo`."
         )
     __main__.install()
-    peers.install()
+    baselines.install()
     namespace = f"comparison-{uuid.uuid4().hex[:8]}"
     kubectl("create", "namespace", namespace)
     kubectl("create", "configmap", "baseline", "-n", namespace, f"--from-file={HERE / 'train.py'}")
@@ -189,7 +189,7 @@ def main() -> None:
                     TABLE.write_text(report(results))
     finally:
         kubectl("delete", "namespace", namespace, "--wait=false", check=False)
-        peers.remove()
+        baselines.remove()
         shutil.rmtree(SHARED, ignore_errors=True)
     if is_whole:
         print(TABLE.read_text())

@@ -137,7 +137,7 @@ def measure(directory: Path) -> str:
     os.environ |= {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
     os.environ["LOCAL_SIZE"] = str(RANKS)  # DeepSpeed would look for numactl in every step
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.benchmarks.step_times.contenders"])
+    context.set_forkserver_preload(["tests.benchmarks.step_times.loops"])
     preparing = context.Process(target=call, args=("prepare", directory / TRAINING))
     preparing.start()
     preparing.join()

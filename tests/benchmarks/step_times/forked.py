@@ -6,4 +6,4 @@ from typing import Any
 
 def call(function: str, *arguments: Any) -> None:
     """Call a function of the preloaded training loop module by name."""
-    getattr(importlib.import_module("tests.benchmarks.step_times.contenders"), function)(*arguments)
+    getattr(importlib.import_module("tests.benchmarks.step_times.loops"), function)(*arguments)

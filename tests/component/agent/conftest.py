@@ -10,7 +10,7 @@ import pytest
 
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from tests.support.builders import agent_config
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, RANK_SCRIPT, AgentProcess
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.runs import new_run

@@ -15,7 +15,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
 from ciuic_operator.planner.checkpoints.selection import Selection, Verdict, select_checkpoint
 from tests.component.agent.conftest import NewAgent
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, attempt_link, quiesce_directive, rank_command, start_directive
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually

@@ -16,7 +16,7 @@ from ciuic_trainer.checkpointing.shard_format import parse_shard
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support import ROOT, WORKLOADS
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, attempt_link, start_directive
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually

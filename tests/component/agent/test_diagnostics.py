@@ -24,7 +24,7 @@ from ciuic_trainer.agent.diagnostics.recorder import MAX_LOCAL_FILES, Diagnostic
 from ciuic_trainer.agent.ranks.group import RankInfo
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, start_ranks
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command, start_directive
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually

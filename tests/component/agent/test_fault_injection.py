@@ -16,7 +16,7 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_diagnostics import get_innermost_function, request_diagnostics
 from tests.component.agent.test_hangs import SCRIPT
 from tests.component.agent.test_ranks import has_exited, quiesce, start_ranks
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, rank_command, start_directive
 from tests.support.waiting import eventually
 

@@ -10,7 +10,7 @@ import pytest
 from ciuic_api.wire.messages import AgentState
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import get_process_name, rank_command
 from tests.support.waiting import eventually
 

@@ -9,7 +9,7 @@ from ciuic_api.wire.messages import GpuFault, Report
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce, start_ranks
 from tests.support import FAKES, c_library
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command
 from tests.support.waiting import eventually
 

@@ -21,7 +21,7 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_diagnostics import request_diagnostics
 from tests.component.agent.test_ranks import quiesce
 from tests.support import FAKES, WORKLOADS, c_library
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tests.support.recorded_hangs import FOLDER, Hang
 

@@ -11,7 +11,7 @@ from ciuic_trainer.agent.log_upload import LogUploader
 from ciuic_trainer.storage.s3 import Store
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually, until

@@ -9,7 +9,7 @@ from ciuic_api.wire.messages import Directive
 from ciuic_trainer.agent import operator_client
 from ciuic_trainer.agent.operator_client import OperatorClient
 from tests.support.builders import agent_config, training_report
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import eventually
 

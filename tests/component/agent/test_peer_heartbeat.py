@@ -5,7 +5,7 @@ import signal
 
 from ciuic_api.wire.messages import Listener, Peer, Report
 from tests.component.agent.conftest import NewAgent
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, quiesce_directive
 
 

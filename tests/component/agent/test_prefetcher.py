@@ -18,7 +18,7 @@ from ciuic_trainer.ipc import data_requests
 from ciuic_trainer.ipc.data_requests import DataFile
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command
 from tests.support.processes.s3_server import S3Server
 from tests.support.processes.volumes import small_volume

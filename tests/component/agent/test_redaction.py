@@ -8,7 +8,7 @@ from ciuic_trainer.agent.ranks.exit_cause import LINE_CHARACTERS
 from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tests.support.waiting import eventually
 

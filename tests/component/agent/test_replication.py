@@ -20,7 +20,7 @@ from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 

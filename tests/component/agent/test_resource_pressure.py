@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.component.agent.conftest import NewAgent
-from tests.support.fakes.hub import FakeAgentServer
+from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.volumes import small_volume
 
 SIZE_BYTES = 8 * 2**20
