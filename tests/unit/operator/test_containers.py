@@ -128,7 +128,7 @@ def test_pod_rejected_by_its_node_is_recreated_with_backoff(behind_seconds: floa
         "a device plugin that starts late costs seconds"
     )
     assert reasons == {Reason.CREATING_PODS, Reason.POD_FAILED}
-    assert "node node1 did not take pod tiny-1-" in plan.message and "Topology locality" in plan.message
+    assert "Node node1 rejected pod tiny-1-" in plan.message and "Topology locality" in plan.message
 
 
 @pytest.mark.parametrize("refuses", [False, True])
@@ -152,7 +152,7 @@ def test_only_the_first_node_that_fails_to_start_a_pod_is_excluded(refuses: bool
 
     left = plan_on_node(pending, "bad")
     assert [(item.node, item.required) for item in left.status.excluded_nodes] == [("bad", False)]
-    assert "it is tried on another node" in left.message and deletes("tiny-1-2")(left), (
+    assert "Retrying on another node" in left.message and deletes("tiny-1-2")(left), (
         "other pods may still run on that node"
     )
     again = plan_on_node(left.status, "other")

@@ -126,7 +126,9 @@ def test_stall_with_a_failed_gpu_excludes_the_node_immediately() -> None:
     plan = plan_after_diagnostics(training_report(0), report_with_fault(UNCONTAINED, 31.0), free=("node2",))
     assert (plan.reason, plan.status.attempt) == (Reason.GPU_FAULT, 2)
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
-    assert plan.message.endswith("(slot 1, pod tiny-1-1, node node1); its pods go to another node")
+    assert plan.message.endswith(
+        "(slot 1, pod tiny-1-1, node node1). The pods on node node1 are moving to another node."
+    )
 
 
 def test_custom_script_is_stalled_only_if_no_rank_logs() -> None:
@@ -163,8 +165,8 @@ def test_ranks_do_not_start_on_a_failed_gpu() -> None:
     waits = plan_for(reports[0], broken, target=job(restarting()))
     assert (waits.reason, waits.status.state, waits.status.ranks_started) == (Reason.GPU_FAULT, State.RESTARTING, False)
     assert waits.message == (
-        "GPU 3 has failed: the driver requests recovery; reset the GPU (nvidia-smi -r) (slot 1, pod tiny-1-1, node node1); no other node"
-        " is free: the job goes on by itself when the GPU is well, or one is"
+        "GPU 3 has failed: the driver requests recovery; reset the GPU (nvidia-smi -r) (slot 1, pod tiny-1-1, node node1)."
+        " No other node is free. The job resumes automatically when the GPU recovers or a node becomes available."
     )
     waiting = job(waits.status)
     leaves = plan_for(reports[0], broken, target=waiting, free=("node2",))

@@ -206,8 +206,8 @@ def test_lost_pod_ends_the_attempt_before_it_is_replaced() -> None:
     plan = planner.plan(subject)
     assert (plan.reason, plan.status.attempt, plan.status.ranks_started) == (Reason.POD_LOST, 2, False)
     assert plan.message == (
-        "pod tiny-1-1 (slot 1, node node1) was heard neither by the operator nor by its neighbours for 11 s;"
-        " the new one goes to another node"
+        "Pod tiny-1-1 (slot 1, node node1) has sent no heartbeat to the operator or to its peers for 11 s."
+        " The replacement pod will run on another node."
     )
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
     assert plan.status.restarts.disruption == 1 and plan.status.budget is None

@@ -49,8 +49,8 @@ def test_sustained_straggler_is_reported_once() -> None:
     assert scenario.warning == ""
     plan = scenario.at(SUSTAINED_SECONDS, normal, slow)
     assert scenario.warning.startswith(
-        "rank 3 (slot 1, pod tiny-1-1, node node1) takes 1.8 times as long to compute as the other ranks and slows down the job;"
-        " its node has 2.3 runnable processes per CPU; nothing is restarted for it"
+        "Rank 3 (slot 1, pod tiny-1-1, node node1) takes 1.8 times as long to compute as the other ranks and slows down the job;"
+        " its node has 2.3 runnable processes per CPU. Stragglers are not replaced automatically"
     )
     assert [action.reason for action in plan.actions if isinstance(action, EmitEvent)] == [Reason.SLOW_RANK]
     assert scenario.at(SUSTAINED_SECONDS + 60, normal, make_report(1, 0.10, 0.25)).actions == ()
@@ -84,14 +84,14 @@ def test_straggler_does_not_alternate_between_equally_slow_ranks() -> None:
         more = 0.02 if seconds // 10 % 2 else 0.0
         scenario.at(seconds, make_report(0, 1.0, 1.0, 1.0, 1.0), make_report(1, 1.0, 1.0, 1.6 + more, 1.61))
         names.add(scenario.warning[:7])
-    assert names == {"", "rank 7 "}
+    assert names == {"", "Rank 7 "}
 
 
 def test_much_slower_rank_replaces_the_straggler() -> None:
     scenario = Scenario()
     for seconds in range(0, 300, 10):
         scenario.at(seconds, make_report(0, 1.0, 1.0), make_report(1, 1.4, 1.0 if seconds < 100 else 4.0))
-    assert scenario.warning.startswith("rank 3 ")
+    assert scenario.warning.startswith("Rank 3 ")
 
 
 def test_alternating_slow_ranks_are_not_reported() -> None:

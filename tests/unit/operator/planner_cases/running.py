@@ -390,7 +390,7 @@ CASES: tuple[Case, ...] = (
         "exit code 0 before the last step is a failure",
         world(job(status()), PODS, {0: exited_report(0, 0), 1: exited_report(1, 0)}),
         Reason.RANK_STOPPED,
-        all_of(attempt(2, False, State.RESTARTING), message_contains("before its last step")),
+        all_of(attempt(2, False, State.RESTARTING), message_contains("exited early")),
     ),
     Case(
         "a checkpoint that cannot be restored",
