@@ -285,4 +285,4 @@ def test_unreadable_rank_is_a_suspect_only_if_blocked_in_the_kernel() -> None:
 
 
 def test_download_module_exists_in_the_trainer() -> None:
-    assert "def wait(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()
+    assert "def wait_for_download(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()
