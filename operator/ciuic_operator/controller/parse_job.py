@@ -200,9 +200,8 @@ def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...],
     if len(valid) == len(nodes):
         return nodes, None
     invalid = next((name for name in nodes if name not in valid), "")
-    if len(nodes) <= MAX_EXCLUDED_NODES:
-        detail = f"contains the invalid node name {invalid[:80]!r}"
-    else:
+    detail = f"contains the invalid node name {invalid[:80]!r}"
+    if len(nodes) > MAX_EXCLUDED_NODES:
         detail = f"lists {len(nodes)} nodes"
     problem = (
         f"annotation {names.ANNOTATION_AVOID} {detail}; list at most {MAX_EXCLUDED_NODES} names, as in node7,node9"

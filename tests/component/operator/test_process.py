@@ -134,7 +134,7 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         (tmp_path / "oncall/url").write_text(f"{chat.url}/hook/0123456789abcdef")
         await operator.start(**settings)
         await job.start(alerts=[{"receiver": name} for name in ("oncall", "deaf", "nobody", "private")])
-        names = f"names nobody, private, but namespace {job.namespace} may use only these receivers: deaf, oncall;"
+        names = f"names nobody, private, but namespace {job.namespace} may use only these receivers: deaf, oncall."
         await eventually(
             "the unknown receivers are reported",
             lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"],
