@@ -37,7 +37,7 @@ def example(file: str) -> JobSpec:
 
 
 def test_expected_examples_exist() -> None:
-    jobs = {"deepseekjob.yaml", "tiny.yaml", "own-script.yaml", "accelerate.yaml", "hf-trainer.yaml"}
+    jobs = {"deepseekjob.yaml", "tiny.yaml", "custom-script.yaml", "accelerate.yaml", "hf-trainer.yaml"}
     assert {file.name for file in FILES} == {*jobs, "checkpoint-label.yaml", "tiny-secret.yaml", "export.yaml"}
 
 
@@ -94,7 +94,7 @@ def test_tiny_example_references_the_example_secret() -> None:
 
 
 def test_custom_script_does_not_import_project_packages() -> None:
-    (config,) = [d for name, d in DOCUMENTS if name == "own-script.yaml" and d["kind"] == "ConfigMap"]
+    (config,) = [d for name, d in DOCUMENTS if name == "custom-script.yaml" and d["kind"] == "ConfigMap"]
     imported = {
         (node.module or "") if isinstance(node, ast.ImportFrom) else node.names[0].name
         for node in ast.walk(ast.parse(config["data"]["train.py"]))

@@ -22,7 +22,7 @@ def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
 
 
 def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str) -> None:
-    job = apply(example("own-script", kubectl, namespace))
+    job = apply(example("custom-script", kubectl, namespace))
     job.wait_state("Running")
     wait_until("the script has saved its state", lambda: "step 20 loss" in read_log(job), job.describe)
     job.signal_ranks(1)

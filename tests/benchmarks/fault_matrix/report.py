@@ -163,7 +163,7 @@ lengthened the learned timeout, so detection took 34.4 to 35.9 s.
 
 A single-pod job has no peer to detect a lost node, so detection takes almost a minute. The hang targets do not apply
 to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count as hangs after
-10 minutes at the earliest. See [decision 0011](decisions/0011-hangs.md).
+10 minutes at the earliest. See [decision 0011](decisions/0011-hang-detection.md).
 
 ## Method
 

@@ -30,7 +30,7 @@ def make_job(**spec: Any) -> dict[str, Any]:
     return body
 
 
-@pytest.mark.parametrize("file", ["deepseekjob.yaml", "tiny.yaml", "own-script.yaml", "accelerate.yaml"])
+@pytest.mark.parametrize("file", ["deepseekjob.yaml", "tiny.yaml", "custom-script.yaml", "accelerate.yaml"])
 def test_the_examples_pass_without_a_warning(file: str) -> None:
     submission = parse_submission((ROOT / "deploy/examples" / file).read_text(), file)
     assert submission.warnings == () and len(submission.jobs) == 1

@@ -35,7 +35,7 @@ CASES: dict[str, dict[str, Any]] = {
         "memory": {"shm": "64Gi", "transparentHugePages": "Never"},
         "cache": {"medium": "HostPath", "path": "/mnt/nvme0/cache"},
     },
-    "own-script": {"command": ["python", "train.py"], "cache": {"medium": "EmptyDir", "size": "10Gi"}},
+    "custom-script": {"command": ["python", "train.py"], "cache": {"medium": "EmptyDir", "size": "10Gi"}},
     "refined": {
         "podTemplate": {
             "metadata": {"annotations": {"sidecar.istio.io/inject": "true"}, "labels": {"team": "moe"}},

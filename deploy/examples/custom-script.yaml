@@ -2,12 +2,12 @@
 # LOCAL_RANK, MASTER_ADDR and MASTER_PORT are set. This example targets the local cluster. On other clusters, set
 # spec.image.
 #
-#   kubectl apply -f deploy/examples/own-script.yaml
-#   kubectl deepseek logs own-script --rank 0 --follow
+#   kubectl apply -f deploy/examples/custom-script.yaml
+#   kubectl deepseek logs custom-script --rank 0 --follow
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: own-script
+  name: custom-script
 data:
   train.py: |
     """Train a linear regression model with plain PyTorch DDP."""
@@ -58,7 +58,7 @@ data:
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:
-  name: own-script
+  name: custom-script
   labels:
     ciuic.io/watchdog: "true"
 spec:
@@ -73,7 +73,7 @@ spec:
       volumes:
         - name: scripts
           configMap:
-            name: own-script
+            name: custom-script
       containers:
         - name: trainer
           env:
