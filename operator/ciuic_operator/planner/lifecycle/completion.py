@@ -9,12 +9,12 @@ from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, Pod, W
 from ciuic_operator.core.plan_builders import clear_stall, fail_job, keep_state, make_plan
 from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import Fault, find_faults, received_sigterm
+from ciuic_operator.diagnosis.hang_detection import find_stall
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_unreachable_pods
 from ciuic_operator.planner.checkpoints.flush import final_upload_seconds
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.messages import format_all_ranks, join_sentences
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
-from ciuic_operator.planner.recovery.hang import find_stall
 
 EXIT_TIMEOUT_SECONDS = 30.0
 """An agent has this long to exit after its job finishes. Then its pod is deleted."""

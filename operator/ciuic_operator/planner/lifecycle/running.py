@@ -10,10 +10,10 @@ from ciuic_operator.core.status import (
     seconds_since,
     update_status,
 )
+from ciuic_operator.diagnosis.hang_detection import may_still_be_stalled, seconds_until_stall
 from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
 from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS
 from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
-from ciuic_operator.planner.recovery.hang import may_still_be_stalled, seconds_until_stall
 
 RECHECK_SECONDS = 5.0
 MIN_RECHECK_SECONDS = 0.5

@@ -1,4 +1,4 @@
-"""Detects hangs and restarts the job.
+"""Confirms that a stall is a hang and restarts the job.
 
 A job is stalled when fresh reports from all slots show that every rank has exceeded its phase timeout. The operator then collects
 diagnostics. A stall is confirmed as a hang if a second signal points to a cause, or if it lasts several times the timeout.
@@ -6,13 +6,13 @@ diagnostics. A stall is confirmed as a hang if a second signal points to a cause
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.messages import AgentState, Diagnostics, Stack
+from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import make_plan
@@ -26,6 +26,7 @@ from ciuic_operator.core.status import (
 )
 from ciuic_operator.diagnosis import gpu_faults, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
+from ciuic_operator.diagnosis.hang_detection import Stall, find_stall
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.planner.messages import join_sentences
 
@@ -33,70 +34,8 @@ from .failure_policy import restart_or_fail
 
 DIAGNOSTICS_TIMEOUT_SECONDS = 10.0
 """The operator waits this long for stack traces before it decides without the missing ones."""
-LAUNCHED_STATES = (AgentState.RUNNING, AgentState.EXITED)
-"""Agents in these states have launched their ranks."""
 UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
 """A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Stall:
-    """A job-wide lack of progress, described by the rank that has exceeded its phase timeout by the smallest factor."""
-
-    rank: int
-    phase: Phase
-    seconds: float
-    limit_seconds: float
-
-
-def find_stall(world: World) -> Stall | None:
-    """Return the stall if every running rank has exceeded its phase timeout and all reports are fresh, otherwise None.
-
-    One rank within its timeout rules out a stall, because all the others may be waiting for it in a collective.
-    """
-    status, agents = world.job.status, world.slot_agents
-    if len(agents) < world.job.spec.nodes:
-        return None
-    stall: Stall | None = None
-    for agent in agents.values():
-        report = agent.report
-        if not agent.fresh:
-            return None
-        if report.attempt != status.attempt or report.state not in LAUNCHED_STATES or not report.ranks:
-            return None
-        for rank in report.ranks:
-            if rank.exit_code == 0:
-                continue
-            timeout = world.phase_timeout_seconds(rank.phase)
-            if rank.exit_code is not None or rank.stalled_seconds < timeout:
-                return None
-            if stall is None or rank.stalled_seconds / timeout < stall.seconds / stall.limit_seconds:
-                stall = Stall(rank=rank.rank, phase=rank.phase, seconds=rank.stalled_seconds, limit_seconds=timeout)
-    return stall
-
-
-def may_still_be_stalled(world: World) -> bool:
-    """Return whether a known stall may be continuing: some reports are late, and none of the others shows progress."""
-    if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.slot_agents.values()):
-        return False
-    ranks = [rank for agent in world.slot_agents.values() if agent.fresh for rank in agent.report.ranks]
-    return all(rank.exit_code == 0 or rank.stalled_seconds >= world.phase_timeout_seconds(rank.phase) for rank in ranks)
-
-
-def seconds_until_stall(world: World) -> float:
-    """Return a lower bound on the seconds until a stall could be detected."""
-    for agent in world.slot_agents.values():
-        if not agent.fresh:
-            return math.inf
-        for rank in agent.report.ranks:
-            if rank.exit_code is not None:
-                continue
-            remaining_seconds = (
-                world.phase_timeout_seconds(rank.phase) - rank.stalled_seconds - agent.heartbeat_age_seconds
-            )
-            if remaining_seconds > 0:
-                return remaining_seconds
-    return 0.0
 
 
 def handle_hang(world: World) -> Plan | None:
