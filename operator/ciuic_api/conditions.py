@@ -16,7 +16,7 @@ class ConditionKind(enum.StrEnum):
     RUNNING = "Running", "All ranks are training."
     RESTARTING = "Restarting", "The job is starting a new attempt after a failure."
     SUSPENDED = "Suspended", "The job is suspended, and all of its pods have been deleted."
-    COMPLETE = "Complete", "All ranks exited successfully, and the final checkpoint is in S3."
+    COMPLETE = "Complete", "The final checkpoint is committed, or all ranks of a custom script exited successfully."
     FAILED = "Failed", "The job has failed and will not be restarted."
     PODS_READY = (
         "PodsReady",

@@ -210,7 +210,7 @@ class Reason(enum.StrEnum):
     SUSPENDED = "Suspended", "The job is suspended. Set runPolicy.suspend to false to resume it."
     RESUMED = "Resumed", "The job is resuming after a suspension."
     UNKNOWN = "Unknown", "The status has a reason that this operator version does not recognize; see the message."
-    COMPLETED = "Completed", "All ranks exited successfully, and the final checkpoint is saved."
+    COMPLETED = "Completed", "The final checkpoint is committed, or all ranks of a custom script exited successfully."
 
 
 HARDWARE_REASONS = frozenset({Reason.GPU_FAULT})

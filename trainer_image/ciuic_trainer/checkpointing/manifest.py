@@ -20,7 +20,7 @@ class DamagedCheckpointError(Exception):
 
 
 class UnsupportedVersion(Exception):
-    """The manifest was written by another release. The checkpoint is not damaged, so it must not be skipped or deleted."""
+    """The manifest has an unknown format version. The checkpoint is not damaged, so it must not be skipped or deleted."""
 
 
 class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -48,7 +48,7 @@ POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAI
 
 
 def handle_failure(world: World) -> Plan | None:
-    """Restart all ranks when any rank or pod fails. With ZeRO-3, every rank holds a shard of the training state."""
+    """Restart all ranks, or fail the job, when any rank or pod fails. Every rank holds a shard of the training state."""
     status = world.job.status
     detected = find_faults(world)
     if not detected:

@@ -96,7 +96,7 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator
             yield Headroom(resource=volume.path, free_fraction=free_fraction, message=message)
         if volume.total_inodes and 0 <= volume.free_inodes < SUFFICIENT_INODES:  # Ceph reports -1
             location = (
-                "on its node's disk, and the kubelet evicts pods below 5%"
+                "on its node's disk, and the kubelet evicts pods below 5% free inodes"
                 if volume.is_node_disk
                 else f"in {volume.path}"
             )
