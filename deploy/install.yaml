@@ -3047,7 +3047,7 @@ rules:
   resources:
   - secrets
   resourceNames:
-  - deepseekjob-hub-ca
+  - deepseekjob-agent-server-ca
   verbs:
   - get
 ---
@@ -3094,7 +3094,7 @@ subjects:
 apiVersion: v1
 kind: Service
 metadata:
-  name: deepseekjob-hub
+  name: deepseekjob-agent-server
   namespace: deepseekjob-system
   labels:
     app.kubernetes.io/name: deepseekjob
@@ -3107,9 +3107,9 @@ spec:
     app.kubernetes.io/name: deepseekjob
     app.kubernetes.io/instance: deepseekjob
   ports:
-  - name: hub
+  - name: agent-server
     port: 8443
-    targetPort: hub
+    targetPort: agent-server
   - name: webhook
     port: 10250
     targetPort: webhook
@@ -3168,12 +3168,12 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
-        - name: CIUIC_HUB_HOST
-          value: deepseekjob-hub.deepseekjob-system.svc
-        - name: CIUIC_HUB_PORT
+        - name: CIUIC_AGENT_SERVER_HOST
+          value: deepseekjob-agent-server.deepseekjob-system.svc
+        - name: CIUIC_AGENT_SERVER_PORT
           value: '8443'
-        - name: CIUIC_HUB_CA_SECRET
-          value: deepseekjob-hub-ca
+        - name: CIUIC_AGENT_SERVER_CA_SECRET
+          value: deepseekjob-agent-server-ca
         - name: CIUIC_WEBHOOK_PORT
           value: '10250'
         - name: CIUIC_METRICS_PORT
@@ -3185,7 +3185,7 @@ spec:
         - name: CIUIC_MAX_CORRELATED_BACKOFF_SECONDS
           value: '1800'
         ports:
-        - name: hub
+        - name: agent-server
           containerPort: 8443
         - name: webhook
           containerPort: 10250
@@ -3254,7 +3254,7 @@ webhooks:
   timeoutSeconds: 10
   clientConfig:
     service:
-      name: deepseekjob-hub
+      name: deepseekjob-agent-server
       namespace: deepseekjob-system
       port: 10250
       path: /checkpoint-label

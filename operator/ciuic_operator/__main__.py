@@ -121,13 +121,13 @@ async def run_as_leader(
         cluster = await run_unless_stopped(stop, retry_api_call("the cluster UID", kube.cluster_uid))
 
         async def load_authority() -> Any:
-            return await obtain_authority(kube, config.release_namespace, config.hub_ca_secret, system_time())
+            return await obtain_authority(kube, config.release_namespace, config.agent_server_ca_secret, system_time())
 
         authority = await run_unless_stopped(
             stop, retry_api_call("the agent server's certificate authority", load_authority)
         )
         components = build_components(config, kube, lease.is_held, metrics, cluster, authority)
-        tls = server_context(issue_server_certificate(authority, config.hub_host, system_time()))
+        tls = server_context(issue_server_certificate(authority, config.agent_server_host, system_time()))
         if config.webhook_port is not None:
             webhook = serve_webhook(kube, config.webhook_port, tls, authority.certificate_pem)
             tasks["webhook"] = asyncio.create_task(webhook)
@@ -135,7 +135,7 @@ async def run_as_leader(
         tasks["nodes"] = asyncio.create_task(components.nodes.run())
         await run_unless_stopped(stop, asyncio.wait_for(components.pods.synced.wait(), None))
         await run_unless_stopped(stop, asyncio.wait_for(components.nodes.synced.wait(), None))
-        await components.agent_server.start(config.hub_port, tls)
+        await components.agent_server.start(config.agent_server_port, tls)
         await run_unless_stopped(stop, retry_api_call("jobs", kube.list_job_keys))
         tasks["resync"] = asyncio.create_task(components.resync.run())
         tasks["alerts"] = asyncio.create_task(components.alerts.run())
@@ -147,7 +147,7 @@ async def run_as_leader(
         probes.set_liveness_checks(components.checks)
         probes.set_ready(True)
         tune_garbage_collector()
-        log.info("serving jobs; agents connect to %s", config.hub_url)
+        log.info("serving jobs; agents connect to %s", config.agent_server_url)
         await asyncio.wait(tasks.values(), return_when=asyncio.FIRST_COMPLETED)
         return determine_exit_code(tasks)
     finally:

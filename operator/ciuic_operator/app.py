@@ -82,7 +82,7 @@ def build_components(
         return build_rank_pod(job, slot, incarnation, platform)
 
     platform = Platform(
-        server_url=config.hub_url,
+        server_url=config.agent_server_url,
         server_ca_pem=authority.certificate_pem.decode(),
         cluster=cluster,
         chaos=config.chaos_allowed,

@@ -51,7 +51,7 @@ NAME = NAMESPACE = "large"
 OPERATOR = "deepseekjob"
 """The name of the operator's service account and of the FlowSchema that counts its requests."""
 SYSTEM = "deepseekjob-system"
-AGENT_SERVER_HOST = f"{OPERATOR}-hub.{SYSTEM}.svc"
+AGENT_SERVER_HOST = f"{OPERATOR}-agent-server.{SYSTEM}.svc"
 TIMEOUT_SECONDS = 1200.0
 
 
@@ -327,7 +327,9 @@ def main() -> None:
     client.Configuration.set_default(settings)
     install()
     kubectl("apply", "-f", "-", stdin=FLOW)
-    address = kubectl("get", "service", f"{OPERATOR}-hub", "-n", SYSTEM, "-o", "jsonpath={.spec.clusterIP}").stdout
+    address = kubectl(
+        "get", "service", f"{OPERATOR}-agent-server", "-n", SYSTEM, "-o", "jsonpath={.spec.clusterIP}"
+    ).stdout
     resolve = socket.getaddrinfo
     # The agent server's certificate is for its Service name, which the host cannot resolve.
     socket.getaddrinfo = lambda host, *rest, **more: resolve(

@@ -63,7 +63,9 @@ def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) 
         status=JobStatus(),
         watchdog=True,
     )
-    pod = build_rank_pod(job, 0, 0, Platform(server_url="wss://hub:8443/v1/agent", server_ca_pem="", cluster="c"))
+    pod = build_rank_pod(
+        job, 0, 0, Platform(server_url="wss://agent-server:8443/v1/agent", server_ca_pem="", cluster="c")
+    )
     (trainer,) = pod["spec"]["containers"]
     volumes = {volume["name"] for volume in pod["spec"]["volumes"]}
     assert {mount["name"] for mount in trainer["volumeMounts"]} == volumes

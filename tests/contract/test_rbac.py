@@ -10,7 +10,7 @@ from tests.support import ROOT
 
 DOCUMENTS = [d for d in yaml.safe_load_all((ROOT / "deploy/install.yaml").read_text()) if d]
 OPERATOR = "deepseekjob"
-CA_SECRET = "deepseekjob-hub-ca"
+CA_SECRET = "deepseekjob-agent-server-ca"
 
 Permission = tuple[str, str, str, str, tuple[str, ...]]
 """An RBAC permission, as (scope, API group, resource, verb, resource names)."""
@@ -69,4 +69,4 @@ def test_roles_grant_nothing_more() -> None:
 def test_role_and_deployment_name_the_same_ca_secret() -> None:
     (deployment,) = [d for d in DOCUMENTS if d["kind"] == "Deployment"]
     env = {e["name"]: e.get("value") for e in deployment["spec"]["template"]["spec"]["containers"][0]["env"]}
-    assert env["CIUIC_HUB_CA_SECRET"] == CA_SECRET
+    assert env["CIUIC_AGENT_SERVER_CA_SECRET"] == CA_SECRET

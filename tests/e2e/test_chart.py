@@ -40,7 +40,7 @@ def test_upgrade_keeps_jobs_running_and_adds_receivers(
 ) -> None:
     def authority() -> str:
         where = ("-n", RELEASE_NAMESPACE, "-o", "jsonpath={.data}")
-        return kubectl("get", "secret", f"{RELEASE}-hub-ca", *where).stdout
+        return kubectl("get", "secret", f"{RELEASE}-agent-server-ca", *where).stdout
 
     uids, before = job.uids(), authority()
     chart = (str(CHART), "-n", RELEASE_NAMESPACE, "--reuse-values")

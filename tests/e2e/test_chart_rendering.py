@@ -118,10 +118,10 @@ def test_values_reach_the_operator() -> None:
     )
     env = {entry["name"]: entry.get("value") for entry in container["env"]}
     assert container["image"] == "ciuic/deepseekjob-operator:dev" and container["imagePullPolicy"] == "IfNotPresent"
-    assert env["CIUIC_HUB_PORT"] == "9443" and env["CIUIC_METRICS_PORT"] == "9090"
+    assert env["CIUIC_AGENT_SERVER_PORT"] == "9443" and env["CIUIC_METRICS_PORT"] == "9090"
     assert env["CIUIC_LOG_LEVEL"] == "DEBUG" and env["NO_PROXY"] == "all"
     assert {port["name"]: port["containerPort"] for port in container["ports"]} == {
-        "hub": 9443,
+        "agent-server": 9443,
         "webhook": 10250,
         "metrics": 9090,
     }
@@ -186,8 +186,8 @@ def test_agent_server_address_matches_its_service() -> None:
     documents = render(release="other")
     env = {entry["name"]: entry.get("value") for entry in operator_container(documents)["env"]}
     (service,) = [document for document in documents if document["kind"] == "Service"]
-    assert env["CIUIC_HUB_HOST"] == f"{service['metadata']['name']}.here.svc"
-    assert str(service["spec"]["ports"][0]["port"]) == env["CIUIC_HUB_PORT"]
+    assert env["CIUIC_AGENT_SERVER_HOST"] == f"{service['metadata']['name']}.here.svc"
+    assert str(service["spec"]["ports"][0]["port"]) == env["CIUIC_AGENT_SERVER_PORT"]
 
 
 def test_two_releases_share_no_object() -> None:

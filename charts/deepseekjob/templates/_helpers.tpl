@@ -17,12 +17,13 @@
 {{- printf "%s.%s" .Release.Namespace (include "deepseekjob.fullname" .) -}}
 {{- end -}}
 
-{{- define "deepseekjob.hubService" -}}
-{{- printf "%s-hub" (include "deepseekjob.fullname" .) -}}
+{{- /* The full name has at most 50 characters, so this fits the 63-character limit for Services. */ -}}
+{{- define "deepseekjob.agentServerService" -}}
+{{- printf "%s-agent-server" (include "deepseekjob.fullname" .) -}}
 {{- end -}}
 
 {{- define "deepseekjob.caSecret" -}}
-{{- printf "%s-hub-ca" (include "deepseekjob.fullname" .) -}}
+{{- printf "%s-agent-server-ca" (include "deepseekjob.fullname" .) -}}
 {{- end -}}
 
 {{- define "deepseekjob.image" -}}

@@ -65,11 +65,11 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.uid
-            - name: CIUIC_HUB_HOST
-              value: {{ printf "%s.%s.svc" (include "deepseekjob.hubService" .) .Release.Namespace }}
-            - name: CIUIC_HUB_PORT
+            - name: CIUIC_AGENT_SERVER_HOST
+              value: {{ printf "%s.%s.svc" (include "deepseekjob.agentServerService" .) .Release.Namespace }}
+            - name: CIUIC_AGENT_SERVER_PORT
               value: {{ .Values.agentServer.port | quote }}
-            - name: CIUIC_HUB_CA_SECRET
+            - name: CIUIC_AGENT_SERVER_CA_SECRET
               value: {{ include "deepseekjob.caSecret" . }}
             {{- if .Values.webhook.enabled }}
             - name: CIUIC_WEBHOOK_PORT
@@ -100,7 +100,7 @@ spec:
               value: {{ $value | quote }}
             {{- end }}
           ports:
-            - name: hub
+            - name: agent-server
               containerPort: {{ .Values.agentServer.port }}
             {{- if .Values.webhook.enabled }}
             - name: webhook

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "deepseekjob.hubService" . }}
+  name: {{ include "deepseekjob.agentServerService" . }}
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "deepseekjob.labels" . | nindent 4 }}
@@ -10,9 +10,9 @@ spec:
   selector:
     {{- include "deepseekjob.selector" . | nindent 4 }}
   ports:
-    - name: hub
+    - name: agent-server
       port: {{ .Values.agentServer.port }}
-      targetPort: hub
+      targetPort: agent-server
     {{- if .Values.webhook.enabled }}
     - name: webhook
       port: {{ .Values.webhook.port }}

@@ -17,7 +17,7 @@ webhooks:
     timeoutSeconds: 10
     clientConfig:
       service:
-        name: {{ include "deepseekjob.hubService" . }}
+        name: {{ include "deepseekjob.agentServerService" . }}
         namespace: {{ .Release.Namespace | quote }}
         port: {{ .Values.webhook.port }}
         path: /checkpoint-label

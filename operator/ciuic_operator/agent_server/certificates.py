@@ -42,7 +42,9 @@ async def obtain_authority(kube: Kube, namespace: str, secret: str, now: datetim
         except AlreadyExists:
             stored = await kube.get_secret(namespace, secret)
     data: dict[str, Any] = (stored or {}).get("data") or {}
-    remedy = "delete it and restart the operator to generate a new CA, or set CIUIC_HUB_CA_SECRET to another Secret"
+    remedy = (
+        "delete it and restart the operator to generate a new CA, or set CIUIC_AGENT_SERVER_CA_SECRET to another Secret"
+    )
     if "tls.crt" not in data or "tls.key" not in data:
         raise OperatorError(f"Secret {namespace}/{secret} must contain tls.crt and tls.key; {remedy}")
     authority = KeyPair(base64.b64decode(data["tls.crt"]), base64.b64decode(data["tls.key"]))
@@ -100,7 +102,7 @@ def _build_secret(namespace: str, name: str, pair: KeyPair) -> JsonObject:
 
 def make_authority(now: datetime) -> KeyPair:
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "deepseekjob hub authority")])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "deepseekjob agent server CA")])
     usage = _key_usage(key_cert_sign=True, crl_sign=True)
     certificate = (
         _builder(name, name, key.public_key(), now, now + LIFETIME)
@@ -116,7 +118,7 @@ def issue_server_certificate(authority: KeyPair, host: str, now: datetime) -> Ke
     """Issue a server certificate for a host name or IP address. It expires together with the CA."""
     issuer, issuer_key = _load_authority(authority, now)
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "deepseekjob hub")])
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "deepseekjob agent server")])
     certificate = (
         _builder(subject, issuer.subject, key.public_key(), now, issuer.not_valid_after_utc)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)

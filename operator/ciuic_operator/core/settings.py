@@ -27,10 +27,10 @@ class Settings:
     pod_name: str = ""
     pod_uid: str = ""
     """The name and UID of the operator's own pod let it reclaim its Lease after a restart. They are empty outside a cluster."""
-    hub_host: str = "deepseekjob.deepseekjob-system.svc"
+    agent_server_host: str = "deepseekjob.deepseekjob-system.svc"
     """Rank pods connect to the agent server at this host name or address. The TLS certificate is issued for it."""
-    hub_port: int = 8443
-    hub_ca_secret: str = "deepseekjob-hub-ca"
+    agent_server_port: int = 8443
+    agent_server_ca_secret: str = "deepseekjob-agent-server-ca"
     """This Secret in the release namespace stores the agent server's certificate authority."""
     webhook_port: int | None = None
     """The checkpoint label webhook listens on this port. None disables it."""
@@ -57,8 +57,8 @@ class Settings:
         return f"{self.release_namespace}/{self.release_name}"
 
     @property
-    def hub_url(self) -> str:
-        return f"wss://{self.hub_host}:{self.hub_port}{PATH}"
+    def agent_server_url(self) -> str:
+        return f"wss://{self.agent_server_host}:{self.agent_server_port}{PATH}"
 
 
 def from_environment(environ: Mapping[str, str]) -> Settings:
@@ -77,9 +77,9 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         release_namespace=namespace,
         pod_name=text("CIUIC_POD_NAME", ""),
         pod_uid=text("CIUIC_POD_UID", ""),
-        hub_host=text("CIUIC_HUB_HOST", f"{release}.{namespace}.svc"),
-        hub_port=_parse_port(environ, "CIUIC_HUB_PORT", Settings.hub_port),
-        hub_ca_secret=text("CIUIC_HUB_CA_SECRET", f"{release}-hub-ca"),
+        agent_server_host=text("CIUIC_AGENT_SERVER_HOST", f"{release}.{namespace}.svc"),
+        agent_server_port=_parse_port(environ, "CIUIC_AGENT_SERVER_PORT", Settings.agent_server_port),
+        agent_server_ca_secret=text("CIUIC_AGENT_SERVER_CA_SECRET", f"{release}-agent-server-ca"),
         webhook_port=_parse_port(environ, "CIUIC_WEBHOOK_PORT", 0) if environ.get("CIUIC_WEBHOOK_PORT") else None,
         metrics_port=_parse_port(environ, "CIUIC_METRICS_PORT", Settings.metrics_port),
         lease_seconds=_parse_seconds(environ, "CIUIC_LEASE_SECONDS", Settings.lease_seconds),

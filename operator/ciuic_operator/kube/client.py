@@ -60,7 +60,7 @@ class Rule:
     scope: Literal["cluster", "release", "lease"] = "cluster"
     """The scope selects a ClusterRole, a Role in the release namespace, or a Role in the Lease's namespace."""
     names: tuple[str, ...] = ()
-    """The rule is limited to these resourceNames. `<hub CA secret>` is a placeholder for the Secret name that the chart sets."""
+    """The rule is limited to these resourceNames. `<agent server CA secret>` is a placeholder for the Secret name that the chart sets."""
 
 
 RULES = (
@@ -76,7 +76,7 @@ RULES = (
     Rule(group="coordination.k8s.io", resource="leases", verbs=("create",), scope="lease"),
     Rule(group="coordination.k8s.io", resource="leases", verbs=("get", "update"), scope="lease", names=(LEASE_NAME,)),
     Rule(group="", resource="secrets", verbs=("create",), scope="release"),
-    Rule(group="", resource="secrets", verbs=("get",), scope="release", names=("<hub CA secret>",)),
+    Rule(group="", resource="secrets", verbs=("get",), scope="release", names=("<agent server CA secret>",)),
 )
 
 

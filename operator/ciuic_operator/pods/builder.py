@@ -131,7 +131,7 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
         "resources": _build_resources(job, vendor.resource),
         "volumeMounts": [
             {"name": "shm", "mountPath": "/dev/shm"},
-            {"name": "hub-token", "mountPath": agent_config.TOKEN_PATH.rsplit("/", 1)[0], "readOnly": True},
+            {"name": "agent-server-token", "mountPath": agent_config.TOKEN_PATH.rsplit("/", 1)[0], "readOnly": True},
         ],
     }
     pod: PodBody = {
@@ -152,7 +152,7 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
             "volumes": [
                 {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},
                 {
-                    "name": "hub-token",
+                    "name": "agent-server-token",
                     "projected": {"sources": [{"serviceAccountToken": _build_token_projection(job)}]},
                 },
             ],

@@ -48,7 +48,7 @@ def run(s3: S3Server, credentials: None) -> CheckpointRepository:
 
 
 @pytest.fixture
-async def hub() -> AsyncIterator[FakeAgentServer]:
+async def agent_server() -> AsyncIterator[FakeAgentServer]:
     server = FakeAgentServer(port=free_ports(1)[0])
     await server.start()
     yield server
@@ -65,7 +65,7 @@ def prefork() -> bool:
 
 
 @pytest.fixture
-def new_agent(hub: FakeAgentServer, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
+def new_agent(agent_server: FakeAgentServer, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
     """Provide a factory for agent processes. By default, the job has one pod with one rank."""
     agents: list[AgentProcess] = []
 
@@ -76,7 +76,12 @@ def new_agent(hub: FakeAgentServer, tmp_path: Path, prefork: bool) -> Iterator[N
         only_news: bool = False,
         **changes: Any,
     ) -> AgentProcess:
-        fields = {"job_uid": JOB_UID, "incarnation": incarnation, "server_url": hub.url, "prefork": prefork} | changes
+        fields = {
+            "job_uid": JOB_UID,
+            "incarnation": incarnation,
+            "server_url": agent_server.url,
+            "prefork": prefork,
+        } | changes
         if prefork and "command" in changes:
             forked = str(RANK_SCRIPT.with_name("forked_rank.py"))
             fields["command"] = tuple(forked if part == str(RANK_SCRIPT) else part for part in changes["command"])

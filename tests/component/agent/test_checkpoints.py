@@ -27,7 +27,7 @@ SLOTS = (0, 1)
 class Job:
     """A job with one rank per slot, for which the test acts as the operator and controls the ranks through files."""
 
-    hub: FakeAgentServer
+    agent_server: FakeAgentServer
     new_agent: NewAgent
     directory: Path
     s3: S3Server | None = None
@@ -62,7 +62,9 @@ class Job:
             draft.rename(self.get_control_file(slot))
 
     async def wait_for_report(self, slot: int, description: str, condition: Any) -> Report:
-        return await self.hub.wait_for_report(self.agents[slot].incarnation, f"slot {slot}: {description}", condition)
+        return await self.agent_server.wait_for_report(
+            self.agents[slot].incarnation, f"slot {slot}: {description}", condition
+        )
 
     async def train_to(self, *steps: int) -> None:
         """Let each rank train to its step, and wait until it has a snapshot of that step."""
@@ -93,7 +95,7 @@ class Job:
             directive = quiesce_directive(
                 attempt, slot, parent=parent, lineage=self.lineage, **self.get_extra_fields(attempt, slot)
             )
-            await self.hub.send_directive(agent.incarnation, directive)
+            await self.agent_server.send_directive(agent.incarnation, directive)
         for slot in self.slots:
             reports[slot] = await self.wait_for_report(
                 slot, f"attempt {attempt} is quiesced", lambda r, s=slot: ready(r, s)
@@ -109,14 +111,14 @@ class Job:
         """Start the ranks and wait until they log their starting step. A rank fails if it receives the wrong shard."""
         parent = self.lineage[-1].attempt if self.lineage else None
         self.lineage = (*self.lineage, attempt_link(attempt, parent, restore))
-        first = self.hub.newest(self.agents[0].incarnation)
+        first = self.agent_server.newest(self.agents[0].incarnation)
         assert first is not None
         for slot, agent in enumerate(self.agents):
             extra = self.get_extra_fields(attempt, slot)
             directive = start_directive(
                 attempt, first.rendezvous, slot, restore, tiers[slot], self.lineage, parent=parent, **extra
             )
-            await self.hub.send_directive(agent.incarnation, directive)
+            await self.agent_server.send_directive(agent.incarnation, directive)
         step = restore.step if restore is not None else 0
         lines = [f"rank {slot} starts at step {step} of attempt {attempt}\n" for slot in self.slots]
         await eventually(
@@ -137,10 +139,10 @@ def _to_status_link(link: Attempt) -> LineageLink:
 
 
 async def test_shards_of_different_attempts_are_not_combined(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """One pod has step 16 from attempt 2 and the other from attempt 3, which does not make a checkpoint."""
-    job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
+    job = Job(agent_server, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.start_pods()
     assert (await job.quiesce(2)).verdict == Verdict.START
     await job.start_attempt(2, None)
@@ -165,25 +167,25 @@ async def test_shards_of_different_attempts_are_not_combined(
 
 
 async def test_snapshots_are_reported_during_verification(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """The operator could delete a pod that appears to hold no snapshots."""
-    job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
+    job = Job(agent_server, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.start_pods()
     await job.quiesce(1)
     await job.start_attempt(1, None)
     await job.train_to(3, 3)
     await job.crash()
     await job.quiesce(2)
-    reported = [report.local_checkpoints for report in hub.reports[0] if report.attempt == 2]
+    reported = [report.local_checkpoints for report in agent_server.reports[0] if report.attempt == 2]
     assert reported and all(CheckpointId(3, 1) in checkpoints for checkpoints in reported)
 
 
 async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     """The agent has no pending upload, but waits briefly for the operator to request one."""
-    job = Job(hub, new_agent, tmp_path, s3, settings={"memory_every_steps": 1, "checkpoint_every_steps": 100})
+    job = Job(agent_server, new_agent, tmp_path, s3, settings={"memory_every_steps": 1, "checkpoint_every_steps": 100})
     job.start_pods()
     await job.quiesce(1)
     await job.start_attempt(1, None)
@@ -195,7 +197,7 @@ async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
     drained.process.terminate()
     await job.wait_for_report(1, "the pod is terminating", lambda r: r.terminating)
     for slot, agent in enumerate(job.agents):
-        await hub.send_directive(
+        await agent_server.send_directive(
             agent.incarnation, quiesce_directive(2, slot, parent=1, lineage=job.lineage, save=CheckpointId(3, 1))
         )
     await eventually("step 3 is committed", lambda: "manifests/3.a1.json" in s3.objects())
@@ -206,10 +208,10 @@ async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
 
 @pytest.mark.parametrize("shards", [1, 2])
 async def test_shards_without_a_manifest_are_not_restored(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, shards: int
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, shards: int
 ) -> None:
     """The previous checkpoint is restored from S3, because all snapshots are lost too."""
-    job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
+    job = Job(agent_server, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
     job.start_pods()
     assert (await job.quiesce(1)).verdict == Verdict.START
     await job.start_attempt(1, None)
@@ -239,10 +241,10 @@ async def test_shards_without_a_manifest_are_not_restored(
 
 
 async def test_a_spare_takes_the_slot_of_a_lost_pod(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     """The spare replaces slot 0, which must also scan the run. It adopts the attempt before it gets the slot."""
-    job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
+    job = Job(agent_server, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
     job.start_pods()
     await job.quiesce(1)
     await job.start_attempt(1, None)
@@ -251,15 +253,19 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(
 
     first, spare = job.agents[0], job.start_agent(7)
     spare_directive = quiesce_directive(1, SPARE, claim=False)
-    await hub.send_directive(7, spare_directive)
-    await hub.wait_for_report(7, "the preflight checks pass", lambda r: r.attempt == 1 and r.preflight is not None)
+    await agent_server.send_directive(7, spare_directive)
+    await agent_server.wait_for_report(
+        7, "the preflight checks pass", lambda r: r.attempt == 1 and r.preflight is not None
+    )
     first.kill()
-    await hub.send_directive(7, quiesce_directive(2, SPARE, claim=False))
-    ready = await hub.wait_for_report(7, "attempt 2 is quiesced", lambda r: r.attempt == 2 and r.preflight is not None)
+    await agent_server.send_directive(7, quiesce_directive(2, SPARE, claim=False))
+    ready = await agent_server.wait_for_report(
+        7, "attempt 2 is quiesced", lambda r: r.attempt == 2 and r.preflight is not None
+    )
     assert ready.run is None and ready.local_checkpoints == ()
     job.agents = (spare, *job.agents[1:])
     choice = await job.quiesce(2)
-    await hub.send_directive(7, spare_directive)  # a delayed directive from before the promotion
+    await agent_server.send_directive(7, spare_directive)  # a delayed directive from before the promotion
     assert choice.checkpoint == CheckpointId(2, 1), choice
     await job.start_attempt(2, choice.checkpoint, tiers=("s3", "s3"))
     await spare.wait_for_log("this pod is a spare and is waiting for a slot\n")

@@ -66,21 +66,23 @@ def start_pod(
     )
 
 
-async def start(hub: FakeAgentServer, agent: AgentProcess, attempt: int, restore: CheckpointId | None = None) -> None:
+async def start(
+    agent_server: FakeAgentServer, agent: AgentProcess, attempt: int, restore: CheckpointId | None = None
+) -> None:
     parent = restore.attempt if restore is not None else None
     lineage = (attempt_link(1),) if parent else ()
-    ready = await quiesce(hub, agent, attempt, parent=parent, lineage=lineage)
+    ready = await quiesce(agent_server, agent, attempt, parent=parent, lineage=lineage)
     lineage = (*lineage, attempt_link(attempt, parent, restore))
-    await hub.send_directive(
+    await agent_server.send_directive(
         agent.incarnation, start_directive(attempt, ready.rendezvous, restore=restore, lineage=lineage, parent=parent)
     )
 
 
-async def wait_for_exit(hub: FakeAgentServer, agent: AgentProcess, attempt: int) -> Report:
+async def wait_for_exit(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int) -> Report:
     def is_finished(report: Report) -> bool:
         return (report.attempt, report.state) == (attempt, AgentState.EXITED) and report.uploads_done
 
-    return await hub.wait_for_report(agent.incarnation, f"the end of attempt {attempt}", is_finished)
+    return await agent_server.wait_for_report(agent.incarnation, f"the end of attempt {attempt}", is_finished)
 
 
 def get_exit_codes(report: Report) -> list[int | None]:
@@ -100,13 +102,13 @@ def read_training_state(agent: AgentProcess, checkpoint: CheckpointId) -> list[b
 
 @pytest.mark.parametrize("example", ["accelerate", "hf-trainer"])
 async def test_resumed_example_matches_an_uninterrupted_run(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, example: str
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, example: str
 ) -> None:
     script = tmp_path / "train.py"
     script.write_text(next(yaml.safe_load_all((EXAMPLES / f"{example}.yaml").read_text()))["data"]["train.py"])
     agent = start_pod(new_agent, s3, (sys.executable, str(WITH_PACKAGES), str(script), "6"), every_steps=3)
-    await start(hub, agent, 1)
-    report = await wait_for_exit(hub, agent, 1)
+    await start(agent_server, agent, 1)
+    report = await wait_for_exit(agent_server, agent, 1)
     assert get_exit_codes(report) == [0, 0] and [rank.step for rank in report.ranks] == [6, 6], agent.log
     assert report.metrics is not None and report.metrics.loss is not None and float(report.metrics.loss) < 5.5
     await agent.wait_for_log("ZeRO stage 3: this rank holds")
@@ -118,26 +120,26 @@ async def test_resumed_example_matches_an_uninterrupted_run(
     assert {"manifests/3.a1.json", "manifests/6.a1.json"} <= {*s3.objects()}
 
     undisturbed = read_training_state(agent, CheckpointId(6, 1))
-    await start(hub, agent, 2, restore=CheckpointId(3, 1))
-    assert get_exit_codes(await wait_for_exit(hub, agent, 2)) == [0, 0], agent.log
+    await start(agent_server, agent, 2, restore=CheckpointId(3, 1))
+    assert get_exit_codes(await wait_for_exit(agent_server, agent, 2)) == [0, 0], agent.log
     assert read_training_state(agent, CheckpointId(6, 2)) == undisturbed
 
 
 async def test_plain_pytorch_script_stops_on_sigterm_and_resumes_at_another_world_size(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     script = tmp_path / "train.py"
     script.write_text(PLAIN)
     agent = start_pod(new_agent, s3, (sys.executable, str(script)), every_steps=1000)
-    await start(hub, agent, 1)
+    await start(agent_server, agent, 1)
     await eventually("some steps", lambda: "rank 1 step 5 " in agent.log)
     os.kill(agent.ranks()[0], signal.SIGTERM)
-    report = await wait_for_exit(hub, agent, 1)
+    report = await wait_for_exit(agent_server, agent, 1)
     assert get_exit_codes(report) == [STOPPED_EXIT_CODE, STOPPED_EXIT_CODE], agent.log
     (last,) = {rank.step for rank in report.ranks}
     assert f"manifests/{last}.a1.json" in s3.objects()
 
     single_rank = start_pod(new_agent, s3, (sys.executable, str(script)), every_steps=1000, ranks=1)
-    await start(hub, single_rank, 2, restore=CheckpointId(last, 1))
+    await start(agent_server, single_rank, 2, restore=CheckpointId(last, 1))
     await eventually("training resumes", lambda: f"rank 0 step {last + 2} " in single_rank.log)
     assert f"rank 0 step {last} " not in single_rank.log

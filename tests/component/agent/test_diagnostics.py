@@ -35,9 +35,11 @@ def prefork() -> bool:
     return True
 
 
-async def request_diagnostics(hub: FakeAgentServer, running: Report, number: int = 1) -> Diagnostics:
-    await hub.send_directive(0, start_directive(running.attempt, running.rendezvous, diagnostics_request_id=number))
-    report = await hub.wait_for_report(
+async def request_diagnostics(agent_server: FakeAgentServer, running: Report, number: int = 1) -> Diagnostics:
+    await agent_server.send_directive(
+        0, start_directive(running.attempt, running.rendezvous, diagnostics_request_id=number)
+    )
+    report = await agent_server.wait_for_report(
         0, "the diagnostics", lambda r: r.diagnostics is not None and r.diagnostics.request_id == number
     )
     assert report.diagnostics is not None
@@ -58,39 +60,39 @@ def get_innermost_function(stack: Stack) -> str:
     ],
 )
 async def test_stack_shows_where_a_rank_is_stalled(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, how: str, function: str, state: str, busy: bool
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, how: str, function: str, state: str, busy: bool
 ) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     agent = new_agent(command=rank_command("stand-still", how, pipe))
-    running = await start_ranks(hub, agent)
+    running = await start_ranks(agent_server, agent)
     await eventually("the rank stalls", lambda: "stands still" in agent.log)
-    (stack,) = (await request_diagnostics(hub, running)).stacks
+    (stack,) = (await request_diagnostics(agent_server, running)).stacks
     assert (stack.rank, get_innermost_function(stack), stack.process_state) == (0, function, state)
     assert busy or stack.cpu_share <= 0.05, "a blocked rank uses no CPU"
     assert len(agent.ranks()) == 1, "the rank survives the inspection"
 
 
-async def test_stack_of_a_stopped_rank_is_readable(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_stack_of_a_stopped_rank_is_readable(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    running = await start_ranks(hub, agent)
+    running = await start_ranks(agent_server, agent)
     await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
     os.kill(agent.ranks()[0], signal.SIGSTOP)
-    (stack,) = (await request_diagnostics(hub, running)).stacks
+    (stack,) = (await request_diagnostics(agent_server, running)).stacks
     assert (stack.process_state, get_innermost_function(stack)) == ("T", "forever")
 
 
 async def test_rank_is_inspected_instead_of_its_wrapper_shell(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """The process that writes the progress record is the one to inspect."""
     agent = new_agent(command=("sh", "-c", f"{shlex.join(rank_command('train', tmp_path / 'until'))}; exit $?"))
-    await start_ranks(hub, agent)
-    running = await hub.wait_for_report(
+    await start_ranks(agent_server, agent)
+    running = await agent_server.wait_for_report(
         0, "the rank is training", lambda report: bool(report.ranks) and report.ranks[0].phase == "step"
     )
     os.kill(agent.ranks()[-1], signal.SIGSTOP)
-    (stack,) = (await request_diagnostics(hub, running)).stacks
+    (stack,) = (await request_diagnostics(agent_server, running)).stacks
     # The rank polls a file, so `train` may not be the innermost frame.
     assert stack.process_state == "T" and "train" in [frame.rpartition(" ")[2] for frame in stack.frames]
 
@@ -232,41 +234,41 @@ def test_unreadable_processes_do_not_exceed_the_diagnostics_timeout(
     assert {stack.cpu_share for stack in summaries} == {0.5}
 
 
-async def test_non_python_rank_has_an_empty_stack(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_non_python_rank_has_an_empty_stack(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=("sh", "-c", "sleep 600"))
-    running = await start_ranks(hub, agent)
-    (stack,) = (await request_diagnostics(hub, running)).stacks
+    running = await start_ranks(agent_server, agent)
+    (stack,) = (await request_diagnostics(agent_server, running)).stacks
     assert stack.frames == ()
     assert agent.ranks() != []
 
 
 async def test_diagnostics_are_collected_once_per_request(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server
 ) -> None:
     agent = new_agent(command=rank_command("sleep"), store=s3.config("runs/tiny"), environment=s3.environment())
-    running = await start_ranks(hub, agent)
-    await request_diagnostics(hub, running)
-    await hub.wait_for_report(
+    running = await start_ranks(agent_server, agent)
+    await request_diagnostics(agent_server, running)
+    await agent_server.wait_for_report(
         0, "the diagnostics are uploaded", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
     )
     (stored,) = s3.bucket_path.rglob("evidence/**/*.json")
     written = stored.stat().st_mtime_ns
-    await request_diagnostics(hub, running)
-    assert (await request_diagnostics(hub, running, number=2)).request_id == 2
+    await request_diagnostics(agent_server, running)
+    assert (await request_diagnostics(agent_server, running, number=2)).request_id == 2
     assert stored.stat().st_mtime_ns == written
 
 
 async def test_failure_diagnostics_are_uploaded(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     trigger = tmp_path / "crash"
     lines = [*(f"step {step}" for step in range(1, 300)), "KeyError: 'x'"]
     command = rank_command("crash-on", trigger, *lines)
     agent = new_agent(command=command, store=s3.config("runs/tiny"), environment=s3.environment())
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     trigger.touch()
-    await hub.wait_for_report(0, "the rank exits", has_exited)
-    report = await hub.wait_for_report(
+    await agent_server.wait_for_report(0, "the rank exits", has_exited)
+    report = await agent_server.wait_for_report(
         0, "the diagnostics URI", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
     )
     assert report.diagnostics is not None
@@ -280,12 +282,12 @@ async def test_failure_diagnostics_are_uploaded(
 
 
 async def test_diagnostics_are_available_in_the_pod_without_a_store(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """`kubectl deepseek diagnostics` reads the attempt's newest file from the pod."""
     trigger = tmp_path / "crash"
     agent = new_agent(command=rank_command("crash-on", trigger, "KeyError: 'x'"))
-    running = await start_ranks(hub, agent)
+    running = await start_ranks(agent_server, agent)
     environment = os.environ | {"CIUIC_SCRATCH_PATH": str(agent.scratch)}
 
     def newest() -> dict[str, Any]:
@@ -293,7 +295,7 @@ async def test_diagnostics_are_available_in_the_pod_without_a_store(
         return parse_diagnostics({"pod.json": result.stdout})[0]["ranks"][0] if result.returncode == 0 else {}
 
     assert newest() == {}
-    await request_diagnostics(hub, running)
+    await request_diagnostics(agent_server, running)
     await eventually("the stall diagnostics", lambda: "stacks" in newest())
     trigger.touch()
     await eventually("the failure diagnostics", lambda: newest().get("exit_code") == 1)

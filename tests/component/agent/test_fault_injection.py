@@ -46,17 +46,17 @@ def inject_fault(agent: AgentProcess, fault: Chaos, rank: int = 0) -> subprocess
     return subprocess.run(command, env=environment, capture_output=True, text=True)
 
 
-async def wait_for_exit(hub: FakeAgentServer, attempt: int) -> Report:
-    return await hub.wait_for_report(0, "the ranks exit", lambda r: r.attempt == attempt and has_exited(r))
+async def wait_for_exit(agent_server: FakeAgentServer, attempt: int) -> Report:
+    return await agent_server.wait_for_report(0, "the ranks exit", lambda r: r.attempt == attempt and has_exited(r))
 
 
-async def test_crash_faults_give_the_expected_exit_code(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_crash_faults_give_the_expected_exit_code(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (fault, code) in enumerate(EXIT_CODES.items(), start=1):
-        await start_ranks(hub, agent, attempt)
+        await start_ranks(agent_server, agent, attempt)
         (pid,) = agent.ranks()
         assert inject_fault(agent, fault).stdout == f"process {pid}\n"
-        report = await wait_for_exit(hub, attempt)
+        report = await wait_for_exit(agent_server, attempt)
         assert [rank.exit_code for rank in report.ranks] == [code], fault
     await agent.wait_for_log("ChaosError: fault injected by kubectl deepseek chaos")
 
@@ -65,40 +65,44 @@ def is_stalled_in(pid: int, function: str) -> bool:
     return function in str(stacks.read_stacks(pid))
 
 
-async def test_hang_faults_stall_in_the_expected_function(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_hang_faults_stall_in_the_expected_function(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (fault, function) in enumerate(STALL_FUNCTIONS.items(), start=1):
-        running = await start_ranks(hub, agent, attempt)
+        running = await start_ranks(agent_server, agent, attempt)
         assert inject_fault(agent, fault).returncode == 0
         (pid,) = agent.ranks()
         await eventually("the fault takes effect", partial(is_stalled_in, pid, function))
-        diagnostics = await request_diagnostics(hub, running, attempt)
+        diagnostics = await request_diagnostics(agent_server, running, attempt)
         assert [get_innermost_function(stack) for stack in diagnostics.stacks] == [function]
 
 
-async def test_mismatched_collective_is_attributed_to_its_rank(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_mismatched_collective_is_attributed_to_its_rank(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     agent = new_agent(command=(sys.executable, str(SCRIPT), "well", "gloo"), ranks_per_node=3, chaos=True)
-    ready = await quiesce(hub, agent, 1)
-    await hub.send_directive(0, start_directive(1, ready.rendezvous))
-    await hub.wait_for_report(0, "steps", lambda r: len(r.ranks) == 3 and all(s.step >= 3 for s in r.ranks))
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(0, start_directive(1, ready.rendezvous))
+    await agent_server.wait_for_report(0, "steps", lambda r: len(r.ranks) == 3 and all(s.step >= 3 for s in r.ranks))
     assert inject_fault(agent, Chaos.COLLECTIVE, rank=1).returncode == 0
 
     def is_stalled(newest: Report) -> bool:
         """Require three reports without progress, because a brief system pause looks like a stall in one."""
-        steps = {tuple(state.step for state in report.ranks) for report in hub.reports[0][-3:]}
+        steps = {tuple(state.step for state in report.ranks) for report in agent_server.reports[0][-3:]}
         return len(steps) == 1 and all(state.stalled_seconds > 1.0 for state in newest.ranks)
 
-    running = await hub.wait_for_report(0, "all ranks stall", is_stalled)
-    diagnostics = await request_diagnostics(hub, running)
+    running = await agent_server.wait_for_report(0, "all ranks stall", is_stalled)
+    diagnostics = await request_diagnostics(agent_server, running)
     verdict = hang_attribution.find_suspect(
         diagnostics.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
     )
     assert verdict is not None and (verdict.rank, verdict.location.rpartition(" ")[2]) == (1, "barrier")
 
 
-async def test_injection_requires_permission_and_a_running_rank(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_injection_requires_permission_and_a_running_rank(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     refused = inject_fault(agent, Chaos.KILL)
     assert (refused.returncode, refused.stderr) == (
         1,
@@ -112,15 +116,17 @@ async def test_injection_requires_permission_and_a_running_rank(hub: FakeAgentSe
     assert len(agent.ranks()) == 1
 
 
-async def test_exec_started_rank_supports_only_signal_faults(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_exec_started_rank_supports_only_signal_faults(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     agent = new_agent(command=("sleep", "60"), chaos=True)
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     assert inject_fault(agent, Chaos.LOOP).stderr == (
         "cannot inject a fault into rank 0: loop needs a rank that the agent forks; only kill, segfault, stop work with any rank\n"
     )
     (pid,) = agent.ranks()
     assert inject_fault(agent, Chaos.KILL).stdout == f"process {pid}\n"
-    assert [rank.exit_code for rank in (await wait_for_exit(hub, 1)).ranks] == [-9]
+    assert [rank.exit_code for rank in (await wait_for_exit(agent_server, 1)).ranks] == [-9]
     assert (
         inject_fault(agent, Chaos.KILL).stderr == "cannot inject a fault into rank 0: it is not running in this pod\n"
     )

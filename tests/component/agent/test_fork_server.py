@@ -33,14 +33,14 @@ def prepend_python_path(directory: Path) -> dict[str, str]:
 
 
 async def test_forked_ranks_draw_different_random_numbers(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     drawn = []
     for attempt in (1, 2):
         output_file = tmp_path / "seen.json"
         if attempt == 1:
             agent = new_agent(command=rank_command("environment", output_file))
-        await start_ranks(hub, agent, attempt)
+        await start_ranks(agent_server, agent, attempt)
         await eventually("the rank writes its environment", output_file.exists)
         drawn.append(json.loads(output_file.read_text())["drawn"])
         output_file.unlink()
@@ -48,25 +48,27 @@ async def test_forked_ranks_draw_different_random_numbers(
     assert drawn[0][1] != drawn[1][1]
 
 
-async def test_dead_fork_server_is_replaced_without_affecting_ranks(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_dead_fork_server_is_replaced_without_affecting_ranks(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     ranks, server = agent.ranks(), agent.fork_server()
     os.kill(server, signal.SIGKILL)
     await eventually("the agent detects the exit", lambda: "stopped using the fork server" in agent.log)
     assert agent.ranks() == ranks
-    assert hub.reports[0][-1].state is AgentState.RUNNING
-    await start_ranks(hub, agent, attempt=2)
+    assert agent_server.reports[0][-1].state is AgentState.RUNNING
+    await start_ranks(agent_server, agent, attempt=2)
     assert agent.fork_server() != server
     assert [get_process_name(pid) for pid in agent.ranks()] == ["rank-00000"]
 
 
-async def test_unresponsive_fork_server_falls_back_to_exec(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_unresponsive_fork_server_falls_back_to_exec(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     """A delayed fork must not start a duplicate rank."""
     agent = new_agent(command=rank_command("sleep"))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     os.kill(agent.fork_server(), signal.SIGSTOP)
-    await start_ranks(hub, agent, attempt=2)
+    await start_ranks(agent_server, agent, attempt=2)
     await agent.wait_for_log("rank 0 is started by exec: the fork server did not respond")
     assert len(agent.ranks()) == 1
     assert get_process_name(agent.ranks()[0]).startswith("python")
@@ -87,32 +89,32 @@ async def test_unresponsive_fork_server_falls_back_to_exec(hub: FakeAgentServer,
     ],
 )
 async def test_fork_unsafe_import_falls_back_to_exec(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path, imported: str, obstacle: str
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path, imported: str, obstacle: str
 ) -> None:
     (package / "accelerate" / "__init__.py").write_text(imported)
     script = tmp_path / "own.py"
     script.write_text("import accelerate, signal\nprint('runs', flush=True)\nsignal.pause()\n")
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     await eventually("the rank runs", lambda: "[rank 0] runs" in agent.log)
     await agent.wait_for_log(f"rank 0 is started by exec: the fork server {obstacle}")
 
 
 async def test_import_error_is_reported_as_a_rank_failure(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
 ) -> None:
     (package / "accelerate" / "__init__.py").write_text("raise ImportError('no such device')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate\n")
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
-    await request_start(hub, agent)
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    await request_start(agent_server, agent)
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.failure is not None
     assert report.failure.cause == "ImportError: no such device"
 
 
 async def test_exit_handlers_can_pickle_script_classes(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """A script may save its final checkpoint in an exit handler."""
     script, saved = tmp_path / "train.py", tmp_path / "saved"
@@ -120,13 +122,13 @@ async def test_exit_handlers_can_pickle_script_classes(
         "import atexit, pathlib, pickle\nimport numpy\nclass Config:\n    pass\n"
         f"atexit.register(lambda: pathlib.Path({str(saved)!r}).write_bytes(pickle.dumps(Config())))\n"
     )
-    await request_start(hub, new_agent(command=("python", str(script))))
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    await request_start(agent_server, new_agent(command=("python", str(script))))
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == 0 and b"Config" in saved.read_bytes()
 
 
 async def test_forked_script_supports_symlinks_chdir_and_excepthook(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """Exit code 7 shows that the script's exception hook has run."""
     repository = tmp_path / "repository"
@@ -137,31 +139,33 @@ async def test_forked_script_supports_symlinks_chdir_and_excepthook(
         "assert pathlib.Path(__file__).exists()\nsys.excepthook = lambda *_: os._exit(7)\nraise ValueError\n"
     )
     (tmp_path / "linked.py").symlink_to(repository / "train.py")
-    await request_start(hub, new_agent(command=("python", str(tmp_path / "linked.py"))))
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    await request_start(agent_server, new_agent(command=("python", str(tmp_path / "linked.py"))))
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == 7, report.failure
 
 
 async def test_a_script_that_was_edited_does_not_get_stale_imports(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
 ) -> None:
     (package / "accelerate" / "__init__.py").write_text("import os\nmode = os.getenv('MODE')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate, signal\nprint('mode', accelerate.mode)\nsignal.pause()\n")
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     await agent.wait_for_log("[rank 0] mode None")
     script.write_text("import os\nos.environ['MODE'] = 'edited'\n" + script.read_text())
-    await start_ranks(hub, agent, attempt=2)
+    await start_ranks(agent_server, agent, attempt=2)
     await agent.wait_for_log("[rank 0] mode edited")
 
 
-async def test_a_traceback_begins_with_the_script(hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_a_traceback_begins_with_the_script(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     script = tmp_path / "own.py"
     script.write_text("import numpy\n\ndef deep():\n    raise KeyError('x')\n\ndeep()\n")
     agent = new_agent(command=("python", str(script), "--flag"))
-    await request_start(hub, agent)
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    await request_start(agent_server, agent)
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.failure is not None
     assert report.failure.exit_code == 1
     frames = [line for line in agent.log.splitlines() if "  File " in line]
@@ -169,7 +173,7 @@ async def test_a_traceback_begins_with_the_script(hub: FakeAgentServer, new_agen
 
 
 async def test_preloaded_objects_are_finalized_at_exit(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path
 ) -> None:
     """Otherwise bindings such as Triton's print leak warnings that hide the rank's last log line."""
     (package / "accelerate" / "__init__.py").write_text(
@@ -179,7 +183,7 @@ async def test_preloaded_objects_are_finalized_at_exit(
     script = tmp_path / "own.py"
     script.write_text("import accelerate\n")
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
-    await request_start(hub, agent)
-    await hub.wait_for_report(0, "the rank exits", has_exited)
+    await request_start(agent_server, agent)
+    await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert "started by exec" not in agent.log
     await agent.wait_for_log("[rank 0] finalized")

@@ -32,66 +32,66 @@ def set_driver_state(driver: Path, *lines: str) -> dict[str, str]:
     return {"LD_LIBRARY_PATH": str(driver), "NVML_RECORDING": str(recording)}
 
 
-async def wait_for_faults(hub: FakeAgentServer, *faults: GpuFault) -> Report:
-    return await hub.wait_for_report(0, f"{faults}", lambda report: report.gpu_faults == faults)
+async def wait_for_faults(agent_server: FakeAgentServer, *faults: GpuFault) -> Report:
+    return await agent_server.wait_for_report(0, f"{faults}", lambda report: report.gpu_faults == faults)
 
 
-async def test_driver_faults_are_reported(hub: FakeAgentServer, new_agent: NewAgent, driver: Path) -> None:
+async def test_driver_faults_are_reported(agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0"))
-    await wait_for_faults(hub)
+    await wait_for_faults(agent_server)
     set_driver_state(driver, "0 0", "1 95")
-    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1))
+    await wait_for_faults(agent_server, GpuFault(gpu=1, xid=95, recovery=1))
     set_driver_state(driver, "lost 0", "1 0")
-    await wait_for_faults(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, xid=95, recovery=1))
+    await wait_for_faults(agent_server, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, xid=95, recovery=1))
 
 
 async def test_hung_driver_is_reported_until_it_responds(
-    hub: FakeAgentServer, new_agent: NewAgent, driver: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path
 ) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "1 95"))
-    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1))
+    await wait_for_faults(agent_server, GpuFault(gpu=1, xid=95, recovery=1))
     set_driver_state(driver, "hangs 0", "1 0")
-    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1), GpuFault(gpu=0, unresponsive=True))
+    await wait_for_faults(agent_server, GpuFault(gpu=1, xid=95, recovery=1), GpuFault(gpu=0, unresponsive=True))
     set_driver_state(driver, "0 0", "1 0")
-    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1))
+    await wait_for_faults(agent_server, GpuFault(gpu=1, xid=95, recovery=1))
 
 
 async def test_unavailable_gpu_is_reported_lost_and_others_are_monitored(
-    hub: FakeAgentServer, new_agent: NewAgent, driver: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path
 ) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "absent 0", "1 0"))
-    await wait_for_faults(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, recovery=1))
+    await wait_for_faults(agent_server, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, recovery=1))
 
 
-async def test_every_xid_is_reported(hub: FakeAgentServer, new_agent: NewAgent, driver: Path) -> None:
+async def test_every_xid_is_reported(agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path) -> None:
     new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0"))
-    await wait_for_faults(hub)
+    await wait_for_faults(agent_server)
     set_driver_state(driver, "0 0", "fails 95")
-    await wait_for_faults(hub, GpuFault(gpu=1, xid=95))
+    await wait_for_faults(agent_server, GpuFault(gpu=1, xid=95))
     set_driver_state(driver, "0 0", "0 31")
-    await wait_for_faults(hub, GpuFault(gpu=1, xid=95), GpuFault(gpu=1, xid=31))
+    await wait_for_faults(agent_server, GpuFault(gpu=1, xid=95), GpuFault(gpu=1, xid=31))
     set_driver_state(driver, "0 0", "hangs 119")
     faults = tuple(GpuFault(gpu=1, xid=xid) for xid in (95, 31, 119))
-    await hub.wait_for_report(
+    await agent_server.wait_for_report(
         0, f"{faults}", lambda report: report.gpu_faults[: len(faults)] == faults
     )  # a hang may follow
 
 
 async def test_new_attempt_clears_xids_but_keeps_recovery_actions(
-    hub: FakeAgentServer, new_agent: NewAgent, driver: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path
 ) -> None:
     agent = new_agent(
         command=rank_command("sleep"), accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0")
     )
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     set_driver_state(driver, "1 95", "0 31")
-    await wait_for_faults(hub, GpuFault(gpu=0, xid=95, recovery=1), GpuFault(gpu=1, xid=31))
-    ready = await quiesce(hub, agent, attempt=2)
+    await wait_for_faults(agent_server, GpuFault(gpu=0, xid=95, recovery=1), GpuFault(gpu=1, xid=31))
+    ready = await quiesce(agent_server, agent, attempt=2)
     assert ready.gpu_faults == (GpuFault(gpu=0, recovery=1),)
 
 
 async def test_gpu_state_is_included_in_failure_diagnostics(
-    hub: FakeAgentServer, new_agent: NewAgent, driver: Path, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path, tmp_path: Path
 ) -> None:
     trigger = tmp_path / "crash"
     agent = new_agent(
@@ -99,9 +99,9 @@ async def test_gpu_state_is_included_in_failure_diagnostics(
         accelerator="nvidia",
         environment=set_driver_state(driver, "0 0"),
     )
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     set_driver_state(driver, "1 95")
-    await wait_for_faults(hub, GpuFault(gpu=0, xid=95, recovery=1))
+    await wait_for_faults(agent_server, GpuFault(gpu=0, xid=95, recovery=1))
     trigger.touch()
     file = agent.scratch / "evidence" / "a1-0.json"
     await eventually("the file is written", file.exists)

@@ -71,13 +71,18 @@ soak = pytest.mark.soak
     ],
 )
 async def test_hang_is_attributed_to_the_blocking_rank(
-    hub: FakeAgentServer, new_agent: NewAgent, request: pytest.FixtureRequest, backend: str, how: str, place: str
+    agent_server: FakeAgentServer,
+    new_agent: NewAgent,
+    request: pytest.FixtureRequest,
+    backend: str,
+    how: str,
+    place: str,
 ) -> None:
     environment = {} if backend == "gloo" else request.getfixturevalue("fake_gpus")
     command = (sys.executable, str(SCRIPT), how, backend)
     agent = new_agent(command=command, environment=environment, ranks_per_node=3)
-    ready = await quiesce(hub, agent, 1)
-    await hub.send_directive(0, start_directive(1, ready.rendezvous))
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(0, start_directive(1, ready.rendezvous))
     phases = {0: Phase.STEP, SUSPECT_RANK: Phase.CHECKPOINT if how == "stopped" else Phase.STEP, 2: Phase.STEP}
 
     def is_stalled(report: Report) -> bool:
@@ -87,9 +92,9 @@ async def test_hang_is_attributed_to_the_blocking_rank(
         stalled = all(state.step == steps[state.rank] and state.stalled_seconds > 1.0 for state in report.ranks)
         return stalled and {state.rank: state.phase for state in report.ranks} == phases
 
-    running = await hub.wait_for_report(0, "all ranks stall", is_stalled)
+    running = await agent_server.wait_for_report(0, "all ranks stall", is_stalled)
     assert {state.no_output_seconds for state in running.ranks} == {0.0}, "ranks that report progress need not print"
-    diagnostics = await request_diagnostics(hub, running)
+    diagnostics = await request_diagnostics(agent_server, running)
     assert {duration.phase for duration in update_phase_durations((), [running])} >= {*phases.values()}
     hang = Hang(
         stacks=diagnostics.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks}

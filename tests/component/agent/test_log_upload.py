@@ -101,7 +101,7 @@ def test_unreadable_file_does_not_block_others(s3: S3Server, file: Path, caplog:
 
 
 async def test_logs_are_uploaded_before_uploads_done_is_reported(
-    s3: S3Server, hub: FakeAgentServer, new_agent: NewAgent
+    s3: S3Server, agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     agent = new_agent(
         environment=s3.environment(),
@@ -109,13 +109,15 @@ async def test_logs_are_uploaded_before_uploads_done_is_reported(
         training={"trackers": ["JsonLines"]},
         command=rank_command("log", "a step"),
     )
-    await request_start(hub, agent)
-    await hub.wait_for_report(0, "all uploads finish", lambda report: has_exited(report) and report.uploads_done)
+    await request_start(agent_server, agent)
+    await agent_server.wait_for_report(
+        0, "all uploads finish", lambda report: has_exited(report) and report.uploads_done
+    )
     assert (s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps").read_text() == "a step"
 
 
 async def test_final_log_upload_does_not_wait_for_checkpoints(
-    s3: S3Server, hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    s3: S3Server, agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """Other pods' shards may never arrive, and a finishing agent has only a limited grace period."""
     trigger, uploaded = tmp_path / "trigger", s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps"
@@ -126,24 +128,24 @@ async def test_final_log_upload_does_not_wait_for_checkpoints(
         training={"trackers": ["JsonLines"]},
         command=rank_command("log-and-wait", trigger),
     )
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     await eventually("the first line", uploaded.exists)
     trigger.touch()
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert not report.uploads_done
     await eventually("the last line", lambda: uploaded.read_text().endswith("why it failed\n"))
 
 
 async def test_profiler_trace_is_uploaded_before_uploads_done_is_reported(
-    s3: S3Server, hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    s3: S3Server, agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """The upload must survive a brief S3 outage, because the trace is lost with the pod."""
     trigger = tmp_path / "trigger"
     agent = new_agent(environment=s3.environment(), store=s3.config(), command=rank_command("profile", trigger))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     s3.stop()
     trigger.touch()
-    assert not (await hub.wait_for_report(0, "the rank exits", has_exited)).uploads_done
+    assert not (await agent_server.wait_for_report(0, "the rank exits", has_exited)).uploads_done
     s3.start()
-    await hub.wait_for_report(0, "all uploads finish", lambda report: report.uploads_done)
+    await agent_server.wait_for_report(0, "all uploads finish", lambda report: report.uploads_done)
     assert (s3.bucket_path / "runs/team/tiny/evidence/profiles/trace").read_text() == "of two steps"

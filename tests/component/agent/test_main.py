@@ -39,7 +39,7 @@ async def test_shutdown_does_not_wait_for_a_dns_lookup(new_agent: NewAgent, tmp_
     (tmp_path / "sitecustomize.py").write_text(BLOCKING_DNS)
     paths = os.pathsep.join((str(tmp_path), os.environ.get("PYTHONPATH", "") or os.pathsep.join(sys.path)))
     agent = new_agent(
-        server_url="ws://hub.nowhere:1/agent", environment={"PYTHONPATH": paths, "LOOKUP_MARKER": str(marker)}
+        server_url="ws://agent_server.nowhere:1/agent", environment={"PYTHONPATH": paths, "LOOKUP_MARKER": str(marker)}
     )
     await eventually("the DNS lookup starts", marker.exists)
     assert agent.process is not None

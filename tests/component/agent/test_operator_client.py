@@ -17,14 +17,14 @@ from tests.support.waiting import eventually
 async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(operator_client, "MAX_REPORT_DELAY_SECONDS", 3600.0)
-    hub = FakeAgentServer(free_ports(1)[0])
-    await hub.start()
+    agent_server = FakeAgentServer(free_ports(1)[0])
+    await agent_server.start()
 
     def count_reports() -> int:
-        return len(hub.reports.get(0, ()))
+        return len(agent_server.reports.get(0, ()))
 
     client = OperatorClient(
-        agent_config(server_url=hub.url), Path("no token"), lambda: training_report(0), lambda _: None
+        agent_config(server_url=agent_server.url), Path("no token"), lambda: training_report(0), lambda _: None
     )
     task = asyncio.create_task(client.run())
     try:
@@ -33,9 +33,9 @@ async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monke
             await asyncio.sleep(0.3)  # 30 report intervals
             assert count_reports() == expected
             client.request_report()
-        await hub.send_directive(0, Directive(attempt=1, run=True, slot=0))
+        await agent_server.send_directive(0, Directive(attempt=1, run=True, slot=0))
         await eventually("periodic reports resume", lambda: count_reports() > 20)
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        await hub.stop()
+        await agent_server.stop()

@@ -9,17 +9,17 @@ from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, quiesce_directive
 
 
-async def connect_peers(hub: FakeAgentServer, *agents: AgentProcess) -> list[Listener]:
+async def connect_peers(agent_server: FakeAgentServer, *agents: AgentProcess) -> list[Listener]:
     """Make two agents peers of each other and return their listeners."""
     listeners = []
     for agent in agents:
-        report = await hub.wait_for_report(agent.incarnation, "a listener", lambda r: r.listener)
+        report = await agent_server.wait_for_report(agent.incarnation, "a listener", lambda r: r.listener)
         assert report.listener is not None
         listeners.append(report.listener)
     for slot, agent in enumerate(agents):
         other = 1 - slot
         peer = Peer(slot=other, incarnation=agents[other].incarnation, listener=listeners[other])
-        await hub.send_directive(agent.incarnation, quiesce_directive(1, slot, peers=(peer,)))
+        await agent_server.send_directive(agent.incarnation, quiesce_directive(1, slot, peers=(peer,)))
     return listeners
 
 
@@ -27,37 +27,41 @@ def get_unreachable_seconds(report: Report) -> dict[int, float]:
     return {peer.incarnation: peer.unreachable_seconds for peer in report.peers}
 
 
-async def test_paused_peer_is_unreachable_until_it_resumes(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_paused_peer_is_unreachable_until_it_resumes(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
-    await connect_peers(hub, first, second)
-    await hub.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
-    await hub.wait_for_report(1, "the peer responds", lambda r: get_unreachable_seconds(r) == {0: 0.0})
+    await connect_peers(agent_server, first, second)
+    await agent_server.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    await agent_server.wait_for_report(1, "the peer responds", lambda r: get_unreachable_seconds(r) == {0: 0.0})
     second.pause()
-    await hub.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 3.0)
+    await agent_server.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 3.0)
     second.unpause()
-    late = await hub.wait_for_report(
+    late = await agent_server.wait_for_report(
         1, "the paused agent resumes", lambda r: r.sequence > 0 and get_unreachable_seconds(r)[0] == 0.0
     )
     assert late.listener is not None
-    await hub.wait_for_report(0, "the peer responds again", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    await agent_server.wait_for_report(0, "the peer responds again", lambda r: get_unreachable_seconds(r) == {1: 0.0})
 
 
-async def test_peer_with_the_wrong_certificate_is_unreachable(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_peer_with_the_wrong_certificate_is_unreachable(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
-    listener = (await connect_peers(hub, first, second))[1]
-    await hub.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    listener = (await connect_peers(agent_server, first, second))[1]
+    await agent_server.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
     other = Listener(address=listener.address, certificate="00" * 32)
-    await hub.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=1, listener=other),)))
-    await hub.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
+    await agent_server.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=1, listener=other),)))
+    await agent_server.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
 
 
-async def test_peer_listed_without_an_address_keeps_its_previous_one(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_peer_listed_without_an_address_keeps_its_previous_one(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
-    await connect_peers(hub, first, second)
-    await hub.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
-    await hub.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=1),)))
+    await connect_peers(agent_server, first, second)
+    await agent_server.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
+    await agent_server.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=1),)))
     assert second.process is not None
     os.kill(second.process.pid, signal.SIGKILL)
-    await hub.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
-    await hub.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=2),)))
-    await hub.wait_for_report(0, "the replaced peer is forgotten", lambda r: get_unreachable_seconds(r) == {})
+    await agent_server.wait_for_report(0, "the peer is unreachable", lambda r: get_unreachable_seconds(r)[1] > 1.0)
+    await agent_server.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=2),)))
+    await agent_server.wait_for_report(0, "the replaced peer is forgotten", lambda r: get_unreachable_seconds(r) == {})

@@ -210,7 +210,7 @@ def test_cache_recovers_when_the_disk_fills_during_a_download(
 
 
 async def test_rank_receives_data_without_credentials(
-    s3: S3Server, hub: FakeAgentServer, source: Path, new_agent: NewAgent, tmp_path: Path
+    s3: S3Server, agent_server: FakeAgentServer, source: Path, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     file = shard(4)
     agent = new_agent(
@@ -218,8 +218,8 @@ async def test_rank_receives_data_without_credentials(
         store=s3.config(),
         command=rank_command("data", file.url, file.size_bytes, file.crc32),
     )
-    await request_start(hub, agent)
-    await hub.wait_for_report(0, "the rank exits", has_exited)
+    await request_start(agent_server, agent)
+    await agent_server.wait_for_report(0, "the rank exits", has_exited)
     await agent.wait_for_log(f"has {SIZE_BYTES} bytes and keys []")
 
 

@@ -35,25 +35,25 @@ def prefork(request: pytest.FixtureRequest) -> bool:
     return bool(request.param)
 
 
-async def quiesce(hub: FakeAgentServer, agent: AgentProcess, attempt: int, **fields: Any) -> Report:
-    await hub.send_directive(agent.incarnation, quiesce_directive(attempt, **fields))
-    return await hub.wait_for_report(
+async def quiesce(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int, **fields: Any) -> Report:
+    await agent_server.send_directive(agent.incarnation, quiesce_directive(attempt, **fields))
+    return await agent_server.wait_for_report(
         agent.incarnation,
         f"attempt {attempt} is quiesced and has a preflight result",
         lambda r: r.attempt == attempt and r.state is AgentState.QUIESCED and r.preflight is not None,
     )
 
 
-async def request_start(hub: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
+async def request_start(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
     """Direct the agent to start its ranks without waiting, because short-lived ranks may never be reported as running."""
-    ready = await quiesce(hub, agent, attempt)
-    await hub.send_directive(agent.incarnation, start_directive(attempt, ready.rendezvous))
+    ready = await quiesce(agent_server, agent, attempt)
+    await agent_server.send_directive(agent.incarnation, start_directive(attempt, ready.rendezvous))
     return ready
 
 
-async def start_ranks(hub: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
-    await request_start(hub, agent, attempt)
-    return await hub.wait_for_report(agent.incarnation, "ranks run", lambda r: r.state is AgentState.RUNNING)
+async def start_ranks(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
+    await request_start(agent_server, agent, attempt)
+    return await agent_server.wait_for_report(agent.incarnation, "ranks run", lambda r: r.state is AgentState.RUNNING)
 
 
 def list_shared_memory() -> set[str]:
@@ -65,16 +65,16 @@ def has_exited(report: Report) -> bool:
 
 
 async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_next_attempt(
-    hub: FakeAgentServer, new_agent: NewAgent
+    agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     """If the operator saw only the exit, it would resume from the newest checkpoint."""
     agent = new_agent(command=rank_command("diverge"))
     for attempt, skips in ((1, ()), (2, (Skip(first=0, end=16),))):
-        ready = await quiesce(hub, agent, attempt)
+        ready = await quiesce(agent_server, agent, attempt)
         assert (ready.rollback, ready.warnings) == (None, ())
         lineage = (Attempt(attempt=attempt, skips=skips),)
-        await hub.send_directive(0, start_directive(attempt, ready.rendezvous, lineage=lineage))
-        first = await hub.wait_for_report(
+        await agent_server.send_directive(0, start_directive(attempt, ready.rendezvous, lineage=lineage))
+        first = await agent_server.wait_for_report(
             0, "a rank exits", lambda r: any(rank.exit_code is not None for rank in r.ranks)
         )
         start = 16 * len(skips)
@@ -84,20 +84,20 @@ async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_ne
 
 
 async def test_restore_failure_is_reported_with_the_exit_and_cleared_for_the_next_attempt(
-    hub: FakeAgentServer, new_agent: NewAgent
+    agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     """If the operator saw only the exit, it would restore the same checkpoint again."""
     agent = new_agent(command=rank_command("find-damage"))
     for attempt in (1, 2):
-        assert (await request_start(hub, agent, attempt)).restore_failed is None
-        first = await hub.wait_for_report(
+        assert (await request_start(agent_server, agent, attempt)).restore_failed is None
+        first = await agent_server.wait_for_report(
             0, "a rank exits", lambda r: any(rank.exit_code is not None for rank in r.ranks)
         )
         assert first.restore_failed is not None and first.restore_failed.checkpoint == CheckpointId(5, 1)
 
 
 async def test_log_rule_match_is_reported_immediately(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     print_trigger, stop_trigger = tmp_path / "print", tmp_path / "stop"
     agent = new_agent(
@@ -107,18 +107,20 @@ async def test_log_rule_match_is_reported_immediately(
         LogPattern(name="boom", pattern=r"boom \d"),
         LogPattern(name="beats", pattern="^step", stop="done$", report_absence=True),
     )
-    ready = await quiesce(hub, agent, 1)
-    await hub.send_directive(0, start_directive(1, ready.rendezvous, log_patterns=patterns))
-    running = await hub.wait_for_report(0, "ranks run", lambda r: r.state is AgentState.RUNNING and r.log != ())
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(0, start_directive(1, ready.rendezvous, log_patterns=patterns))
+    running = await agent_server.wait_for_report(
+        0, "ranks run", lambda r: r.state is AgentState.RUNNING and r.log != ()
+    )
     assert [(entry.name, entry.seen_seconds_ago, entry.stopped) for entry in running.log] == [("beats", None, False)]
     print_trigger.touch()
-    report = await hub.wait_for_report(0, "the line", lambda r: any(entry.name == "boom" for entry in r.log))
+    report = await agent_server.wait_for_report(0, "the line", lambda r: any(entry.name == "boom" for entry in r.log))
     (boom,) = (entry for entry in report.log if entry.name == "boom")
     assert (boom.rank, boom.line) == (0, "error: boom 7") and report.state is AgentState.RUNNING
     stop_trigger.touch()
-    await hub.wait_for_report(0, "the stop pattern matches", lambda r: any(entry.stopped for entry in r.log))
-    await hub.send_directive(0, quiesce_directive(2, log_patterns=patterns))
-    await hub.wait_for_report(
+    await agent_server.wait_for_report(0, "the stop pattern matches", lambda r: any(entry.stopped for entry in r.log))
+    await agent_server.send_directive(0, quiesce_directive(2, log_patterns=patterns))
+    await agent_server.wait_for_report(
         0,
         "attempt 2 has no matches",
         lambda r: (
@@ -129,35 +131,39 @@ async def test_log_rule_match_is_reported_immediately(
     )
 
 
-async def test_output_resets_the_no_output_timer(hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_output_resets_the_no_output_timer(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     print_trigger = tmp_path / "print"
     agent = new_agent(command=("python", "-c", PRINT_ON_TRIGGER, str(print_trigger)))
-    ready = await quiesce(hub, agent, 1)
-    await hub.send_directive(
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(
         0, start_directive(1, ready.rendezvous, log_patterns=(LogPattern(name="boom", pattern="boom"),))
     )
-    await hub.wait_for_report(0, "a second without output", lambda r: r.ranks and r.ranks[0].no_output_seconds > 1.0)
+    await agent_server.wait_for_report(
+        0, "a second without output", lambda r: r.ranks and r.ranks[0].no_output_seconds > 1.0
+    )
     started_at = time.monotonic()
     print_trigger.touch()
-    report = await hub.wait_for_report(0, "the line", lambda r: r.log != ())
+    report = await agent_server.wait_for_report(0, "the line", lambda r: r.log != ())
     assert report.ranks[0].no_output_seconds < time.monotonic() - started_at
 
 
 async def test_progress_bar_counts_as_output_and_hides_no_line(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     trigger = tmp_path / "trigger"
     agent = new_agent(command=rank_command("bar", trigger))
-    ready = await quiesce(hub, agent, 1)
-    await hub.send_directive(
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(
         0, start_directive(1, ready.rendezvous, log_patterns=(LogPattern(name="loss", pattern="^{'loss'"),))
     )
-    running = await hub.wait_for_report(0, "the rank runs", lambda r: r.ranks != ())
-    await hub.wait_for_report(
+    running = await agent_server.wait_for_report(0, "the rank runs", lambda r: r.ranks != ())
+    await agent_server.wait_for_report(
         0, "recent output", lambda r: r.sequence > running.sequence + 3 and r.ranks[0].no_output_seconds < 1.0
     )
     trigger.touch()
-    report = await hub.wait_for_report(0, "the line", lambda r: r.log != ())
+    report = await agent_server.wait_for_report(0, "the line", lambda r: r.log != ())
     assert report.log[0].line == "{'loss': 2.3}"
 
 
@@ -172,74 +178,80 @@ async def test_progress_bar_counts_as_output_and_hides_no_line(
     ],
 )
 async def test_sigterm_reaches_the_program_but_not_its_workers_or_shell(
-    hub: FakeAgentServer, new_agent: NewAgent, shell: str, script: str, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, shell: str, script: str, tmp_path: Path
 ) -> None:
     """PyTorch raises an error if a DataLoader worker exits, which would prevent the final checkpoint."""
     file = tmp_path / "run.sh"  # this becomes the shell's process name
     file.write_text(f"#!/bin/{shell}\n{script.format(' '.join(rank_command('load', 1)))}\n")
     file.chmod(0o755)
     agent = new_agent(command=(str(file),))
-    running = await start_ranks(hub, agent)
+    running = await start_ranks(agent_server, agent)
     await eventually("the rank loads data", lambda: "loads" in agent.log)
-    await hub.send_directive(0, start_directive(1, running.rendezvous, stop=True))
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    await agent_server.send_directive(0, start_directive(1, running.rendezvous, stop=True))
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE, agent.log
 
 
 async def test_unused_shared_memory_is_removed_between_attempts(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     block = "import multiprocessing.shared_memory as s, time; b = s.SharedMemory(create=True, size=99); print(b.name, flush=True)"
     agent = new_agent(command=("python", "-c", f"{block}; time.sleep(99)"))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     (name,) = await eventually("the rank creates a segment", lambda: re.findall(r"psm_\w+", agent.log))
     other = SharedMemory(create=True, size=99)
     assert {name, other.name} <= list_shared_memory()
-    await quiesce(hub, agent, 2)
+    await quiesce(agent_server, agent, 2)
     left = list_shared_memory()
     other.close()
     other.unlink()
     assert name not in left and other.name in left, "only unused segments are removed"
 
 
-async def test_crash_is_reported_with_its_error(hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_crash_is_reported_with_its_error(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
     trigger = tmp_path / "crash"
     lines = ("step 17", "ValueError: bad batch 17 at 0x7f00")
     agent = new_agent(command=rank_command("crash-on", trigger, *lines), no_heartbeats=True)
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     assert "bad batch" not in agent.log
     trigger.touch()
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     failure = report.failure
     assert failure is not None
     assert (failure.reason, failure.rank, failure.exit_code) == ("RankExited", 0, 1)
     assert failure.cause == lines[-1]
     assert failure.fingerprint == "ValueError: bad batch # at #"
     assert report.ranks[0].exit_code == 1
-    assert [r for r in hub.reports[0] if r.failure is not None and not r.failure.cause] == []
+    assert [r for r in agent_server.reports[0] if r.failure is not None and not r.failure.cause] == []
 
 
 async def test_the_first_report_of_a_failure_has_its_last_lines(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """The operator acts on the first report, so a late fingerprint would defeat crash loop detection."""
     trigger = tmp_path / "crash"
     lines = [f"line {number}" for number in range(3000)]
     agent = new_agent(command=rank_command("crash-on", trigger, *lines, "KeyError: 'x'"))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     trigger.touch()
-    await hub.wait_for_report(0, "the rank exits", has_exited)
-    failures = [report.failure for report in hub.reports[0] if report.failure is not None]
+    await agent_server.wait_for_report(0, "the rank exits", has_exited)
+    failures = [report.failure for report in agent_server.reports[0] if report.failure is not None]
     assert {failure.fingerprint for failure in failures} == {"KeyError: 'x'"}
 
 
 @pytest.mark.parametrize("number", [0, 1])
-async def test_killed_rank_is_reported_immediately(hub: FakeAgentServer, new_agent: NewAgent, number: int) -> None:
+async def test_killed_rank_is_reported_immediately(
+    agent_server: FakeAgentServer, new_agent: NewAgent, number: int
+) -> None:
     agent = new_agent(command=rank_command("sleep"), ranks_per_node=2, no_heartbeats=True)
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     await eventually("both ranks sleep", lambda: agent.log.count("sleeps") == 2)
     os.kill(sorted(agent.ranks())[number], signal.SIGKILL)
-    report = await hub.wait_for_report(0, "the rank exits", lambda r: any(s.exit_code is not None for s in r.ranks))
+    report = await agent_server.wait_for_report(
+        0, "the rank exits", lambda r: any(s.exit_code is not None for s in r.ranks)
+    )
     (rank,) = (state.rank for state in report.ranks if state.exit_code is not None)
     assert {state.rank: state.exit_code for state in report.ranks} == {rank: -9, 1 - rank: None}
     failure = report.failure
@@ -249,44 +261,46 @@ async def test_killed_rank_is_reported_immediately(hub: FakeAgentServer, new_age
     assert report.state is AgentState.RUNNING  # the other rank runs until the operator decides
 
 
-async def test_a_command_that_does_not_exist_is_the_ranks_failure(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_a_command_that_does_not_exist_is_the_ranks_failure(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     agent = new_agent(command=("/no/such/program", "x"))
-    await request_start(hub, agent)
-    report = await hub.wait_for_report(0, "the failure", has_exited)
+    await request_start(agent_server, agent)
+    report = await agent_server.wait_for_report(0, "the failure", has_exited)
     assert report.failure is not None
     assert report.failure.exit_code == 127
     assert "/no/such/program" in report.failure.message
 
 
-async def test_exit_is_reported_despite_an_orphaned_child(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_exit_is_reported_despite_an_orphaned_child(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     """The orphan keeps the output pipe open."""
     agent = new_agent(command=("sh", "-c", "sleep 600 & echo 'KeyError: 1'; exit 1"), no_heartbeats=True)
-    await hub.send_directive(0, start_directive(1, (await quiesce(hub, agent, 1)).rendezvous))
-    failure = (await hub.wait_for_report(0, "the rank exits", has_exited)).failure
+    await agent_server.send_directive(0, start_directive(1, (await quiesce(agent_server, agent, 1)).rendezvous))
+    failure = (await agent_server.wait_for_report(0, "the rank exits", has_exited)).failure
     assert failure is not None and (failure.exit_code, failure.cause) == (1, "KeyError: 1")
 
 
 async def test_new_attempt_kills_ranks_without_sigterm(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """The old attempt's ranks can no longer do useful work."""
     terms = tmp_path / "terms"
     agent = new_agent(command=rank_command("hang", terms))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     await eventually("the rank hangs", lambda: "hangs" in agent.log)
-    await quiesce(hub, agent, 2)
+    await quiesce(agent_server, agent, 2)
     assert agent.ranks() == [] and not terms.exists()
 
 
 async def test_an_orphan_in_another_session_is_gone_before_the_next_attempt(
-    hub: FakeAgentServer, new_agent: NewAgent
+    agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     port = free_ports(1)[0]
     agent = new_agent(command=rank_command("orphan", port))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     await eventually("the orphan listens", lambda: _is_listening(port))
-    await hub.send_directive(0, quiesce_directive(2))
-    await hub.wait_for_report(0, "attempt 2", lambda r: r.attempt == 2 and r.state is AgentState.QUIESCED)
+    await agent_server.send_directive(0, quiesce_directive(2))
+    await agent_server.wait_for_report(0, "attempt 2", lambda r: r.attempt == 2 and r.state is AgentState.QUIESCED)
     assert not _is_listening(port)
     with socket.create_server(("127.0.0.1", port)):
         assert agent.ranks() == []
@@ -298,55 +312,55 @@ def _is_listening(port: int) -> bool:
 
 
 async def test_graceful_stop_sends_one_sigterm_and_kills_after_the_grace_period(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     terms = tmp_path / "terms"
     agent = new_agent(command=rank_command("hang", terms))
-    running = await start_ranks(hub, agent)
+    running = await start_ranks(agent_server, agent)
     await eventually("the rank hangs", lambda: "hangs" in agent.log)
-    await hub.send_directive(0, start_directive(1, running.rendezvous, stop=True, grace_seconds=3600))
+    await agent_server.send_directive(0, start_directive(1, running.rendezvous, stop=True, grace_seconds=3600))
     await eventually("the rank receives SIGTERM", lambda: terms.exists() and terms.read_text())
-    await hub.send_directive(0, start_directive(1, running.rendezvous, stop=True, grace_seconds=2))
-    report = await hub.wait_for_report(0, "the rank exits", has_exited)
+    await agent_server.send_directive(0, start_directive(1, running.rendezvous, stop=True, grace_seconds=2))
+    report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == -9
     assert terms.read_text() == "TERM\n"
     assert report.uploads_done
 
 
-async def test_a_late_run_false_does_not_stop_ranks(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_a_late_run_false_does_not_stop_ranks(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     children = agent.ranks()
-    await hub.send_directive(0, quiesce_directive(1))
-    before = len(hub.reports[0])
-    await eventually("three more reports", lambda: len(hub.reports[0]) >= before + 3)
+    await agent_server.send_directive(0, quiesce_directive(1))
+    before = len(agent_server.reports[0])
+    await eventually("three more reports", lambda: len(agent_server.reports[0]) >= before + 3)
     assert agent.ranks() == children
-    assert hub.reports[0][-1].state is AgentState.RUNNING
+    assert agent_server.reports[0][-1].state is AgentState.RUNNING
 
 
-async def test_sigterm_lets_ranks_stop_and_ends_the_agent(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_sigterm_lets_ranks_stop_and_ends_the_agent(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await start_ranks(hub, agent)
+    await start_ranks(agent_server, agent)
     await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
     assert agent.process is not None
     agent.process.terminate()
     await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() is not None)
     assert agent.process.returncode == 143
     await agent.wait_for_log("stopped as asked")
-    report = await hub.wait_for_report(0, "the final report", has_exited)
+    report = await agent_server.wait_for_report(0, "the final report", has_exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE
 
 
-async def test_finish_ends_the_agent(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_finish_ends_the_agent(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("crash", 0))
-    ready = await request_start(hub, agent)
-    await hub.wait_for_report(0, "the ranks exit", has_exited)
-    await hub.send_directive(0, start_directive(1, ready.rendezvous, finish=True))
+    ready = await request_start(agent_server, agent)
+    await agent_server.wait_for_report(0, "the ranks exit", has_exited)
+    await agent_server.send_directive(0, start_directive(1, ready.rendezvous, finish=True))
     await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() == 0)
 
 
 async def test_rank_environment_and_arguments(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, prefork: bool
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, prefork: bool
 ) -> None:
     output_file = tmp_path / "seen.json"
     agent = new_agent(
@@ -360,7 +374,7 @@ async def test_rank_environment_and_arguments(
             "USER_SETTING": "stays",
         },
     )
-    report = await start_ranks(hub, agent)
+    report = await start_ranks(agent_server, agent)
     await eventually("the rank writes its environment", output_file.exists)
     observed = json.loads(output_file.read_text())
     environ = observed["environ"]
@@ -375,46 +389,48 @@ async def test_rank_environment_and_arguments(
     assert (environ["RANK"], environ["WORLD_SIZE"], environ["LOCAL_RANK"]) == ("0", "1", "0")
 
 
-async def test_rank_0_accepts_connections_made_before_it_started(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_rank_0_accepts_connections_made_before_it_started(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
     """PyTorch would wait up to a second before retrying a refused connection."""
     agent = new_agent(command=rank_command("meet"), training={})
-    ready = await quiesce(hub, agent, 1)
+    ready = await quiesce(agent_server, agent, 1)
     host, _, port = str(ready.rendezvous).partition(":")
     with socket.create_connection((host, int(port))) as early:
         early.sendall(b"rank 1 is here")
-        await hub.send_directive(0, start_directive(1, ready.rendezvous))
-        await hub.wait_for_report(0, "the ranks exit", has_exited)
+        await agent_server.send_directive(0, start_directive(1, ready.rendezvous))
+        await agent_server.wait_for_report(0, "the ranks exit", has_exited)
     await agent.wait_for_log("[rank 0] rank 1 is here")
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((host, int(port)))
 
 
 async def test_first_step_is_reported_immediately_but_data_loading_is_not(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     step = tmp_path / "step"
     agent = new_agent(command=rank_command("read", step), training={}, no_heartbeats=True)
-    await request_start(hub, agent)
+    await request_start(agent_server, agent)
     await agent.wait_for_log("all is read")
-    report_count = len(hub.reports[0])
+    report_count = len(agent_server.reports[0])
     assert report_count < 12, "the 40 phase changes must not each trigger a report"
     step.touch()
-    await hub.wait_for_report(0, "the first step", lambda r: any(rank.step == 1 for rank in r.ranks))
+    await agent_server.wait_for_report(0, "the first step", lambda r: any(rank.step == 1 for rank in r.ranks))
 
 
 async def test_restarted_agent_reports_a_failure_and_does_not_rerun_the_attempt(
-    hub: FakeAgentServer, new_agent: NewAgent
+    agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    running = await start_ranks(hub, agent)
+    running = await start_ranks(agent_server, agent)
     agent.kill()
-    hub.reports.clear()
+    agent_server.reports.clear()
     agent.start()
-    report = await hub.wait_for_report(0, "the failure", lambda r: r.failure is not None)
+    report = await agent_server.wait_for_report(0, "the failure", lambda r: r.failure is not None)
     assert report.failure is not None
     assert (report.state, report.attempt, report.failure.reason) == (AgentState.EXITED, 1, "AgentRestarted")
     assert running.boot != report.boot
-    before = len(hub.reports[0])
-    await eventually("two more reports", lambda: len(hub.reports[0]) >= before + 2)
+    before = len(agent_server.reports[0])
+    await eventually("two more reports", lambda: len(agent_server.reports[0]) >= before + 2)
     assert agent.ranks() == []
-    await start_ranks(hub, agent, attempt=2)
+    await start_ranks(agent_server, agent, attempt=2)

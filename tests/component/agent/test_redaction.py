@@ -21,20 +21,20 @@ token = os.environ["TOKEN"]
 socket = pathlib.Path(os.environ["CIUIC_SCRATCH_PATH"], "messages.sock")
 messages.Sender(socket).send(messages.RankWarning(0, "Login", "denied for " + token))
 print("." * {QUOTED_CHARACTERS - 8} + token)
-error = "RuntimeError: https://bob:HIDDEN-password@hub.example " + os.environ["AWS_SECRET_ACCESS_KEY"]
+error = "RuntimeError: https://bob:HIDDEN-password@host.example " + os.environ["AWS_SECRET_ACCESS_KEY"]
 sys.exit(error.ljust({LINE_CHARACTERS - 8}, ".") + token)
 """
 
 
-async def test_secrets_do_not_leave_the_pod(hub: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_secrets_do_not_leave_the_pod(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     token = "HIDDEN-0123456789-token"
     environment = {"TOKEN": token, f"{REDACT_ENV_PREFIX}TOKEN": token, "AWS_SECRET_ACCESS_KEY": "HIDDEN-store-key"}
     agent = new_agent(command=(sys.executable, "-c", SCRIPT), environment=environment)
-    ready = await quiesce(hub, agent, 1)
-    await hub.send_directive(
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(
         0, start_directive(1, ready.rendezvous, log_patterns=(LogPattern(name="login", pattern="9-token"),))
     )
-    report = await hub.wait_for_report(0, "the failure", lambda report: report.failure is not None)
+    report = await agent_server.wait_for_report(0, "the failure", lambda report: report.failure is not None)
     diagnostics = agent.scratch / "evidence" / "a1-0.json"
     await eventually("the diagnostics file exists", diagnostics.exists)
     await agent.wait_for_log("[agent] WARNING rank 0: Login: denied for ***")
@@ -42,6 +42,6 @@ async def test_secrets_do_not_leave_the_pod(hub: FakeAgentServer, new_agent: New
 
     assert report.log[0].line.endswith(".***"), "log rules match the original line and quote the redacted one"
     assert report.warnings[0].message == "denied for ***"
-    for text in (repr(hub.reports[0]), diagnostics.read_text(), agent.log):
-        assert "RuntimeError: https://bob:***@hub.example ***" in text
+    for text in (repr(agent_server.reports[0]), diagnostics.read_text(), agent.log):
+        assert "RuntimeError: https://bob:***@host.example ***" in text
         assert "HIDDEN" not in text

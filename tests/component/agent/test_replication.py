@@ -33,7 +33,7 @@ class ReplicatedJob(Job):
         peers = []
         for other in {*self.slots} - {slot}:
             incarnation = self.agents[other].incarnation
-            report = self.hub.newest(incarnation)
+            report = self.agent_server.newest(incarnation)
             listener = report.listener if report else None
             peers.append(Peer(slot=other, incarnation=incarnation, listener=listener))
         return {"peers": tuple(peers), "token": f"token of {attempt}"}
@@ -55,10 +55,10 @@ def has_replica(step: int) -> Any:
 
 
 async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
-    job = ReplicatedJob(hub, new_agent, tmp_path, s3, settings=settings)
+    job = ReplicatedJob(agent_server, new_agent, tmp_path, s3, settings=settings)
     job.start_pods()
     await job.wait_for_listeners()
     assert (await job.quiesce(1)).verdict == Verdict.START
@@ -88,11 +88,11 @@ async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
 
 
 async def test_slots_restore_from_memory_s3_and_peer(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     """Slot 0 survives and holds the replica of slot 2. The replica of slot 1 is lost with slot 2."""
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
-    job = ReplicatedJob(hub, new_agent, tmp_path, s3, slots=(0, 1, 2), settings=settings)
+    job = ReplicatedJob(agent_server, new_agent, tmp_path, s3, slots=(0, 1, 2), settings=settings)
     job.start_pods()
     await job.wait_for_listeners()
     await job.quiesce(1)
@@ -117,9 +117,9 @@ async def test_slots_restore_from_memory_s3_and_peer(
 
 
 async def test_shard_request_requires_the_current_token(
-    hub: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    job = ReplicatedJob(hub, new_agent, tmp_path, settings={"memory_every_steps": 1, "memory_peers": 1})
+    job = ReplicatedJob(agent_server, new_agent, tmp_path, settings={"memory_every_steps": 1, "memory_peers": 1})
     job.start_pods()
     await job.wait_for_listeners()
     await job.quiesce(3)

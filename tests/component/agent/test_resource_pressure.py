@@ -19,15 +19,15 @@ def volume(tmp_path: Path) -> Iterator[Path]:
 
 
 async def test_full_volume_is_reported_until_space_is_freed(
-    hub: FakeAgentServer, new_agent: NewAgent, volume: Path
+    agent_server: FakeAgentServer, new_agent: NewAgent, volume: Path
 ) -> None:
     results = volume / "results"
     results.write_bytes(bytes(SIZE_BYTES * 97 // 100))
     new_agent()
-    full = await hub.wait_for_report(0, "a resource warning", lambda report: bool(report.resource_pressure))
+    full = await agent_server.wait_for_report(0, "a resource warning", lambda report: bool(report.resource_pressure))
     (message,) = (warning for warning in full.resource_pressure if str(volume) in warning)
     assert "0 MiB of 8 MiB left" in message
     results.unlink()
-    await hub.wait_for_report(
+    await agent_server.wait_for_report(
         0, "the warning clears", lambda report: not any(str(volume) in warning for warning in report.resource_pressure)
     )

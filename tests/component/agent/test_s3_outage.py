@@ -28,9 +28,9 @@ def unresponsive(port: int) -> Iterator[None]:
     [(overloaded, "503 SlowDown"), pytest.param(unresponsive, "is unreachable", marks=pytest.mark.soak)],
 )
 async def test_training_continues_during_an_s3_outage(
-    hub: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, outage: object, expected: str
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, outage: object, expected: str
 ) -> None:
-    job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2, "memory_every_steps": 1})
+    job = Job(agent_server, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2, "memory_every_steps": 1})
     job.start_pods()
     assert (await job.quiesce(1)).verdict == Verdict.START
     await job.start_attempt(1, None)

@@ -72,7 +72,7 @@ async def test_secret_without_keys_is_rejected(data: dict[str, str] | None) -> N
         await obtain_authority(cast(Kube, Secrets({"data": data})), "ns", "ca", NOW)
 
 
-@pytest.mark.parametrize("host", ["deepseekjob-hub.ml.svc", "10.88.0.1", "fd00::1"])
+@pytest.mark.parametrize("host", ["deepseekjob-agent-server.ml.svc", "10.88.0.1", "fd00::1"])
 def test_the_server_certificate_is_for_the_host(host: str) -> None:
     authority = make_authority(NOW)
     pair = issue_server_certificate(authority, host, NOW)

@@ -117,7 +117,7 @@ async def run_installed_operator(server: ApiServer, folder: Path) -> AsyncIterat
     """Run the operator as the Deployment configures it, and wait until the API server trusts its webhook."""
     pod = server.get("deployment/deepseekjob", "-n", RELEASE_NAMESPACE)["spec"]["template"]["spec"]
     environment = {entry["name"]: entry["value"] for entry in pod["containers"][0]["env"] if "value" in entry}
-    del environment["CIUIC_HUB_PORT"], environment["CIUIC_METRICS_PORT"]
+    del environment["CIUIC_AGENT_SERVER_PORT"], environment["CIUIC_METRICS_PORT"]
     kubeconfig = write_account_kubeconfig(server, pod["serviceAccountName"])
     with operator_process(kubeconfig, folder / "operator") as operator:
         await operator.start(**environment)

@@ -66,7 +66,7 @@ class Sources:
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
             max_correlated_backoff_seconds=120,
-            server_identity="wss://hub:8443/v1/agent#1",
+            server_identity="wss://agent-server:8443/v1/agent#1",
             secret=b"secret",
             now=lambda: NOW,
             clock=lambda: self.now,

@@ -392,8 +392,8 @@ class TestLease:
 
 async def test_ca_survives_an_operator_restart(operator: OperatorProcess, api: ApiServer) -> None:
     await operator.start()
-    secret = api.get("secret", "deepseekjob-hub-ca", "-n", RELEASE_NAMESPACE)
+    secret = api.get("secret", "deepseekjob-agent-server-ca", "-n", RELEASE_NAMESPACE)
     assert "ownerReferences" not in secret["metadata"]
     await operator.stop()
     await operator.start()
-    assert api.get("secret", "deepseekjob-hub-ca", "-n", RELEASE_NAMESPACE) == secret
+    assert api.get("secret", "deepseekjob-agent-server-ca", "-n", RELEASE_NAMESPACE) == secret

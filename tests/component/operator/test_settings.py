@@ -7,7 +7,7 @@ from ciuic_operator.core.settings import Settings, SettingsError, from_environme
 
 def test_an_empty_environment_has_all_defaults() -> None:
     assert from_environment({}) == Settings()
-    assert from_environment({"CIUIC_HUB_PORT": ""}) == Settings()
+    assert from_environment({"CIUIC_AGENT_SERVER_PORT": ""}) == Settings()
 
 
 def test_all_settings_are_read_from_the_environment() -> None:
@@ -17,7 +17,7 @@ def test_all_settings_are_read_from_the_environment() -> None:
             "CIUIC_RELEASE_NAMESPACE": "ml",
             "CIUIC_POD_NAME": "p",
             "CIUIC_POD_UID": "u",
-            "CIUIC_HUB_PORT": "9443",
+            "CIUIC_AGENT_SERVER_PORT": "9443",
             "CIUIC_METRICS_PORT": "9090",
             "CIUIC_LEASE_SECONDS": "15",
             "CIUIC_LOG_LEVEL": "debug",
@@ -31,20 +31,20 @@ def test_all_settings_are_read_from_the_environment() -> None:
     assert [receiver.name for receiver in settings.receivers] == ["oncall"] and settings.alerts_dir == "/y"
     assert settings.chaos_allowed
     assert settings.max_correlated_backoff_seconds == 0
-    assert settings.release == "ml/ds" and settings.hub_ca_secret == "ds-hub-ca"
-    assert settings.hub_url == "wss://ds.ml.svc:9443/v1/agent"
+    assert settings.release == "ml/ds" and settings.agent_server_ca_secret == "ds-agent-server-ca"
+    assert settings.agent_server_url == "wss://ds.ml.svc:9443/v1/agent"
     assert (settings.metrics_port, settings.lease_seconds, settings.log_level) == (9090, 15.0, "DEBUG")
-    named = from_environment({"CIUIC_HUB_HOST": "10.88.0.1", "CIUIC_HUB_CA_SECRET": "mine"})
-    assert named.hub_url == "wss://10.88.0.1:8443/v1/agent" and named.hub_ca_secret == "mine"
+    named = from_environment({"CIUIC_AGENT_SERVER_HOST": "10.88.0.1", "CIUIC_AGENT_SERVER_CA_SECRET": "mine"})
+    assert named.agent_server_url == "wss://10.88.0.1:8443/v1/agent" and named.agent_server_ca_secret == "mine"
 
 
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("CIUIC_HUB_PORT", "no"),
+        ("CIUIC_AGENT_SERVER_PORT", "no"),
         ("CIUIC_CHAOS_ALLOWED", "yes"),
         ("CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", "-1"),
-        ("CIUIC_HUB_PORT", "0"),
+        ("CIUIC_AGENT_SERVER_PORT", "0"),
         ("CIUIC_METRICS_PORT", "70000"),
         ("CIUIC_LEASE_SECONDS", "1"),
         ("CIUIC_LEASE_SECONDS", "-30"),

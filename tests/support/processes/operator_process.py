@@ -21,7 +21,7 @@ from tests.support.waiting import GUARD_SECONDS, eventually
 
 RELEASE_NAMESPACE = "deepseekjob-system"
 ACCOUNT = "operator"
-CA_SECRET = "deepseekjob-hub-ca"
+CA_SECRET = "deepseekjob-agent-server-ca"
 LEASE_SECONDS = 30
 """The Lease lasts twice the default, so that a slow API server does not cost the operator its leadership."""
 
@@ -39,7 +39,7 @@ def grant(api: ApiServer) -> Path:
                 "resources": [rule.resource],
                 "verbs": list(rule.verbs),
                 **(
-                    {"resourceNames": [CA_SECRET if n == "<hub CA secret>" else n for n in rule.names]}
+                    {"resourceNames": [CA_SECRET if n == "<agent server CA secret>" else n for n in rule.names]}
                     if rule.names
                     else {}
                 ),
@@ -79,7 +79,7 @@ class OperatorProcess:
     kubeconfig: Path
     folder: Path
     environment: dict[str, str] = field(default_factory=dict)
-    hub_port: int = field(default_factory=lambda: free_ports(1)[0])
+    agent_server_port: int = field(default_factory=lambda: free_ports(1)[0])
     metrics_port: int = field(default_factory=lambda: free_ports(1)[0])
     process: subprocess.Popen[bytes] | None = None
     entry_point: tuple[str, ...] = ("-m", "ciuic_operator")
@@ -97,9 +97,9 @@ class OperatorProcess:
             "PYTHONPATH": str(ROOT / "operator"),
             "CIUIC_RELEASE_NAMESPACE": RELEASE_NAMESPACE,
             "CIUIC_TRAINER_IMAGE": "ciuic/deepseek-train:latest",
-            "CIUIC_HUB_HOST": "127.0.0.1",
-            "CIUIC_HUB_PORT": str(self.hub_port),
-            "CIUIC_HUB_CA_SECRET": CA_SECRET,
+            "CIUIC_AGENT_SERVER_HOST": "127.0.0.1",
+            "CIUIC_AGENT_SERVER_PORT": str(self.agent_server_port),
+            "CIUIC_AGENT_SERVER_CA_SECRET": CA_SECRET,
             "CIUIC_METRICS_PORT": str(self.metrics_port),
             "CIUIC_LEASE_SECONDS": str(LEASE_SECONDS),
             # With the same pod UID, a restarted operator need not wait for the old Lease.

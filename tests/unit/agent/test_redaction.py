@@ -32,7 +32,7 @@ def no_registered_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
         (["abcdefgh", "efghijkl", "abcdef"], "<abcdefghijkl>", "<***>"),
         (["postgres://bob:hunter%4022@db/x"], "wrong password hunter@22", "wrong password ***"),
         (["", "1", "false"], "step 1: false", "step 1: false"),
-        ([], "get https://bob:p@ss@hub.example/x@y", "get https://bob:***@hub.example/x@y"),
+        ([], "get https://bob:p@ss@host.example/x@y", "get https://bob:***@host.example/x@y"),
         ([], "redis://:pw@cache:6379", "redis://:***@cache:6379"),
         ([], "https://token@git.example/repo", "https://***@git.example/repo"),
         ([], "http://host:80/a@b, bob@example.com", "http://host:80/a@b, bob@example.com"),
@@ -44,7 +44,7 @@ def test_secrets_and_url_credentials_are_masked(secrets: list[str], text: str, e
     assert redact(text) == redact(expected) == expected
 
 
-@pytest.mark.parametrize("secret", [b"SECRETSECRET", b"https://bob:PASSWORD@hub"])
+@pytest.mark.parametrize("secret", [b"SECRETSECRET", b"https://bob:PASSWORD@host"])
 @pytest.mark.parametrize("boundary", [LINE_BYTES, 2 * LINE_BYTES - LOOKAHEAD_BYTES, 2 * LINE_BYTES])
 def test_long_lines_are_not_split_inside_a_secret(secret: bytes, boundary: int) -> None:
     register_secret("SECRETSECRET")
@@ -61,9 +61,9 @@ def test_the_termination_message_is_redacted(tmp_path: Path) -> None:
     path = tmp_path / "termination-log"
     main.redact_termination_message(path)
     assert not path.exists()
-    path.write_text("cannot get https://bob:password@hub")
+    path.write_text("cannot get https://bob:password@host")
     main.redact_termination_message(path)
-    assert path.read_text() == "cannot get https://bob:***@hub"
+    assert path.read_text() == "cannot get https://bob:***@host"
 
 
 def test_identifiers_in_a_report_are_not_masked() -> None:

@@ -20,7 +20,7 @@ from ciuic_operator.pods.template_merge import merge_template
 from tests.support.builders import UID, job, status
 
 GOLDEN = Path(__file__).parent / "golden"
-PLATFORM = Platform(server_url="wss://hub.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")
+PLATFORM = Platform(server_url="wss://agent-server.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")
 
 CASES: dict[str, dict[str, Any]] = {
     "tiny": {"checkpoint": {"path": "s3://ckpt/runs", "secretName": "s3", "s3": {"endpoint": "http://s3:7070"}}},
@@ -108,7 +108,7 @@ def environment(**fields: Any) -> dict[str, Any]:
 
 
 def test_secret_backed_variables_are_marked_for_redaction() -> None:
-    reference = {"secretKeyRef": {"name": "hub", "key": "token"}}
+    reference = {"secretKeyRef": {"name": "huggingface", "key": "token"}}
     env = [{"name": "TOKEN", "valueFrom": reference}, {"name": "PLAIN", "value": "text"}]
     secret = {"secretRef": {"name": "tracker", "optional": True}}
     sources = [{"configMapRef": {"name": "settings"}}, {**secret, "prefix": "WANDB_"}]

@@ -13,7 +13,7 @@ from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.ipc.rank_env import RankEnv
 from tests.support.builders import job
 
-PLATFORM = Platform(server_url="wss://hub.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")
+PLATFORM = Platform(server_url="wss://agent-server.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")
 CUSTOM = {
     "resource": "example.com/npu",
     "backend": "xccl",
