@@ -122,7 +122,7 @@ def build_components(
         receivers=config.receivers,
         max_correlated_backoff_seconds=config.max_correlated_backoff_seconds,
         server_identity=platform.server_identity,
-        secret=hashlib.sha256(b"neighbours" + authority.key_pem).digest(),
+        secret=hashlib.sha256(b"peers" + authority.key_pem).digest(),
         now=SteadyClock(),
     )
     executor = Executor(

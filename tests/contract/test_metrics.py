@@ -41,7 +41,7 @@ def make_metrics() -> Metrics:
     metrics.register_sources(jobs=lambda: jobs, agents=lambda: 2, ages={"pods": lambda: 1.5})
     metrics.record_reconcile("Training")
     metrics.record_error(ValueError())
-    metrics.record_rejection("garbage")
+    metrics.record_rejection("malformed")
     metrics.receiver("oncall")
     return metrics
 

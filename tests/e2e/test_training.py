@@ -123,8 +123,8 @@ def test_hung_rank_is_identified_and_restarted(
     failure = status["lastFailure"]
     assert (failure["reason"], failure["rank"], failure["slot"]) == ("Hang", 1, 1), failure
     assert "stopped by a signal" in failure["message"], failure
-    assert any("/evidence/a1/slot-00001" in key for key in s3.keys(run_name))
-    assert "/evidence/a1/" in failure["diagnosticsURI"]
+    assert any("/diagnostics/a1/slot-00001" in key for key in s3.keys(run_name))
+    assert "/diagnostics/a1/" in failure["diagnosticsURI"]
     kept = deepseek("diagnostics", "tiny", "-n", namespace).stdout
     assert "2 ranks from 2 pods" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
     assert job.uids() == before

@@ -895,7 +895,7 @@ spec:
                   profile:
                     type: object
                     description: Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use
-                      is logged, and a Chrome trace is uploaded to `evidence/profiles/` under the run's S3 prefix. Profiled
+                      is logged, and a Chrome trace is uploaded to `diagnostics/profiles/` under the run's S3 prefix. Profiled
                       steps are slower.
                     required:
                     - fromStep

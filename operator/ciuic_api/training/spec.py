@@ -94,7 +94,7 @@ class Evaluation(Schema):
 
 class Profile(Schema):
     """Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use is logged, and a Chrome
-    trace is uploaded to `evidence/profiles/` under the run's S3 prefix. Profiled steps are slower."""
+    trace is uploaded to `diagnostics/profiles/` under the run's S3 prefix. Profiled steps are slower."""
 
     from_step: Annotated[int, bounded("training.profile.fromStep", 1, 10**9, "10 skips the slow first steps")]
     """The first optimizer step to profile."""

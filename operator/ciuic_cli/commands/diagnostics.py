@@ -133,7 +133,7 @@ def list_failures(job: Json) -> list[Json]:
 
 def build_read_command(attempt: int) -> tuple[str, ...]:
     """Return the command that prints a pod's newest diagnostics file for an attempt."""
-    files = f'"${{CIUIC_SCRATCH_PATH:-/tmp/ciuic}}"/evidence/a{attempt}-*.json'
+    files = f'"${{CIUIC_SCRATCH_PATH:-/tmp/ciuic}}"/diagnostics/a{attempt}-*.json'
     return "sh", "-c", f'cat "$(ls -t {files} | head -n 1)"'
 
 

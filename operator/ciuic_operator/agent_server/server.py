@@ -112,7 +112,7 @@ def _build_frame_error(error: object, peer: Peer) -> Refused:
     code = error.code if isinstance(error, aiohttp.WebSocketError) else None
     if code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
         return Refused(400, "oversize", f"the report exceeds {messages.MAX_REPORT_BYTES} bytes", str(peer))
-    return Refused(400, "garbage", f"invalid WebSocket frame: {error}", str(peer))
+    return Refused(400, "malformed", f"invalid WebSocket frame: {error}", str(peer))
 
 
 class AgentServer:
@@ -287,7 +287,7 @@ class AgentServer:
                 self._store_report(connection, messages.decode_report(data), _estimate_memory_bytes(data))
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 await self._reject(
-                    connection, CLOSE_MALFORMED, Refused(400, "garbage", f"invalid report: {error}", str(peer))
+                    connection, CLOSE_MALFORMED, Refused(400, "malformed", f"invalid report: {error}", str(peer))
                 )
                 return
             except Refused as refusal:

@@ -251,7 +251,7 @@ async def test_diagnostics_are_collected_once_per_request(
     await agent_server.wait_for_report(
         0, "the diagnostics are uploaded", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
     )
-    (stored,) = s3.bucket_path.rglob("evidence/**/*.json")
+    (stored,) = s3.bucket_path.rglob("diagnostics/**/*.json")
     written = stored.stat().st_mtime_ns
     await request_diagnostics(agent_server, running)
     assert (await request_diagnostics(agent_server, running, number=2)).request_id == 2
@@ -272,8 +272,8 @@ async def test_failure_diagnostics_are_uploaded(
         0, "the diagnostics URI", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
     )
     assert report.diagnostics is not None
-    assert report.diagnostics.uri == f"s3://{s3.bucket}/runs/tiny/evidence/a1/slot-00000.json"
-    stored: dict[str, Any] = json.loads((s3.bucket_path / "runs/tiny/evidence/a1/slot-00000.json").read_text())
+    assert report.diagnostics.uri == f"s3://{s3.bucket}/runs/tiny/diagnostics/a1/slot-00000.json"
+    stored: dict[str, Any] = json.loads((s3.bucket_path / "runs/tiny/diagnostics/a1/slot-00000.json").read_text())
     (rank,) = stored["ranks"]
     assert rank["exit_code"] == 1
     assert rank["last_lines"] == lines[-200:]

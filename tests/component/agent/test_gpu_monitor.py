@@ -103,7 +103,7 @@ async def test_gpu_state_is_included_in_failure_diagnostics(
     set_driver_state(driver, "1 95")
     await wait_for_faults(agent_server, GpuFault(gpu=0, xid=95, recovery=1))
     trigger.touch()
-    file = agent.scratch / "evidence" / "a1-0.json"
+    file = agent.scratch / "diagnostics" / "a1-0.json"
     await eventually("the file is written", file.exists)
     diagnostics = json.loads(file.read_text())
     assert diagnostics["gpus"][0] == {"gpu": 0, "xid": 95, "recovery": 1, "unresponsive": False}

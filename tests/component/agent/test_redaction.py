@@ -35,7 +35,7 @@ async def test_secrets_do_not_leave_the_pod(agent_server: FakeAgentServer, new_a
         0, start_directive(1, ready.rendezvous, log_patterns=(LogPattern(name="login", pattern="9-token"),))
     )
     report = await agent_server.wait_for_report(0, "the failure", lambda report: report.failure is not None)
-    diagnostics = agent.scratch / "evidence" / "a1-0.json"
+    diagnostics = agent.scratch / "diagnostics" / "a1-0.json"
     await eventually("the diagnostics file exists", diagnostics.exists)
     await agent.wait_for_log("[agent] WARNING rank 0: Login: denied for ***")
     await agent.wait_for_log("[rank 0] RuntimeError")

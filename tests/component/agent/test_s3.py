@@ -50,7 +50,7 @@ def test_transfers_succeed_on_a_throttling_store(
     def overloaded(self: URLLib3Session, request: Any) -> Any:
         part = (request.method, request.url, request.headers.get("Range"))
         is_here = f":{s3.port}/" in request.url  # threads of earlier tests may still be running
-        tried[part] += is_here and ("/steps/" in request.url or "/evidence/" in request.url)
+        tried[part] += is_here and ("/steps/" in request.url or "/diagnostics/" in request.url)
         if 0 < tried[part] < PART_ATTEMPTS:
             return AWSResponse(request.url, 503, {}, HTTPResponse(BytesIO(SLOW_DOWN), preload_content=False))
         return original(self, request)
@@ -63,7 +63,7 @@ def test_transfers_succeed_on_a_throttling_store(
     parts = [(key, range(start, start + PART_BYTES)) for start in range(0, size_bytes, PART_BYTES)]
     assert b"".join(busy.read_ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
     run.put_diagnostics("a1/slot-00000.json", b"{}")
-    assert (s3.bucket_path / PREFIX / "evidence/a1/slot-00000.json").read_bytes() == b"{}"
+    assert (s3.bucket_path / PREFIX / "diagnostics/a1/slot-00000.json").read_bytes() == b"{}"
     assert {*tried.values()} - {0} == {PART_ATTEMPTS}
 
 

@@ -215,17 +215,17 @@ async def test_the_newest_connection_of_a_pod_wins(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(
-    "garbage", [b"\x00\xff not json", b"{}", b'{"boot": 7}', b"[]", b'{"boot":"b","sequence":1,"incarnation":0'],
+    "malformed", [b"\x00\xff not json", b"{}", b'{"boot": 7}', b"[]", b'{"boot":"b","sequence":1,"incarnation":0'],
 )  # fmt: skip
 async def test_malformed_report_is_rejected_and_the_server_keeps_running(
-    harness: Harness, garbage: bytes, caplog: pytest.LogCaptureFixture
+    harness: Harness, malformed: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(3):
         socket = await harness.connect()
-        await socket.send_bytes(garbage)
+        await socket.send_bytes(malformed)
         code, reason = await closing(socket)
         assert code == CLOSE_MALFORMED and "invalid report" in reason
-    assert harness.refusals == ["garbage"] * 3 and len(refusals(caplog)) == 1, "logged once"
+    assert harness.refusals == ["malformed"] * 3 and len(refusals(caplog)) == 1, "logged once"
     await assert_still_serving(harness)
 
 

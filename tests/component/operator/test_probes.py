@@ -60,7 +60,7 @@ def test_metrics_export_the_recorded_values() -> None:
     metrics.register_sources(jobs=lambda: [running, pending], agents=lambda: 2, ages={"pods": lambda: 1.5})
     metrics.record_reconcile("Training")
     metrics.record_error(ValueError())
-    metrics.record_rejection("garbage")
+    metrics.record_rejection("malformed")
     metrics.receiver("oncall")
     metrics.alerts_sent("oncall", 3)
     metrics.alerts_dropped("oncall", 2)
@@ -76,7 +76,7 @@ def test_metrics_export_the_recorded_values() -> None:
         'deepseekjob_job_tokens_per_second{name="tiny",namespace="team"} 9.0',
         "deepseekjob_agents_connected 2.0",
         'deepseekjob_watch_age_seconds{watch="pods"} 1.5',
-        'deepseekjob_agent_rejections_total{reason="garbage"} 1.0',
+        'deepseekjob_agent_rejections_total{reason="malformed"} 1.0',
         'deepseekjob_alerts_total{outcome="sent",receiver="oncall"} 3.0',
         'deepseekjob_alerts_total{outcome="dropped",receiver="oncall"} 2.0',
         'deepseekjob_alerts_total{outcome="failed",receiver="oncall"} 1.0',

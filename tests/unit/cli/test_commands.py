@@ -285,7 +285,7 @@ def test_diagnostics_fall_back_to_pods_without_s3_access(monkeypatch: pytest.Mon
     monkeypatch.setattr(Cluster, "execute", lambda *_: (0, text))
     data = responses("restarting")
     job = data[f"GET {TINY}"][1]
-    job["status"]["lastFailure"]["diagnosticsURI"] = "s3://ckpt/x/tiny/evidence/a1.json"
+    job["status"]["lastFailure"]["diagnosticsURI"] = "s3://ckpt/x/tiny/diagnostics/a1.json"
     job["spec"]["checkpoint"]["secretName"] = "keys"
     result = run(monkeypatch, FakeApi(data), "diagnostics", "tiny")
     assert result.exit_code == 0 and "boom" in result.stdout, result.exception
@@ -300,7 +300,7 @@ def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> N
     content = ""
 
     def execute(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        assert "/evidence/a7-*.json" in command[-1]
+        assert "/diagnostics/a7-*.json" in command[-1]
         return (0, content) if content else (1, "cat: '': No such file or directory")
 
     monkeypatch.setattr(Cluster, "execute", execute)

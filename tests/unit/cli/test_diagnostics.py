@@ -67,7 +67,7 @@ HUNG: list[dict[str, Any]] = [
 def render(entries: list[dict[str, Any]], nodes: int = 2) -> str:
     screen = create_console(width=110, color_system=None)
     with screen.capture() as capture:
-        screen.print(render_diagnostics(FAILURE, entries, "s3://b/runs/tiny/evidence/a2", nodes))
+        screen.print(render_diagnostics(FAILURE, entries, "s3://b/runs/tiny/diagnostics/a2", nodes))
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
@@ -77,7 +77,7 @@ def test_identical_stacks_are_grouped_with_outliers_first() -> None:
     assert entries[0].frames == ("data/[b]/reader.py:7 read",)
     assert entries[2].frames[0] == "torch/distributed/distributed_c10d.py:2501 all_reduce"
     text = render(HUNG)
-    assert "Diagnostics of 8 ranks from 2 pods: s3://b/runs/tiny/evidence/a2" in text
+    assert "Diagnostics of 8 ranks from 2 pods: s3://b/runs/tiny/diagnostics/a2" in text
     assert "rank 5  in uninterruptible sleep, 5% CPU\n    data/[b]/reader.py:7 read" in text
     assert "rank 7  stopped by a signal, 7% CPU\n    its stack could not be read: no Python" in text
     assert "ranks 0-4, 6  sleeping, 6% CPU; last collective: all_reduce 26\n" in text

@@ -199,13 +199,13 @@ class CheckpointRepository:
 
         The upload is retried, because all pods upload together after a hang and the data cannot be collected again.
         """
-        key = self._key("evidence", name)
+        key = self._key("diagnostics", name)
         self._store.upload(key, io.BytesIO(data))
         return f"s3://{self._store.bucket}/{key}"
 
     def put_profile(self, name: str, file: io.IOBase) -> str:
         """Upload a profiler trace to the run's prefix and return its S3 URI."""
-        key = self._key("evidence", "profiles", name)
+        key = self._key("diagnostics", "profiles", name)
         self._store.upload(key, file)
         return f"s3://{self._store.bucket}/{key}"
 

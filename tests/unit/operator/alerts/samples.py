@@ -26,7 +26,7 @@ RESTARTING = Alert(
     rank=3,
     node="n1",
     step=40,
-    diagnostics_uri="s3://ckpt/runs/team/tiny/evidence/2",
+    diagnostics_uri="s3://ckpt/runs/team/tiny/diagnostics/2",
 )
 RECOVERED = replace(
     RESTARTING, kind=AlertKind.RECOVERED, message="", checkpoint_step=36, seconds=4, diagnostics_uri=None

@@ -91,7 +91,7 @@ def test_resource_pressure_is_reported_once() -> None:
 def test_diagnostics_uri_is_reported_once() -> None:
     """Agents upload diagnostics while the ranks are already restarting."""
     failure = Failure(reason="Hang", message="", attempt=1, at="2026-11-30T11:59:00Z")
-    uploaded = Diagnostics(attempt=1, request_id=1, uri="s3://b/runs/tiny/evidence/a1/slot-00001-1.json")
+    uploaded = Diagnostics(attempt=1, request_id=1, uri="s3://b/runs/tiny/diagnostics/a1/slot-00001-1.json")
     failed = status(last_failure=failure, failure_history=make_history(17, reason="Hang"), diagnostics_request_id=1)
     base = world(job(failed), PODS, {0: training_report(0), 1: training_report(1, diagnostics=uploaded)})
     first = planner.plan(base)
@@ -105,7 +105,7 @@ def test_diagnostics_uri_is_reported_once() -> None:
 def test_diagnostics_of_the_suspect_slot_are_preferred() -> None:
     """The suspect slot may upload last, or may disappear afterward."""
     failure = Failure(reason="Hang", message="", slot=1, attempt=1, at="2026-11-30T11:59:00Z")
-    uris = [f"s3://b/runs/tiny/evidence/a1/slot-0000{slot}-1.json" for slot in (0, 1)]
+    uris = [f"s3://b/runs/tiny/diagnostics/a1/slot-0000{slot}-1.json" for slot in (0, 1)]
     uploaded = [Diagnostics(attempt=1, request_id=1, uri=uri) for uri in uris]
 
     def known(persisted: JobStatus, *bundles: Diagnostics | None) -> JobStatus:

@@ -127,7 +127,7 @@ def test_wait_for_stack_traces_is_bounded() -> None:
 
 def test_suspect_rank_confirms_a_hang() -> None:
     waits, stuck = (
-        changed(make_diagnostics(slot, frames), uri=f"s3://b/evidence/a1/slot-0000{slot}-1.json")
+        changed(make_diagnostics(slot, frames), uri=f"s3://b/diagnostics/a1/slot-0000{slot}-1.json")
         for slot, frames in enumerate((IN_COLLECTIVE, IN_A_LOOP))
     )
     reports = (stalled_report(0, 33.0, diagnostics=waits), stalled_report(1, 33.0, diagnostics=stuck))
@@ -137,7 +137,7 @@ def test_suspect_rank_confirms_a_hang() -> None:
     assert failure is not None
     assert (failure.slot, failure.rank, failure.node) == (1, 1, "node1")
     assert "Rank 1 (slot 1, pod tiny-1-1, node node1) is blocking the other ranks" in failure.message
-    assert failure.diagnostics_uri == "s3://b/evidence/a1/slot-00001-1.json"
+    assert failure.diagnostics_uri == "s3://b/diagnostics/a1/slot-00001-1.json"
     assert result.status.diagnostics_request_time is None
     assert result.status.restarts.software == 1
     assert {type(action) for action in result.actions} == {EmitEvent}, "no pod is touched"

@@ -54,7 +54,7 @@ class Launcher:
         self._scratch_dir = scratch_dir
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
-        self.diagnostics_dir = scratch_dir / "evidence"
+        self.diagnostics_dir = scratch_dir / "diagnostics"
         self.trackers: list[str] = (config.training or {}).get("trackers", [])
         self._listener: socket.socket | None = None
         self._logged_preload: Preload | None = None
