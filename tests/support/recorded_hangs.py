@@ -14,5 +14,5 @@ class Hang(msgspec.Struct, frozen=True):
     """Step and micro-step by rank."""
 
 
-def recorded(how: str) -> Hang:
-    return msgspec.json.decode((FOLDER / f"{how}.json").read_bytes(), type=Hang)
+def recorded(mode: str) -> Hang:
+    return msgspec.json.decode((FOLDER / f"{mode}.json").read_bytes(), type=Hang)

@@ -53,9 +53,9 @@ def get_innermost_function(stack: Stack) -> str:
 @pytest.mark.parametrize(
     ("how", "function", "state", "busy"),
     [
-        ("loop", "in_a_loop", "R", True),
+        ("loop", "busy_loop", "R", True),
         ("native", "match", "R", True),
-        ("lock", "at_a_lock", "S", False),
+        ("lock", "deadlock", "S", False),
         ("input", "Path.open", "S", False),
     ],
 )
@@ -64,9 +64,9 @@ async def test_stack_shows_where_a_rank_is_stalled(
 ) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    agent = new_agent(command=rank_command("stand-still", how, pipe))
+    agent = new_agent(command=rank_command("stall", how, pipe))
     running = await start_ranks(agent_server, agent)
-    await eventually("the rank stalls", lambda: "stands still" in agent.log)
+    await eventually("the rank stalls", lambda: "stalling" in agent.log)
     (stack,) = (await request_diagnostics(agent_server, running)).stacks
     assert (stack.rank, get_innermost_function(stack), stack.process_state) == (0, function, state)
     assert busy or stack.cpu_share <= 0.05, "a blocked rank uses no CPU"
@@ -76,10 +76,10 @@ async def test_stack_shows_where_a_rank_is_stalled(
 async def test_stack_of_a_stopped_rank_is_readable(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     running = await start_ranks(agent_server, agent)
-    await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
+    await eventually("the rank sleeps", lambda: "sleeping" in agent.log)
     os.kill(agent.ranks()[0], signal.SIGSTOP)
     (stack,) = (await request_diagnostics(agent_server, running)).stacks
-    assert (stack.process_state, get_innermost_function(stack)) == ("T", "forever")
+    assert (stack.process_state, get_innermost_function(stack)) == ("T", "wait_forever")
 
 
 async def test_rank_is_inspected_instead_of_its_wrapper_shell(

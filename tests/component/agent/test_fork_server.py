@@ -35,17 +35,17 @@ def prepend_python_path(directory: Path) -> dict[str, str]:
 async def test_forked_ranks_draw_different_random_numbers(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    drawn = []
+    random_values = []
     for attempt in (1, 2):
         output_file = tmp_path / "seen.json"
         if attempt == 1:
             agent = new_agent(command=rank_command("environment", output_file))
         await start_ranks(agent_server, agent, attempt)
         await eventually("the rank writes its environment", output_file.exists)
-        drawn.append(json.loads(output_file.read_text())["drawn"])
+        random_values.append(json.loads(output_file.read_text())["random_values"])
         output_file.unlink()
-    assert drawn[0][0] != drawn[1][0]
-    assert drawn[0][1] != drawn[1][1]
+    assert random_values[0][0] != random_values[1][0]
+    assert random_values[0][1] != random_values[1][1]
 
 
 async def test_dead_fork_server_is_replaced_without_affecting_ranks(
@@ -75,7 +75,7 @@ async def test_unresponsive_fork_server_falls_back_to_exec(agent_server: FakeAge
 
 
 @pytest.mark.parametrize(
-    ("imported", "obstacle"),
+    ("imported", "problem"),
     [
         (
             "import threading, time\nthreading.Thread(target=time.sleep, args=(600,), daemon=True).start()",
@@ -89,7 +89,7 @@ async def test_unresponsive_fork_server_falls_back_to_exec(agent_server: FakeAge
     ],
 )
 async def test_fork_unsafe_import_falls_back_to_exec(
-    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path, imported: str, obstacle: str
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, package: Path, imported: str, problem: str
 ) -> None:
     (package / "accelerate" / "__init__.py").write_text(imported)
     script = tmp_path / "own.py"
@@ -97,7 +97,7 @@ async def test_fork_unsafe_import_falls_back_to_exec(
     agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
     await start_ranks(agent_server, agent)
     await eventually("the rank runs", lambda: "[rank 0] runs" in agent.log)
-    await agent.wait_for_log(f"rank 0 is started by exec: the fork server {obstacle}")
+    await agent.wait_for_log(f"rank 0 is started by exec: the fork server {problem}")
 
 
 async def test_import_error_is_reported_as_a_rank_failure(

@@ -47,27 +47,27 @@ soak = pytest.mark.soak
 
 
 @pytest.mark.parametrize(
-    ("backend", "how", "place"),
+    ("backend", "mode", "place"),
     [
-        ("gloo", "loop", "crunch"),
-        pytest.param("gloo", "lock", "take_twice", marks=soak),
-        pytest.param("gloo", "gil", "keep_the_interpreter", marks=soak),
+        ("gloo", "loop", "busy_loop"),
+        pytest.param("gloo", "lock", "deadlock", marks=soak),
+        pytest.param("gloo", "gil", "hold_gil", marks=soak),
         pytest.param("gloo", "input", "open", marks=soak),
         ("gloo", "loader", "select"),
         ("gloo", "stopped", "stopped"),
-        pytest.param("gloo", "another", "broadcast", marks=soak),
-        pytest.param("gloo", "elsewhere", "all_reduce", marks=soak),
+        pytest.param("gloo", "wrong-collective", "broadcast", marks=soak),
+        pytest.param("gloo", "wrong-group", "all_reduce", marks=soak),
         ("gloo", "missing", "barrier"),
-        ("nccl", "loop", "crunch"),
-        pytest.param("nccl", "lock", "take_twice", marks=soak),
-        ("nccl", "gil", "keep_the_interpreter"),
+        ("nccl", "loop", "busy_loop"),
+        pytest.param("nccl", "lock", "deadlock", marks=soak),
+        ("nccl", "gil", "hold_gil"),
         pytest.param("nccl", "input", "open", marks=soak),
         pytest.param("nccl", "loader", "select", marks=soak),
         pytest.param("nccl", "stopped", "stopped", marks=soak),
-        ("nccl", "another", "main"),
-        pytest.param("nccl", "elsewhere", "main", marks=soak),
+        ("nccl", "wrong-collective", "main"),
+        pytest.param("nccl", "wrong-group", "main", marks=soak),
         pytest.param("nccl", "missing", "barrier", marks=soak),
-        pytest.param("nccl-legacy", "loop", "crunch", marks=soak),
+        pytest.param("nccl-legacy", "loop", "busy_loop", marks=soak),
     ],
 )
 async def test_hang_is_attributed_to_the_blocking_rank(
@@ -75,19 +75,19 @@ async def test_hang_is_attributed_to_the_blocking_rank(
     new_agent: NewAgent,
     request: pytest.FixtureRequest,
     backend: str,
-    how: str,
+    mode: str,
     place: str,
 ) -> None:
     environment = {} if backend == "gloo" else request.getfixturevalue("fake_gpus")
-    command = (sys.executable, str(SCRIPT), how, backend)
+    command = (sys.executable, str(SCRIPT), mode, backend)
     agent = new_agent(command=command, environment=environment, ranks_per_node=3)
     ready = await quiesce(agent_server, agent, 1)
     await agent_server.send_directive(0, start_directive(1, ready.rendezvous))
-    phases = {0: Phase.STEP, SUSPECT_RANK: Phase.CHECKPOINT if how == "stopped" else Phase.STEP, 2: Phase.STEP}
+    phases = {0: Phase.STEP, SUSPECT_RANK: Phase.CHECKPOINT if mode == "stopped" else Phase.STEP, 2: Phase.STEP}
 
     def is_stalled(report: Report) -> bool:
         """Check for the final stall. The suspect may stop late, and with NCCL the others may get one step further."""
-        passed = HEALTHY_STEPS + (how == "elsewhere" and backend != "gloo")
+        passed = HEALTHY_STEPS + (mode == "wrong-group" and backend != "gloo")
         steps = {0: passed, SUSPECT_RANK: HEALTHY_STEPS, 2: passed}
         stalled = all(state.step == steps[state.rank] and state.stalled_seconds > 1.0 for state in report.ranks)
         return stalled and {state.rank: state.phase for state in report.ranks} == phases
@@ -100,7 +100,7 @@ async def test_hang_is_attributed_to_the_blocking_rank(
         stacks=diagnostics.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks}
     )
     if os.environ.get("GOLDEN") == "write":
-        (FOLDER / f"{backend}-{how}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
+        (FOLDER / f"{backend}-{mode}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
     verdict = hang_attribution.find_suspect(hang.stacks, hang.places)
     assert verdict is not None, diagnostics
     assert verdict.rank == SUSPECT_RANK and verdict.location.endswith(place)

@@ -133,7 +133,7 @@ async def test_final_log_upload_does_not_wait_for_checkpoints(
     trigger.touch()
     report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert not report.uploads_done
-    await eventually("the last line", lambda: uploaded.read_text().endswith("why it failed\n"))
+    await eventually("the last line", lambda: uploaded.read_text().endswith("final error\n"))
 
 
 async def test_profiler_trace_is_uploaded_before_uploads_done_is_reported(
@@ -148,4 +148,4 @@ async def test_profiler_trace_is_uploaded_before_uploads_done_is_reported(
     assert not (await agent_server.wait_for_report(0, "the rank exits", has_exited)).uploads_done
     s3.start()
     await agent_server.wait_for_report(0, "all uploads finish", lambda report: report.uploads_done)
-    assert (s3.bucket_path / "runs/team/tiny/diagnostics/profiles/trace").read_text() == "of two steps"
+    assert (s3.bucket_path / "runs/team/tiny/diagnostics/profiles/trace").read_text() == "trace data"

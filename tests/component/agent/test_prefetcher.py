@@ -220,7 +220,7 @@ async def test_rank_receives_data_without_credentials(
     )
     await request_start(agent_server, agent)
     await agent_server.wait_for_report(0, "the rank exits", has_exited)
-    await agent.wait_for_log(f"has {SIZE_BYTES} bytes and keys []")
+    await agent.wait_for_log(f"received {SIZE_BYTES} bytes and keys []")
 
 
 def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: S3Server, tmp_path: Path) -> None:

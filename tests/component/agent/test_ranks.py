@@ -87,7 +87,7 @@ async def test_restore_failure_is_reported_with_the_exit_and_cleared_for_the_nex
     agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     """If the operator saw only the exit, it would restore the same checkpoint again."""
-    agent = new_agent(command=rank_command("find-damage"))
+    agent = new_agent(command=rank_command("report-corruption"))
     for attempt in (1, 2):
         assert (await request_start(agent_server, agent, attempt)).restore_failed is None
         first = await agent_server.wait_for_report(
@@ -186,7 +186,7 @@ async def test_sigterm_reaches_the_program_but_not_its_workers_or_shell(
     file.chmod(0o755)
     agent = new_agent(command=(str(file),))
     running = await start_ranks(agent_server, agent)
-    await eventually("the rank loads data", lambda: "loads" in agent.log)
+    await eventually("the rank loads data", lambda: "loading data" in agent.log)
     await agent_server.send_directive(0, start_directive(1, running.rendezvous, stop=True))
     report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE, agent.log
@@ -247,7 +247,7 @@ async def test_killed_rank_is_reported_immediately(
 ) -> None:
     agent = new_agent(command=rank_command("sleep"), ranks_per_node=2, no_heartbeats=True)
     await start_ranks(agent_server, agent)
-    await eventually("both ranks sleep", lambda: agent.log.count("sleeps") == 2)
+    await eventually("both ranks sleep", lambda: agent.log.count("sleeping") == 2)
     os.kill(sorted(agent.ranks())[number], signal.SIGKILL)
     report = await agent_server.wait_for_report(
         0, "the rank exits", lambda r: any(s.exit_code is not None for s in r.ranks)
@@ -287,7 +287,7 @@ async def test_new_attempt_kills_ranks_without_sigterm(
     terms = tmp_path / "terms"
     agent = new_agent(command=rank_command("hang", terms))
     await start_ranks(agent_server, agent)
-    await eventually("the rank hangs", lambda: "hangs" in agent.log)
+    await eventually("the rank hangs", lambda: "ignoring SIGTERM" in agent.log)
     await quiesce(agent_server, agent, 2)
     assert agent.ranks() == [] and not terms.exists()
 
@@ -317,7 +317,7 @@ async def test_graceful_stop_sends_one_sigterm_and_kills_after_the_grace_period(
     terms = tmp_path / "terms"
     agent = new_agent(command=rank_command("hang", terms))
     running = await start_ranks(agent_server, agent)
-    await eventually("the rank hangs", lambda: "hangs" in agent.log)
+    await eventually("the rank hangs", lambda: "ignoring SIGTERM" in agent.log)
     await agent_server.send_directive(0, start_directive(1, running.rendezvous, stop=True, grace_seconds=3600))
     await eventually("the rank receives SIGTERM", lambda: terms.exists() and terms.read_text())
     await agent_server.send_directive(0, start_directive(1, running.rendezvous, stop=True, grace_seconds=2))
@@ -341,12 +341,12 @@ async def test_a_late_run_false_does_not_stop_ranks(agent_server: FakeAgentServe
 async def test_sigterm_lets_ranks_stop_and_ends_the_agent(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     await start_ranks(agent_server, agent)
-    await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
+    await eventually("the rank sleeps", lambda: "sleeping" in agent.log)
     assert agent.process is not None
     agent.process.terminate()
     await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() is not None)
     assert agent.process.returncode == 143
-    await agent.wait_for_log("stopped as asked")
+    await agent.wait_for_log("stopped on SIGTERM")
     report = await agent_server.wait_for_report(0, "the final report", has_exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE
 
@@ -393,7 +393,7 @@ async def test_rank_0_accepts_connections_made_before_it_started(
     agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     """PyTorch would wait up to a second before retrying a refused connection."""
-    agent = new_agent(command=rank_command("meet"), training={})
+    agent = new_agent(command=rank_command("accept-rendezvous"), training={})
     ready = await quiesce(agent_server, agent, 1)
     host, _, port = str(ready.rendezvous).partition(":")
     with socket.create_connection((host, int(port))) as early:
@@ -411,7 +411,7 @@ async def test_first_step_is_reported_immediately_but_data_loading_is_not(
     step = tmp_path / "step"
     agent = new_agent(command=rank_command("read", step), training={}, no_heartbeats=True)
     await request_start(agent_server, agent)
-    await agent.wait_for_log("all is read")
+    await agent.wait_for_log("finished reading")
     report_count = len(agent_server.reports[0])
     assert report_count < 12, "the 40 phase changes must not each trigger a report"
     step.touch()

@@ -1,4 +1,4 @@
-"""Run real collectives until rank 1 hangs. Usage: `collective_rank.py HOW BACKEND`."""
+"""Run real collectives until rank 1 hangs. Usage: `collective_rank.py MODE BACKEND`."""
 
 import ctypes
 import os
@@ -34,57 +34,57 @@ class Samples(Dataset[int]):
         return index
 
 
-def crunch() -> None:
+def busy_loop() -> None:
     while True:
         pass
 
 
-def take_twice() -> None:
+def deadlock() -> None:
     lock = threading.Lock()
     lock.acquire()
     lock.acquire()
 
 
-def keep_the_interpreter() -> None:
+def hold_gil() -> None:
     ctypes.PyDLL(None).sleep(3600)
 
 
-def read_what_never_comes() -> None:
+def block_on_pipe() -> None:
     path = Path(os.environ["CIUIC_PROGRESS_FILE"]).with_suffix(".pipe")
     os.mkfifo(path)
     path.read_text()
 
 
-def main(how: str, backend: str) -> None:
+def main(mode: str, backend: str) -> None:
     device = torch.device("cpu") if backend == "gloo" else torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.distributed.init_process_group(backend, device_id=None if backend == "gloo" else device)
     rank = torch.distributed.get_rank()
     progress = ProgressWriter(Path(os.environ["CIUIC_PROGRESS_FILE"]), int(os.environ["CIUIC_ATTEMPT"]))
     progress.enter(Phase.STEP)
-    stop_at = HANG_STEP if how == "loader" and rank == HUNG_RANK else -1
-    batches = iter(DataLoader(Samples(stop_at), batch_size=1, num_workers=1 if how == "loader" else 0))
+    stop_at = HANG_STEP if mode == "loader" and rank == HUNG_RANK else -1
+    batches = iter(DataLoader(Samples(stop_at), batch_size=1, num_workers=1 if mode == "loader" else 0))
     value = torch.ones(4, device=device)
-    clone: Any = torch.distributed.new_group() if how == "elsewhere" else None  # Like DeepSpeed's gradient group.
+    clone: Any = torch.distributed.new_group() if mode == "wrong-group" else None  # Like DeepSpeed's gradient group.
     if clone is not None:
         torch.distributed.all_reduce(value, group=clone)
     for step in range(100_000):
         next(batches)
         with progress.within(Phase.CHECKPOINT):  # Too short for the agent to sample.
-            if rank == HUNG_RANK and step == HANG_STEP and how == "stopped":
+            if rank == HUNG_RANK and step == HANG_STEP and mode == "stopped":
                 os.kill(os.getpid(), signal.SIGSTOP)
         if rank == HUNG_RANK and step == HANG_STEP:
-            match how:
+            match mode:
                 case "loop":
-                    crunch()
+                    busy_loop()
                 case "lock":
-                    take_twice()
+                    deadlock()
                 case "gil":
-                    keep_the_interpreter()
+                    hold_gil()
                 case "input":
-                    read_what_never_comes()
-                case "another":
+                    block_on_pipe()
+                case "wrong-collective":
                     torch.distributed.broadcast(value, src=0)
-                case "elsewhere":
+                case "wrong-group":
                     torch.distributed.all_reduce(value, group=clone)
                 case "missing":
                     torch.distributed.barrier()

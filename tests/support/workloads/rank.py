@@ -15,21 +15,21 @@ from pathlib import Path
 TICK_SECONDS = 0.02
 
 
-def forever(word: str) -> None:
-    print(word, flush=True)
+def wait_forever(message: str) -> None:
+    print(message, flush=True)
     while True:
         signal.pause()
 
 
-def stopped(_number: int, _frame: object) -> None:
-    print("stopped as asked", flush=True)
+def exit_on_signal(_number: int, _frame: object) -> None:
+    print("stopped on SIGTERM", flush=True)
     os._exit(75)
 
 
 def sleep() -> None:
     """Sleep until SIGTERM, then exit with code 75."""
-    signal.signal(signal.SIGTERM, stopped)
-    forever("sleeps")
+    signal.signal(signal.SIGTERM, exit_on_signal)
+    wait_forever("sleeping")
 
 
 def crash(code: str, *lines: str) -> None:
@@ -45,50 +45,50 @@ def crash_on(trigger: str, *lines: str) -> None:
     crash("1", *lines)
 
 
-def hang(terms: str = "") -> None:
+def hang(signal_log: str = "") -> None:
     """Keep running after SIGTERM, and record each signal in a file."""
 
-    def note(_number: int, _frame: object) -> None:
-        if terms:
-            with Path(terms).open("a") as file:
+    def record_signal(_number: int, _frame: object) -> None:
+        if signal_log:
+            with Path(signal_log).open("a") as file:
                 file.write("TERM\n")
 
-    signal.signal(signal.SIGTERM, note)
-    print("hangs", flush=True)
+    signal.signal(signal.SIGTERM, record_signal)
+    print("ignoring SIGTERM", flush=True)
     while True:
         time.sleep(10)
 
 
-def stand_still(how: str, path: str = "") -> None:
+def stall(mode: str, path: str = "") -> None:
     """Block forever in one of several ways, each with a distinct stack frame."""
-    print("stands still", flush=True)
-    if how == "loop":
-        in_a_loop()
-    elif how == "native":
-        holding_the_interpreter()
-    elif how == "lock":
-        at_a_lock()
-    elif how == "input":
-        at_a_pipe(path)
+    print("stalling", flush=True)
+    if mode == "loop":
+        busy_loop()
+    elif mode == "native":
+        hold_gil()
+    elif mode == "lock":
+        deadlock()
+    elif mode == "input":
+        block_on_pipe(path)
 
 
-def in_a_loop() -> None:
+def busy_loop() -> None:
     while True:
         pass
 
 
-def holding_the_interpreter() -> None:
+def hold_gil() -> None:
     """Block in a C call that never releases the GIL."""
     re.match(r"(a+)+$", "a" * 40 + "b")
 
 
-def at_a_lock() -> None:
+def deadlock() -> None:
     lock = threading.Lock()
     lock.acquire()
     lock.acquire()
 
 
-def at_a_pipe(path: str) -> None:
+def block_on_pipe(path: str) -> None:
     with Path(path).open() as pipe:
         pipe.read()
 
@@ -116,16 +116,16 @@ def environment(path: str) -> None:
     import numpy
 
     status = dict(line.split(":\t", 1) for line in Path("/proc/self/status").read_text().splitlines() if ":\t" in line)
-    seen = {
+    attributes = {
         "environ": dict(os.environ),
         "thp": status.get("THP_enabled", "").strip(),
         "name": status["Name"].strip(),
         "argv": sys.argv,
-        "drawn": [random.random(), float(numpy.random.random())],
+        "random_values": [random.random(), float(numpy.random.random())],
     }
-    draft = Path(path).with_suffix(".new")
-    draft.write_text(json.dumps(seen))
-    draft.rename(path)
+    temporary = Path(path).with_suffix(".new")
+    temporary.write_text(json.dumps(attributes))
+    temporary.rename(path)
     sleep()
 
 
@@ -164,7 +164,7 @@ def train(control: str, size_bytes: str = "65536") -> None:
         pinned, payload = tier.open_verified(env.restore)
         step = env.restore.step
         if bytes(payload) != state(env.restore):
-            print("RestoreError: not the state that was saved", flush=True)
+            print("RestoreError: the restored state differs from the saved state", flush=True)
             sys.exit(1)
         payload.release()
         pinned.close()
@@ -199,7 +199,7 @@ def data(url: str, size_bytes: str, crc32: str) -> None:
     while not (directory / "tokens").exists():
         time.sleep(TICK_SECONDS)
     keys = [name for name in os.environ if name.startswith("AWS_") and "KEY" in name]
-    print(f"has {len((directory / 'tokens').read_bytes())} bytes and keys {keys}", flush=True)
+    print(f"received {len((directory / 'tokens').read_bytes())} bytes and keys {keys}", flush=True)
 
 
 def diverge() -> None:
@@ -255,11 +255,11 @@ def log_and_wait(trigger: str) -> None:
     while not Path(trigger).exists():
         time.sleep(TICK_SECONDS)
     with (env.log_dir / "steps").open("a") as file:
-        file.write("why it failed\n")
+        file.write("final error\n")
     sys.exit(1)
 
 
-def load(stopped_after: str, *_: str) -> None:
+def load(wait_seconds: str, *_: str) -> None:
     """Start a data worker and a subprocess, and fail if they do not survive a graceful stop of the rank."""
     import multiprocessing
     import subprocess
@@ -269,11 +269,11 @@ def load(stopped_after: str, *_: str) -> None:
     worker = multiprocessing.get_context("fork").Process(target=run_worker, daemon=True)
     worker.start()
     download = subprocess.Popen("cat; true", shell=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    print("loads", flush=True)
+    print("loading data", flush=True)
     while not stop_signals:
         time.sleep(TICK_SECONDS)
-    worker.join(float(stopped_after))
-    print("saves", flush=True)
+    worker.join(float(wait_seconds))
+    print("saving", flush=True)
     undisturbed = worker.is_alive() and download.poll() is None
     worker.kill()
     os._exit(75 if undisturbed else 1)
@@ -301,7 +301,7 @@ def profile(trigger: str) -> None:
     env = RankEnv.from_environ(os.environ)
     while not Path(trigger).exists():
         time.sleep(TICK_SECONDS)
-    (env.progress_file.parent / "trace").write_text("of two steps")
+    (env.progress_file.parent / "trace").write_text("trace data")
     Sender(env.messages_socket).send(ProfileWritten(env.rank, "trace"))
 
 
@@ -322,7 +322,7 @@ def read(trigger: str) -> None:
         with progress.within(Phase.DATA):
             time.sleep(0.1)
         time.sleep(0.1)
-    print("all is read", flush=True)
+    print("finished reading", flush=True)
     while not Path(trigger).exists():
         time.sleep(TICK_SECONDS)
     progress.step(1)
@@ -334,11 +334,11 @@ MODES: dict[str, Callable[..., None]] = {
     "crash": crash,
     "crash-on": crash_on,
     "hang": hang,
-    "stand-still": stand_still,
+    "stall": stall,
     "orphan": orphan,
     "environment": environment,
     "diverge": diverge,
-    "find-damage": report_corruption,
+    "report-corruption": report_corruption,
     "train": train,
     "data": data,
     "log": log,
@@ -346,7 +346,7 @@ MODES: dict[str, Callable[..., None]] = {
     "load": load,
     "bar": bar,
     "profile": profile,
-    "meet": accept_rendezvous,
+    "accept-rendezvous": accept_rendezvous,
     "read": read,
 }
 

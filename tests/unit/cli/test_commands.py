@@ -205,9 +205,11 @@ def test_avoid_node_adds_and_removes_exclusions(monkeypatch: pytest.MonkeyPatch)
         "'Node 8' is not a valid node name"
     )
     assert str(run(monkeypatch, api, "avoid-node", "tiny", "node8").exception).startswith("there is no node node8; ")
-    exclusion = {"node": "node2", "message": "a GPU was broken", "until": "2026-12-02T12:34:56Z"}
+    exclusion = {"node": "node2", "message": "a GPU failed", "until": "2026-12-02T12:34:56Z"}
     job["status"]["excludedNodes"] = [exclusion]
-    notice = "--undo does not remove the operator's automatic exclusion: node2 until 2026-12-02 12:34:56 UTC: a GPU was broken"
+    notice = (
+        "--undo does not remove the operator's automatic exclusion: node2 until 2026-12-02 12:34:56 UTC: a GPU failed"
+    )
     assert avoid("node2", "--undo") == f"Removed the manual exclusion of node2 for tiny.\n{notice}\n"
     assert job["metadata"]["annotations"]["ciuic.io/avoid-nodes"] is None
     assert avoid("node2", "--undo") == f"{notice}\n"
@@ -304,7 +306,9 @@ def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> N
         return (0, content) if content else (1, "cat: '': No such file or directory")
 
     monkeypatch.setattr(Cluster, "execute", execute)
-    message = "no rank has moved for 700 s; the watchdog's mode for hangs is Notify, nothing is restarted"
+    message = (
+        "No rank has made progress for 700 s. The job is not restarted because the watchdog's mode for hangs is Notify."
+    )
     failed = load_recording("restarting")["job"]["status"]["lastFailure"]
     stalled = FakeApi(responses("running", reason="Stalled", message=message, attempt=7, lastFailure=failed))
     early = run(monkeypatch, stalled, "diagnostics", "tiny")

@@ -49,7 +49,7 @@ def test_completed_job_shows_its_recovery() -> None:
     assert "restarts     1 (1 after failures, 0 after disruptions)" in text
     assert "checkpoints  S3 120.a2, " in text
     assert "failure      RankKilled, 30s ago, recovered in 11s" in text
-    assert "rank 1 (slot 1, pod tiny-1-1, node node1) was killed by SIGKILL" in text
+    assert "Rank 1 (slot 1, pod tiny-1-1, node node1) was killed by SIGKILL" in text
     assert "next" not in text, "nothing is left to do for a complete job"
 
 
@@ -77,17 +77,20 @@ def test_rank_output_is_not_treated_as_markup() -> None:
 def test_excluded_nodes_are_shown_with_the_reason() -> None:
     body = load_recording("running")["job"]
     body["metadata"].setdefault("annotations", {})["ciuic.io/avoid-nodes"] = "node7"
-    failed = {"message": "2 failures in a row, RankKilled of attempt 2 the last", "until": "2026-12-02T12:34:56Z"}
+    failed = {
+        "message": "2 consecutive failures, most recently RankKilled in attempt 2",
+        "until": "2026-12-02T12:34:56Z",
+    }
     body["status"]["excludedNodes"] = [failed | {"node": "node8"}, failed | {"node": "node9", "required": False}]
     text = render(summarize_job(body, []), width=200)
     assert "excluded     node node7, on request" in text
     assert (
-        "excluded     node node8 until 2026-12-02 12:34:56 UTC: 2 failures in a row, RankKilled of attempt 2 the last"
+        "excluded     node node8 until 2026-12-02 12:34:56 UTC: 2 consecutive failures, most recently RankKilled in attempt 2"
         in text
     )
     assert (
         "excluded     node node9" in text
-        and "the last; no other node could run the pod, so this node is a last resort" in text
+        and "in attempt 2; no other node could run the pod, so this node is a last resort" in text
     )
 
 
@@ -116,7 +119,7 @@ def test_custom_script_without_progress_hides_steps() -> None:
 
 
 def test_warning_conditions_are_shown() -> None:
-    message = "the agents of tiny-0-0 look for another installation of the operator at elsewhere:9443"
+    message = "The agents of tiny-0-0 are bound to another installation of the operator at other:9443."
     at = "2026-11-30T23:34:12Z"
     condition = {"type": "OperatorMismatch", "status": "True", "message": message, "lastTransitionTime": at}
     text = render(load_summary("running", conditions=[condition]))

@@ -27,7 +27,7 @@ NOT_IN = "it has not entered the collective that the other ranks are waiting in:
         ("loader", NOT_CALLED, NOT_IN),
         ("stopped", "its process is stopped by a signal", "its process is stopped by a signal"),
         (
-            "another",
+            "wrong-collective",
             "it called broadcast as collective 26, but most ranks called all_reduce: ",
             "it is in a different collective than most ranks: ",
         ),
@@ -37,7 +37,7 @@ NOT_IN = "it has not entered the collective that the other ranks are waiting in:
             "it is in a different collective than most ranks: ",
         ),
         (
-            "elsewhere",
+            "wrong-group",
             "it is waiting in all_reduce 2, but most ranks are in all_reduce 26 of another process group: ",
             "it is in a different collective than most ranks: ",
         ),
@@ -62,9 +62,12 @@ def test_recorded_hangs_of_gloo(cause: str, by_records: str, by_stacks: str) -> 
         ("input", NOT_CALLED),
         ("loader", NOT_CALLED),
         ("stopped", "its process is stopped by a signal"),
-        ("another", "it called broadcast as collective 26, but most ranks called all_reduce: "),
+        ("wrong-collective", "it called broadcast as collective 26, but most ranks called all_reduce: "),
         ("missing", "it called barrier as collective 26, but most ranks called all_reduce: "),
-        ("elsewhere", "it is waiting in all_reduce 2, but most ranks are in all_reduce 27 of another process group: "),
+        (
+            "wrong-group",
+            "it is waiting in all_reduce 2, but most ranks are in all_reduce 27 of another process group: ",
+        ),
     ],
 )
 def test_recorded_hangs_of_nccl(cause: str, explanation: str) -> None:
@@ -219,18 +222,18 @@ def test_suspect_is_found_with_asynchronous_gpu_collectives(
 def test_storage_wait_is_detected_while_other_ranks_wait_on_gpus() -> None:
     reads = rank(1, call(26, group="nccl2:0"), at=f"{DOWNLOAD_MODULE}:30 wait")
     assert find_ranks_waiting_for_storage([gpu(0, 27), reads, gpu(2, 27)]) == [1]
-    assert find_ranks_waiting_for_storage([gpu(0, 27), reads, rank(2, at="team/train.py:3 crunch")]) == []
+    assert find_ranks_waiting_for_storage([gpu(0, 27), reads, rank(2, at="team/train.py:3 busy_loop")]) == []
 
 
 def test_collective_entered_by_all_ranks_is_ignored() -> None:
     """Its completion may never be recorded, so later collectives or stack traces decide."""
-    wait_frame, loops = "torch/distributed/distributed_c10d.py:7 wait", "team/train.py:9 crunch"
+    wait_frame, loops = "torch/distributed/distributed_c10d.py:7 wait", "team/train.py:9 busy_loop"
     missing = find_suspect(
         (rank(0, call(2), call(8), at=wait_frame), rank(1, call(2), call(7, completed=True), at=wait_frame)), {}
     )
     assert missing is not None and (missing.rank, missing.explanation[:31]) == (1, "it has not reached all_gather 8")
     elsewhere = find_suspect((rank(0, call(8), at=wait_frame), rank(1, call(8), at=loops)), {})
-    assert elsewhere is not None and (elsewhere.rank, elsewhere.location) == (1, "team/train.py crunch")
+    assert elsewhere is not None and (elsewhere.rank, elsewhere.location) == (1, "team/train.py busy_loop")
 
 
 def test_rank_with_fewer_queued_collectives_is_not_a_suspect() -> None:

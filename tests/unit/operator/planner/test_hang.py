@@ -21,7 +21,7 @@ from tests.support.builders import NOW, PODS, job, pod, status, training_report,
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
 IN_COLLECTIVE = ("torch/distributed/distributed_c10d.py:3000 all_reduce", "train/loop.py:200 step")
-IN_A_LOOP = ("team/train.py:7 crunch", "team/train.py:90 main")
+IN_A_LOOP = ("team/train.py:7 busy_loop", "team/train.py:90 main")
 DURATIONS = (
     PhaseDuration(phase=Phase.STEP, p99_milliseconds=2_000),
     PhaseDuration(phase=Phase.EVAL, p99_milliseconds=20_000),
