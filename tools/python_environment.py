@@ -22,7 +22,7 @@ REQUIREMENTS = Path(__file__).parent.parent / "requirements"
 UV = "uv==0.13.9"
 
 
-def cache_folder() -> Path:
+def cache_directory() -> Path:
     """Return the project's cache directory."""
     return Layout.from_environment().cache
 

@@ -28,7 +28,7 @@ def _build_variables(layout: Layout, node: Node = FIRST_NODE) -> dict[str, str]:
         "CGROUP_BUILDKIT": f"/{cgroups.BUILDKIT}",
         "CONTAINERD_ROOT": str(layout.containerd_root(node)),
         "CONTAINERD_SOCKET": str(layout.containerd_socket(node)),
-        "CNI_FOLDER": str(packages.find_cni_directory()),
+        "CNI_DIR": str(packages.find_cni_directory()),
         "DNS_IP": DNS_IP,
         "FIRST_POD_IP": FIRST_POD_IP,
         "HEALTH_PORT": str(node.health_port),

@@ -115,7 +115,7 @@ class Layout:
 
     def nodes(self) -> list[Node]:
         """Return the first node and every additional node that has a state directory."""
-        found = [folder.name.removeprefix("node") for folder in self.run.glob("node[0-9]*") if folder.is_dir()]
+        found = [directory.name.removeprefix("node") for directory in self.run.glob("node[0-9]*") if directory.is_dir()]
         return [FIRST_NODE, *sorted((Node(int(n)) for n in found if n.isdecimal()), key=lambda node: node.number)]
 
     def node_run(self, node: Node) -> Path:

@@ -14,7 +14,7 @@ from localcluster import locking
 from localcluster.layout import Layout
 from localcluster.output import Failure, print_message, progress
 
-CNI_FOLDERS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
+CNI_DIRS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
 
 # Each package maps to something it provides: a command, a CNI plugin ("cni:") or a Python module ("python:").
 CLUSTER_PACKAGES = {
@@ -87,15 +87,15 @@ def _run_apt(layout: Layout, *arguments: str, cwd: str | None = None) -> None:
 
 def find_cni_directory() -> Path:
     """Return the directory that contains the CNI plugins."""
-    for directory in CNI_FOLDERS:
+    for directory in CNI_DIRS:
         if (directory / "bridge").exists():
             return directory
-    raise Failure(f"The CNI plugin `bridge` is not in {' or '.join(map(str, CNI_FOLDERS))}. Install it there.")
+    raise Failure(f"The CNI plugin `bridge` is not in {' or '.join(map(str, CNI_DIRS))}. Install it there.")
 
 
 def _is_available(provided: str) -> bool:
     if provided.startswith("cni:"):
-        return any((directory / provided[4:]).exists() for directory in CNI_FOLDERS)
+        return any((directory / provided[4:]).exists() for directory in CNI_DIRS)
     if provided.startswith("python:"):
         return importlib.util.find_spec(provided[7:]) is not None
     return shutil.which(provided) is not None

@@ -20,9 +20,9 @@ from ciuic_operator.__main__ import tune_garbage_collector
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs
-from tools.python_environment import cache_folder
+from tools.python_environment import cache_directory
 
-CACHE = cache_folder()
+CACHE = cache_directory()
 KILLS = int(os.environ.get("KILLS", "20"))
 STARTS = 3
 PODS = 4096

@@ -161,16 +161,16 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
             samples["raw upload"].append(timed(lambda: raw.upload_fileobj(io.BytesIO(data), s3.bucket, "raw")))
         upload(run, job.tier(1), 1, checkpoint)
         assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
-        with peer_server(job.folder / "peer") as (listener, peer_tier):
+        with peer_server(job.directory / "peer") as (listener, peer_tier):
             pod_tier.fetch_checkpoint({0: peer_tier}, checkpoint, run, lambda: True)
             read_from_peer = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
             for _ in range(ROUNDS):
                 for name, how in (("S3", None), ("peer", read_from_peer)):
-                    tier = MemoryTier(job.folder / "fetched", 0, WORLD)
+                    tier = MemoryTier(job.directory / "fetched", 0, WORLD)
                     samples[name].append(
                         timed(partial(pod_tier.fetch_checkpoint, {0: tier}, checkpoint, run, lambda: True, how))
                     )
-                    shutil.rmtree(job.folder / "fetched")
+                    shutil.rmtree(job.directory / "fetched")
     finally:
         s3.stop()
     return samples

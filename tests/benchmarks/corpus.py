@@ -6,9 +6,9 @@ from pathlib import Path
 from ciuic_trainer.commands.tokenize import Options, tokenize
 
 
-def tokens(folder: Path, vocabulary: int) -> Path:
+def tokens(directory: Path, vocabulary: int) -> Path:
     """Tokenize the corpus and return the directory of its shards."""
-    text = folder / "manual.txt"
+    text = directory / "manual.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values()))
-    tokenize([text], folder / "tokens", Options(vocabulary=vocabulary))
-    return folder / "tokens"
+    tokenize([text], directory / "tokens", Options(vocabulary=vocabulary))
+    return directory / "tokens"

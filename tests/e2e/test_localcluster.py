@@ -103,7 +103,7 @@ def test_second_cluster_is_rejected_with_the_path_of_the_first(tmp_path: Path) -
     assert "/run," in result.stderr and "deploy/localcluster down" in result.stderr
     assert not (tmp_path / "second" / "run").exists()
     localcluster("down", cache=tmp_path / "second")
-    assert wait_for_components() == before, "another cache folder's `down` leaves this cluster alone"
+    assert wait_for_components() == before, "another cache directory's `down` leaves this cluster alone"
 
 
 def test_s3_can_be_stopped_and_started() -> None:

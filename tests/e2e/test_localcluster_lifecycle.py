@@ -17,10 +17,10 @@ import pytest
 from localcluster import cgroups
 from tests.support import ROOT
 from tests.support.cluster.commands import localcluster
-from tools.python_environment import cache_folder
+from tools.python_environment import cache_directory
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
-CACHE = cache_folder()
+CACHE = cache_directory()
 RUN = CACHE / "run"
 POD = """
 apiVersion: v1
@@ -122,7 +122,7 @@ def test_down_restores_the_host() -> None:
     localcluster("down")
     assert_cluster_removed()
     assert settings().items() <= before["settings"].items()
-    assert [folder for folder in before["absent"] if Path(folder).exists()] == []
+    assert [directory for directory in before["absent"] if Path(directory).exists()] == []
     localcluster("down")
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.sim.cluster import END_SECONDS, START_SECONDS, Cluster
 from tests.sim.scenarios import TIMEOUTS, run_to_completion
 from tests.sim.test_scenarios import delete_pod, hang, has_reached_step, kill_rank, slot, start_cluster, wait_until
-from tests.support.recorded_traces import FOLDER, assert_matches_trace, load_trace
+from tests.support.recorded_traces import DIRECTORY, assert_matches_trace, load_trace
 
 
 def suspended_and_resumed(cluster: Cluster) -> None:
@@ -49,7 +49,7 @@ def test_simulation_matches_recorded_trace(
     assert_matches_trace(name, cluster.events, cluster.pod_transitions)
 
 
-@pytest.mark.parametrize("name", sorted(file.stem for file in FOLDER.glob("*.json")))
+@pytest.mark.parametrize("name", sorted(file.stem for file in DIRECTORY.glob("*.json")))
 def test_simulated_pod_delays_cover_recorded_delays(name: str) -> None:
     for history in load_trace(name)["pods"].values():
         durations = dict(history)

@@ -5,7 +5,7 @@ import msgspec
 from ciuic_api.wire.messages import Stack
 from tests.support import ROOT
 
-FOLDER = ROOT / "tests/unit/operator/recorded"
+DIRECTORY = ROOT / "tests/unit/operator/recorded"
 
 
 class Hang(msgspec.Struct, frozen=True):
@@ -15,4 +15,4 @@ class Hang(msgspec.Struct, frozen=True):
 
 
 def recorded(mode: str) -> Hang:
-    return msgspec.json.decode((FOLDER / f"{mode}.json").read_bytes(), type=Hang)
+    return msgspec.json.decode((DIRECTORY / f"{mode}.json").read_bytes(), type=Hang)

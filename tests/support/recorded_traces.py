@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.support import ROOT
 
-FOLDER = ROOT / "tests/sim/recorded"
+DIRECTORY = ROOT / "tests/sim/recorded"
 AT_ANY_TIME = "Diagnostics for the failure"
 """This event follows an asynchronous upload, so its position in the trace varies."""
 
@@ -28,7 +28,7 @@ def assert_matches_trace(name: str, events: Iterable[tuple[str, str]], transitio
             for pod, history in transitions.items()
         }
         text = json.dumps({"events": reasons, "pods": durations}, indent=1)
-        (FOLDER / f"{name}.json").write_text(text + "\n")
+        (DIRECTORY / f"{name}.json").write_text(text + "\n")
     expected = load_trace(name)
     assert reasons == expected["events"]
     assert {pod: [state for state, _ in history[1:]] for pod, history in transitions.items()} == {
@@ -38,5 +38,5 @@ def assert_matches_trace(name: str, events: Iterable[tuple[str, str]], transitio
 
 def load_trace(name: str) -> dict[str, Any]:
     """Load a trace, which has the event reasons and the seconds between each pod's states."""
-    trace: dict[str, Any] = json.loads((FOLDER / f"{name}.json").read_text())
+    trace: dict[str, Any] = json.loads((DIRECTORY / f"{name}.json").read_text())
     return trace

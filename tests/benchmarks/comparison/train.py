@@ -15,8 +15,8 @@ from transformers import DeepseekV3Config, DeepseekV3ForCausalLM
 
 STEPS = 1_000_000
 SAVE_EVERY = 5
-FOLDER = Path(os.environ.get("SHARED_DIR", "/shared"))
-CHECKPOINTS = FOLDER / "checkpoints"
+DIRECTORY = Path(os.environ.get("SHARED_DIR", "/shared"))
+CHECKPOINTS = DIRECTORY / "checkpoints"
 
 started_ns = time.time_ns()
 deepspeed.init_distributed("gloo")
@@ -66,7 +66,7 @@ for step in range(first, STEPS + 1):
     engine.backward(loss)
     engine.step()
     if rank == 0:
-        with (FOLDER / "steps").open("a") as lines:
+        with (DIRECTORY / "steps").open("a") as lines:
             lines.write(f"{time.time():.3f} {started_ns} {step}\n")
     if step % SAVE_EVERY == 0:
         engine.save_checkpoint(CHECKPOINTS, tag=f"step-{step}", client_state={"step": step})

@@ -38,8 +38,8 @@ SCRIPT_PRELUDE = """
 import os, pathlib, signal, sys, time
 from ciuic_trainer import chaos
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
-folders = pathlib.Path('/tmp/ciuic').glob('attempt-*')
-newest = max(folders, key=lambda folder: int(folder.name.partition('-')[2]))
+directories = pathlib.Path('/tmp/ciuic').glob('attempt-*')
+newest = max(directories, key=lambda directory: int(directory.name.partition('-')[2]))
 record = ProgressReader(newest / f'progress-{int(sys.argv[2]):05d}')
 until = time.monotonic() + 60
 """

@@ -42,7 +42,7 @@ LOOPS = {
 @dataclass
 class TrainingLoop:
     name: str
-    folder: Path
+    directory: Path
     context: ForkServerContext
     stage: int = 0
     local_parameters: int = 0
@@ -59,11 +59,11 @@ class TrainingLoop:
             place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": RANKS, "LOCAL_WORLD_SIZE": RANKS, "GROUP_RANK": 0}
             environ = {name: str(value) for name, value in place.items()}
             environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-            log = self.folder / f"{self.name}-{rank}.log"
+            log = self.directory / f"{self.name}-{rank}.log"
             ours, theirs = self.context.Pipe()
             process = self.context.Process(
                 target=call,
-                args=("run", LOOPS[self.name], environ, log, self.folder / TRAINING, theirs),
+                args=("run", LOOPS[self.name], environ, log, self.directory / TRAINING, theirs),
                 daemon=True,
             )
             process.start()
@@ -88,7 +88,7 @@ class TrainingLoop:
         try:
             return pipe.recv()
         except EOFError:
-            log = (self.folder / f"{self.name}-{rank}.log").read_text(errors="replace")
+            log = (self.directory / f"{self.name}-{rank}.log").read_text(errors="replace")
             raise SystemExit(f"{log[-3000:]}\n{self.name}: rank {rank} exited unexpectedly") from None
 
     def step(self) -> float:

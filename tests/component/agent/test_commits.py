@@ -76,7 +76,7 @@ def test_claim_requires_a_current_attempt_or_a_takeover(run: CheckpointRepositor
     assert run.claim(owner(3), "") is None
     assert run.claim(owner(2), "") == owner(3)  # a delayed claim by a superseded attempt
     assert run.claim(owner(4, "other"), "") == owner(3)
-    assert run.claim(owner(4, "other"), "somebody") == owner(3)
+    assert run.claim(owner(4, "other"), "unrelated") == owner(3)
     assert run.claim(owner(4, "other"), "mine") is None  # an explicit takeover from the previous owner
     assert run.read_owner()[0] == owner(4, "other")
     assert run.claim(owner(9), "") == owner(4, "other")

@@ -23,7 +23,7 @@ from tests.component.agent.test_ranks import quiesce
 from tests.support import FAKES, WORKLOADS, c_library
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
-from tests.support.recorded_hangs import FOLDER, Hang
+from tests.support.recorded_hangs import DIRECTORY, Hang
 
 HEALTHY_STEPS, SUSPECT_RANK = 25, 1
 """These values match the workload script, which is not imported because it would load torch."""
@@ -40,7 +40,7 @@ def fake_gpus(tmp_path: Path) -> dict[str, str]:
     """Return an environment in which torch finds fake GPUs."""
     library = tmp_path / "libcuda.so.1"
     c_library.build(FAKES / "nccl_without_gpu.c", library)
-    return {"LD_PRELOAD": str(library), "NCCL_FOLDER": str(tmp_path)}
+    return {"LD_PRELOAD": str(library), "NCCL_DIR": str(tmp_path)}
 
 
 soak = pytest.mark.soak
@@ -100,7 +100,7 @@ async def test_hang_is_attributed_to_the_blocking_rank(
         stacks=diagnostics.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks}
     )
     if os.environ.get("GOLDEN") == "write":
-        (FOLDER / f"{backend}-{mode}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
+        (DIRECTORY / f"{backend}-{mode}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
     verdict = hang_attribution.find_suspect(hang.stacks, hang.places)
     assert verdict is not None, diagnostics
     assert verdict.rank == SUSPECT_RANK and verdict.location.endswith(place)

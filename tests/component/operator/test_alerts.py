@@ -350,7 +350,7 @@ class TestDispatcher:
         server = await self.dispatch(alerts_dir, routed(names, JobStatus(), when), routed(names, failing(1), when))
         assert len(self.kinds(server)) == count and caplog.text == ""
 
-    @pytest.mark.parametrize("after", ["Training", None], ids=["goes on", "deleted"])
+    @pytest.mark.parametrize("after", ["Training", None], ids=["continues", "deleted"])
     async def test_resolved_wait_is_not_reported(
         self, alerts_dir: Path, after: str | None, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -113,13 +113,13 @@ def read_ca_bundle(server: ApiServer) -> str:
 
 
 @asynccontextmanager
-async def run_installed_operator(server: ApiServer, folder: Path) -> AsyncIterator[None]:
+async def run_installed_operator(server: ApiServer, directory: Path) -> AsyncIterator[None]:
     """Run the operator as the Deployment configures it, and wait until the API server trusts its webhook."""
     pod = server.get("deployment/deepseekjob", "-n", RELEASE_NAMESPACE)["spec"]["template"]["spec"]
     environment = {entry["name"]: entry["value"] for entry in pod["containers"][0]["env"] if "value" in entry}
     del environment["CIUIC_AGENT_SERVER_PORT"], environment["CIUIC_METRICS_PORT"]
     kubeconfig = write_account_kubeconfig(server, pod["serviceAccountName"])
-    with operator_process(kubeconfig, folder / "operator") as operator:
+    with operator_process(kubeconfig, directory / "operator") as operator:
         await operator.start(**environment)
         until(lambda: "failed calling webhook" not in dry_run_label_example(server).stderr)
         yield

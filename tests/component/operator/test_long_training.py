@@ -34,16 +34,16 @@ RUN_SECONDS = 1800.0
 class Run:
     """This runs one training job with its own pods and S3 server."""
 
-    def __init__(self, job: LiveJob, data: Path, folder: Path, seed: int, environment: dict[str, str]) -> None:
-        folder.mkdir()
-        self.s3 = S3Server(folder / "s3")
+    def __init__(self, job: LiveJob, data: Path, directory: Path, seed: int, environment: dict[str, str]) -> None:
+        directory.mkdir()
+        self.s3 = S3Server(directory / "s3")
         self.s3.start()
         self._job = job
         own = {
             "OMP_NUM_THREADS": "1",
             "PYTHONPATH": os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"])),
         }
-        self.pods = Pods(job, folder, self.s3.environment() | own | environment, RANK)
+        self.pods = Pods(job, directory, self.s3.environment() | own | environment, RANK)
         store = {"endpoint": self.s3.endpoint, "region": "us-east-1", "pathStyle": True}
         self._spec = {
             "training": {
@@ -119,10 +119,10 @@ NewRun = Callable[..., Run]
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("data")
-    (folder / "manual.txt").write_text("\n".join(pydoc_data.topics.topics.values()))
-    tokenize([folder / "manual.txt"], folder / "tokens", Options(held_out_every=10))
-    return folder / "tokens"
+    directory = tmp_path_factory.mktemp("data")
+    (directory / "manual.txt").write_text("\n".join(pydoc_data.topics.topics.values()))
+    tokenize([directory / "manual.txt"], directory / "tokens", Options(held_out_every=10))
+    return directory / "tokens"
 
 
 @pytest.fixture

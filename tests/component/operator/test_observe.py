@@ -123,7 +123,7 @@ async def test_world_contains_the_pods_agents_and_nodes_of_the_job() -> None:
     assert set(world.nodes) == {"n1"}
     assert world.now == NOW and world.cluster == "here" and world.server_uptime_seconds == 12.0
     assert world.owner_alive is None and world.foreign_pods == () and world.pod_rejection == ""
-    assert await sources.observe("nobody") is None
+    assert await sources.observe("missing") is None
 
 
 async def test_terminating_excluded_node_is_still_observed() -> None:
@@ -145,7 +145,7 @@ async def test_free_nodes_are_listed_after_a_recent_failure_or_gpu_fault() -> No
         sources.pod("tiny-0-0", slot=0, incarnation=0, spec={"nodeName": "taken"})
         sources.pod("other-0-0", owner="other", job="other", spec={"nodeName": "taken too"})
         sources.pod("past-0-0", owner="past", job="past", spec={"nodeName": "free"}, status={"phase": "Succeeded"})
-        sources.pod("forged", owner="nobody", job="x", spec={"nodeName": "free"})
+        sources.pod("forged", owner="missing", job="x", spec={"nodeName": "free"})
         for name in ("other", "past"):
             sources.jobs.update(job_body(name, 5, name, status={"internal": {"nextIncarnation": 1}}))
         states: dict[str, dict[str, Any]] = {
@@ -237,7 +237,7 @@ async def test_world_includes_the_pod_rejection() -> None:
 class TestOwner:
     """Slot 0 reports the run's owner, and the observer asks the API server whether that job still exists."""
 
-    @pytest.mark.parametrize(("existing", "alive"), [(["former"], True), (["somebody"], False)])
+    @pytest.mark.parametrize(("existing", "alive"), [(["former"], True), (["unrelated"], False)])
     async def test_a_former_owner_is_looked_up(self, existing: list[str], alive: bool) -> None:
         sources = Sources(existing=existing)
         sources.pod("tiny-0-0")

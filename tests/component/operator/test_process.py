@@ -133,8 +133,8 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         (tmp_path / "oncall").mkdir()
         (tmp_path / "oncall/url").write_text(f"{chat.url}/hook/0123456789abcdef")
         await operator.start(**settings)
-        await job.start(alerts=[{"receiver": name} for name in ("oncall", "deaf", "nobody", "private")])
-        names = f"names nobody, private, but namespace {job.namespace} may use only these receivers: deaf, oncall."
+        await job.start(alerts=[{"receiver": name} for name in ("oncall", "deaf", "missing", "private")])
+        names = f"names missing, private, but namespace {job.namespace} may use only these receivers: deaf, oncall."
         await eventually(
             "the unknown receivers are reported",
             lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"],
@@ -378,12 +378,12 @@ class TestLease:
 
     async def test_a_lost_lease_ends_the_process(self, operator: OperatorProcess, api: ApiServer) -> None:
         await operator.start()
-        taken = {"spec": {"holderIdentity": "somebody/else/x/y"}}
+        taken = {"spec": {"holderIdentity": "other/release/x/y"}}
         api.kubectl(
             "patch", "lease", "deepseekjob-operator", "-n", "kube-system", "--type=merge", "-p", json.dumps(taken)
         )
         assert await operator.wait_for_exit() == 1
-        assert "somebody/else/x/y" in operator.log and "task lease stopped unexpectedly" in operator.log
+        assert "other/release/x/y" in operator.log and "task lease stopped unexpectedly" in operator.log
         free = {"spec": {"holderIdentity": ""}}
         api.kubectl(
             "patch", "lease", "deepseekjob-operator", "-n", "kube-system", "--type=merge", "-p", json.dumps(free)

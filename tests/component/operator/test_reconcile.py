@@ -115,7 +115,7 @@ async def test_only_new_versions_and_wakes_trigger_a_reconcile(harness: Harness)
     await harness.expect_passes(2)
     harness.reconciler.wake("u")
     await harness.expect_passes(3)
-    harness.reconciler.wake("nobody")
+    harness.reconciler.wake("missing")
 
 
 async def test_job_is_reconciled_again_after_the_requested_delay(harness: Harness) -> None:

@@ -28,7 +28,7 @@ GRACE_SECONDS = 1
 @contextmanager
 def lock_buffers(running: Job, rank: int) -> Iterator[None]:
     """Lock all snapshot buffers of a rank, as running uploads would."""
-    files = [os.open(path, os.O_RDWR) for path in sorted(running.tier_folder(rank).iterdir())]
+    files = [os.open(path, os.O_RDWR) for path in sorted(running.tier_directory(rank).iterdir())]
     try:
         for file in files:
             fcntl.flock(file, fcntl.LOCK_SH)

@@ -102,7 +102,7 @@ def poisoned(
     with job(context, directory, training(data, steps=steps), memory_every=steps - 8) as running:
         running.patch = partial(poison_sample, data, samples[2])
         attempt = running.start(1)
-        receiver = messages.bind(attempt.folder / "messages")
+        receiver = messages.bind(attempt.directory / "messages")
         assert attempt.wait() == (0, 0), attempt.outputs()
         yield running, attempt, samples, receive_all(receiver)
 
@@ -194,7 +194,7 @@ def test_non_finite_weights_cause_a_rollback_that_skips_samples(
     """Step 3 is the suspect update. The next attempt skips the samples of steps 3 and 4, and its checkpoints preserve that."""
     with job(context, tmp_path, training(data, steps=9), memory_every=2) as running:
         attempt = running.start(1, patch=partial(print_cursors, {4: "weight"}))
-        receiver = messages.bind(attempt.folder / "messages")
+        receiver = messages.bind(attempt.directory / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
         received = receive_all(receiver)
         for rank in range(WORLD_SIZE):
@@ -220,7 +220,7 @@ def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path
     order = build_sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
     with job(context, tmp_path, training(data, steps=9)) as running:
         attempt = running.start(1, patch=partial(poison_sample, data, order.sample(0), exclusion_limit=MICRO_BATCH - 1))
-        receiver = messages.bind(attempt.folder / "messages")
+        receiver = messages.bind(attempt.directory / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
         rollbacks = [
             message.rollback for message in receive_all(receiver) if isinstance(message, messages.RollbackRequested)

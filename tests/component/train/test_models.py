@@ -97,7 +97,7 @@ def test_training_starts_from_pretrained_weights(
     call(context, save_pretrained, directory, model)
     sizes = [file.stat().st_size for file in directory.glob("*.safetensors")]
     assert len(sizes) > 1
-    downloads = tmp_path / "brought"
+    downloads = tmp_path / "downloads"
     downloads.mkdir()
     Prefetcher(s3.config(), None).serve_directory(downloads)
     path = str(directory) if storage == "directory" else "s3://checkpoints/models/tiny"

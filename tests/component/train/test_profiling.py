@@ -54,7 +54,7 @@ def recorded(
 
 
 def read_trace_events(attempt: Attempt) -> list[dict[str, Any]]:
-    (file,) = attempt.folder.glob("profile-steps-2-2.a1.json.gz")
+    (file,) = attempt.directory.glob("profile-steps-2-2.a1.json.gz")
     trace: list[dict[str, Any]] = json.loads(gzip.decompress(file.read_bytes()))["traceEvents"]
     return sorted(trace, key=lambda event: float(event.get("ts", 0)))
 

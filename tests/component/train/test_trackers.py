@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.python_environment import cache_folder
+from tools.python_environment import cache_directory
 
 pytestmark = [pytest.mark.component, pytest.mark.soak]
 PACKAGES = ("wandb==0.31.0", "mlflow==3.18.0")
@@ -38,7 +38,7 @@ print(json.dumps({metric.step: metric.value for metric in client.get_metric_hist
 
 def test_wandb_and_mlflow_metrics_round_trip(tmp_path: Path) -> None:
     install = [
-        str(cache_folder() / "tools/bin/uv"),
+        str(cache_directory() / "tools/bin/uv"),
         "pip",
         "install",
         "--quiet",

@@ -112,10 +112,10 @@ def test_expert_load_is_logged_periodically(clean: tuple[Job, Attempt]) -> None:
 
 
 def test_tracker_files_are_written(clean: tuple[Job, Attempt]) -> None:
-    logs, attempt = clean[0].folder / "logs", clean[1]
+    logs, attempt = clean[0].directory / "logs", clean[1]
     for rank in range(WORLD_SIZE):
         name = f"rank-{rank:05d}.jsonl"
-        assert (logs / name).read_text() == (attempt.folder / name).read_text()
+        assert (logs / name).read_text() == (attempt.directory / name).read_text()
     (event_file,) = logs.glob("**/*tfevents*")
     assert b"loss" in event_file.read_bytes()
 
@@ -302,7 +302,7 @@ def test_only_the_rank_with_a_damaged_shard_reports_it(
     with job(context, tmp_path, training(data)) as running:
         install_shards(running, newest, payloads)
         refused = running.start(2, restore=newest, compatibility_key=build_compatibility_key(clean[0].training))
-        receiver = messages.bind(refused.folder / "messages")
+        receiver = messages.bind(refused.directory / "messages")
         assert refused.wait() == (PEER_FAILED_EXIT_CODE, 1), refused.outputs()
         reports = [report for report in receive_all(receiver) if isinstance(report, messages.RestoreFailed)]
     assert [(report.rank, report.failure.checkpoint) for report in reports] == [(1, newest)]
@@ -313,7 +313,7 @@ def simulate_download(running: Job, checkpoint: CheckpointId) -> None:
     """Move the shards into new, empty memory tiers."""
     payloads = read_shards(running, checkpoint)
     for rank in range(WORLD_SIZE):
-        running.tier_folder(rank).rename(running.folder / f"lost-{rank}")
+        running.tier_directory(rank).rename(running.directory / f"lost-{rank}")
     install_shards(running, checkpoint, payloads)
 
 
@@ -336,7 +336,7 @@ def install_shards(
     for rank, shard in enumerate(payloads):
         if alter is not None:
             alter(memoryview(shard))
-        tier = MemoryTier(running.tier_folder(rank), rank, WORLD_SIZE)
+        tier = MemoryTier(running.tier_directory(rank), rank, WORLD_SIZE)
         tier.prepare(len(shard), 1)
         assert tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))
 

@@ -12,11 +12,11 @@ from tests.support import WORKLOADS
 from tests.support.cluster.ranks import Ranks
 from tests.support.processes.api_client import ApiReader, reader
 from tests.support.waiting import GUARD_SECONDS
-from tools.python_environment import cache_folder
+from tools.python_environment import cache_directory
 
 T = TypeVar("T")
 
-CACHE = cache_folder()
+CACHE = cache_directory()
 
 S3_ENDPOINT = "http://10.88.0.1:7070"
 S3_BUCKET = "ckpt"

@@ -1,7 +1,7 @@
 /* Fake CUDA and NCCL libraries that let PyTorch's real NCCL process groups run without a GPU. Load with LD_PRELOAD.
  *
  * Nothing is computed, and device memory is host memory. Each communicator counts its calls in a shared file under
- * NCCL_FOLDER. Collectives are asynchronous and complete when all ranks have called them. A collective whose type or
+ * NCCL_DIR. Collectives are asynchronous and complete when all ranks have called them. A collective whose type or
  * size differs between ranks never completes, and neither does any later one.
  */
 #include <fcntl.h>
@@ -64,7 +64,7 @@ static int call(int operation, size_t count, int type, communicator *one, void *
 }
 static int join(communicator **one, int ranks, const char *name, int rank) {
     char path[512];
-    snprintf(path, sizeof path, "%s/%s", getenv("NCCL_FOLDER"), name);
+    snprintf(path, sizeof path, "%s/%s", getenv("NCCL_DIR"), name);
     int file = open(path, O_RDWR | O_CREAT, 0600);
     if (ranks > RANKS || known == COMMUNICATORS || file < 0 || ftruncate(file, sizeof(meeting))) return SYSTEM_ERROR;
     meeting *all = mmap(NULL, sizeof(meeting), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);

@@ -13,23 +13,23 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-enum { MOST = 16, TIMEOUT = 10, LOST = 15, XID = 8, RECOVERY_ACTION = 230 };
+enum { MAX_GPUS = 16, TIMEOUT = 10, LOST = 15, XID = 8, RECOVERY_ACTION = 230 };
 typedef struct { unsigned field, scope; long long at, latency; unsigned type, code; union { double d; unsigned u; } value; } field_value;
 typedef struct { void *device; unsigned long long type, data; unsigned instance, compute; } event_data;
-static struct { char action[16]; unsigned long long xid; } gpus[MOST];
+static struct { char action[16]; unsigned long long xid; } gpus[MAX_GPUS];
 static unsigned count;
-static struct timespec played[MOST], written;
+static struct timespec delivered[MAX_GPUS], written;
 
-static void play(void) {
+static void load_recording(void) {
     struct stat status;
     FILE *file = fopen(getenv("NVML_RECORDING"), "r");
     fstat(fileno(file), &status);
     written = status.st_mtim;
-    for (count = 0; count < MOST && fscanf(file, "%15s %llu", gpus[count].action, &gpus[count].xid) == 2;) count++;
+    for (count = 0; count < MAX_GPUS && fscanf(file, "%15s %llu", gpus[count].action, &gpus[count].xid) == 2;) count++;
     fclose(file);
 }
 static long number(void *device) { return (long)device - 1; }
-int nvmlInitWithFlags(unsigned flags) { play(); return 0; }
+int nvmlInitWithFlags(unsigned flags) { load_recording(); return 0; }
 int nvmlDeviceGetCount_v2(unsigned *found) { *found = count; return 0; }
 static int is_absent(unsigned index) { return !strcmp(gpus[index].action, "absent"); }
 int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **device) {
@@ -38,9 +38,9 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **device) {
 }
 int nvmlEventSetCreate(void **set) { *set = (void *)99; return 0; }
 int nvmlDeviceRegisterEvents(void *device, unsigned long long types, void *set) { return types == XID && set ? 0 : 2; }
-static int is_told(long index) { return !gpus[index].xid || !memcmp(&played[index], &written, sizeof written); }
+static int is_xid_delivered(long index) { return !gpus[index].xid || !memcmp(&delivered[index], &written, sizeof written); }
 int nvmlDeviceGetFieldValues(void *device, int wanted, field_value *values) {
-    for (play(); !strcmp(gpus[number(device)].action, "hangs") && is_told(number(device)); play()) usleep(20000);
+    for (load_recording(); !strcmp(gpus[number(device)].action, "hangs") && is_xid_delivered(number(device)); load_recording()) usleep(20000);
     if (!strcmp(gpus[number(device)].action, "lost")) return LOST;
     if (!strcmp(gpus[number(device)].action, "fails")) return 999;
     values->code = values->field == RECOVERY_ACTION && wanted == 1 ? 0 : 3;
@@ -59,11 +59,11 @@ int nvmlDeviceGetTotalEccErrors(void *device, int uncorrected, int since_ever, u
 }
 int nvmlEventSetWait_v2(void *set, event_data *event, unsigned milliseconds) {
     for (unsigned waited = 0; waited < milliseconds; waited += 20, usleep(20000)) {
-        play();
+        load_recording();
         for (unsigned index = 0; index < count; index++)
             if (is_absent(index)) return 999;
-            else if (!is_told(index)) {
-                played[index] = written;
+            else if (!is_xid_delivered(index)) {
+                delivered[index] = written;
                 *event = (event_data){(void *)(long)(index + 1), XID, gpus[index].xid, 0, 0};
                 return 0;
             }

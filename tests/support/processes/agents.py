@@ -38,7 +38,7 @@ class AgentProcess:
     """The directory, configuration and restartable agent process of one pod."""
 
     config: AgentConfig
-    folder: Path
+    directory: Path
     environment: dict[str, str] = field(default_factory=dict)
     no_heartbeats: bool = False
     process: subprocess.Popen[bytes] | None = None
@@ -50,7 +50,7 @@ class AgentProcess:
 
     @property
     def memory(self) -> Path:
-        return self.folder / "memory"
+        return self.directory / "memory"
 
     @property
     def scratch(self) -> Path:
@@ -59,19 +59,19 @@ class AgentProcess:
 
     @property
     def log(self) -> str:
-        path = self.folder / "agent.log"
+        path = self.directory / "agent.log"
         return path.read_text(errors="replace") if path.exists() else ""
 
     def start(self) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         # Use a short path, because Unix socket paths are limited to 107 characters.
         self._scratch = tempfile.TemporaryDirectory(prefix="agent-")
-        token = self.folder / "token"
+        token = self.directory / "token"
         token.write_text(f"token-{self.incarnation}\n")
         environment = {
             "PATH": os.environ["PATH"],
             "PYTHONPATH": os.environ.get("PYTHONPATH", "") or os.pathsep.join(sys.path),
-            "HOME": str(self.folder),
+            "HOME": str(self.directory),
             "AWS_EC2_METADATA_DISABLED": "true",
             agent_config.ENV: agent_config.encode(self.config),
             "CIUIC_MEMORY_PATH": str(self.memory),
@@ -80,14 +80,14 @@ class AgentProcess:
             "CIUIC_POD_IP": "127.0.0.1",
             **self.environment,
         }
-        with (self.folder / "agent.log").open("ab") as log:
+        with (self.directory / "agent.log").open("ab") as log:
             self.process = subprocess.Popen(
                 [
                     sys.executable,
                     *(("-c", NO_HEARTBEAT_PROGRAM) if self.no_heartbeats else ("-m", "ciuic_trainer.agent")),
                 ],
                 env=environment,
-                cwd=self.folder,
+                cwd=self.directory,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

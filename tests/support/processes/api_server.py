@@ -26,9 +26,9 @@ from ciuic_api.codegen.crd import custom_resource_definition
 from localcluster.binaries import install_api_server
 from localcluster.layout import Layout
 from tests.support.waiting import until
-from tools.python_environment import cache_folder
+from tools.python_environment import cache_directory
 
-CACHE = cache_folder()
+CACHE = cache_directory()
 TOKEN = "the-admin-of-this-test"
 ESTABLISHED = ("get", "crd/deepseekjobs.ciuic.io", "-o", "jsonpath={.status.conditions[?(@.status=='True')].type}")
 """These kubectl arguments list the CRD's true conditions. `kubectl wait` fails if there are none yet."""

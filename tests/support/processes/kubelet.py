@@ -20,7 +20,7 @@ class Pods:
 
     def __init__(self, job: LiveJob, directory: Path, environment: dict[str, str], script: Path) -> None:
         self._job = job
-        self._folder = directory
+        self._directory = directory
         self._environment = environment
         self._script = script
         self._refreshed_at = time.monotonic()
@@ -34,7 +34,7 @@ class Pods:
             self._write_token(name)
 
     def _write_token(self, name: str) -> None:
-        (self._folder / f"{name}.token").write_text(self._job.token(name))
+        (self._directory / f"{name}.token").write_text(self._job.token(name))
 
     def start(self) -> None:
         """Start an agent for each pod that has none."""
@@ -43,9 +43,9 @@ class Pods:
                 continue
             command = (sys.executable, "-u", str(self._script))
             config = msgspec.structs.replace(read_agent_config(pod), command=command, prefork=False)
-            environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._folder / f"{name}.token")}
+            environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._directory / f"{name}.token")}
             self._write_token(name)
-            self.agents[name] = AgentProcess(config, self._folder / name, environment)
+            self.agents[name] = AgentProcess(config, self._directory / name, environment)
             self.agents[name].start()
 
     def lose(self, name: str) -> None:

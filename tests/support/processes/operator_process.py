@@ -77,7 +77,7 @@ class OperatorProcess:
     """A restartable operator process."""
 
     kubeconfig: Path
-    folder: Path
+    directory: Path
     environment: dict[str, str] = field(default_factory=dict)
     agent_server_port: int = field(default_factory=lambda: free_ports(1)[0])
     metrics_port: int = field(default_factory=lambda: free_ports(1)[0])
@@ -86,7 +86,7 @@ class OperatorProcess:
 
     @property
     def log(self) -> str:
-        path = self.folder / "operator.log"
+        path = self.directory / "operator.log"
         return path.read_text() if path.exists() else ""
 
     def launch(self, **environment: str) -> None:
@@ -105,7 +105,7 @@ class OperatorProcess:
             # With the same pod UID, a restarted operator need not wait for the old Lease.
             "CIUIC_POD_UID": "pod-of-the-test",
         }
-        with (self.folder / "operator.log").open("ab") as log:
+        with (self.directory / "operator.log").open("ab") as log:
             command = [sys.executable, *self.entry_point]
             self.process = start(command, log, inherited | defaults | self.environment | environment)
 
@@ -157,7 +157,7 @@ class OperatorProcess:
 def operator_process(kubeconfig: Path, directory: Path, **environment: str) -> Iterator[OperatorProcess]:
     """Yield an operator that is not started yet, and terminate it on exit."""
     directory.mkdir(parents=True, exist_ok=True)
-    operator = OperatorProcess(kubeconfig=kubeconfig, folder=directory, environment=environment)
+    operator = OperatorProcess(kubeconfig=kubeconfig, directory=directory, environment=environment)
     try:
         yield operator
     finally:

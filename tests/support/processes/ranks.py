@@ -85,7 +85,7 @@ def single_rank_env(directory: Path) -> RankEnv:
 class Attempt:
     envs: list[RankEnv]
     processes: list[ForkServerProcess]
-    folder: Path
+    directory: Path
 
     def wait(self) -> tuple[int | None, ...]:
         """Wait for all ranks to exit and return their exit codes."""
@@ -121,13 +121,13 @@ class Attempt:
         os.kill(pid, number)
 
     def output(self, rank: int) -> str:
-        return (self.folder / f"output-{rank}").read_text()
+        return (self.directory / f"output-{rank}").read_text()
 
     def outputs(self) -> str:
         return "\n".join(f"--- rank {env.rank}\n{self.output(env.rank)[-3000:]}" for env in self.envs)
 
     def records(self, kind: str, rank: int = 0) -> list[dict[str, Any]]:
-        lines = (self.folder / f"rank-{rank:05d}.jsonl").read_text().splitlines()
+        lines = (self.directory / f"rank-{rank:05d}.jsonl").read_text().splitlines()
         return [record for record in map(json.loads, lines) if record["kind"] == kind]
 
     def losses(self, rank: int = 0) -> dict[int, float]:
@@ -140,7 +140,7 @@ class Attempt:
 @dataclass
 class Job:
     context: ForkServerContext
-    folder: Path
+    directory: Path
     training: Training
     world_size: int = 2
     checkpoint_every: int = 0
@@ -152,7 +152,7 @@ class Job:
     def start(
         self, number: int, restore: CheckpointId | None = None, patch: Patch | None = None, **env: Any
     ) -> Attempt:
-        directory = self.folder / f"attempt-{number}"
+        directory = self.directory / f"attempt-{number}"
         directory.mkdir(parents=True)
         configuration = directory / "training.json"
         configuration.write_text(json.dumps(self.training.to_json()))
@@ -172,7 +172,7 @@ class Job:
                 "attempt": number,
                 "progress_file": record,
                 "messages_socket": directory / "messages",
-                "memory_tier_dir": self.tier_folder(rank),
+                "memory_tier_dir": self.tier_directory(rank),
                 "training_file": configuration,
                 "restore": restore,
                 "checkpoint_every_steps": self.checkpoint_every,
@@ -186,11 +186,11 @@ class Job:
         self.started.append(Attempt(envs, processes, directory))
         return self.started[-1]
 
-    def tier_folder(self, rank: int) -> Path:
-        return self.folder / "memory" / f"rank-{rank}"
+    def tier_directory(self, rank: int) -> Path:
+        return self.directory / "memory" / f"rank-{rank}"
 
     def tier(self, rank: int) -> MemoryTier:
-        return MemoryTier(self.tier_folder(rank), rank, self.world_size)
+        return MemoryTier(self.tier_directory(rank), rank, self.world_size)
 
     def list_snapshots(self, rank: int) -> list[SnapshotHeader]:
         return self.tier(rank).list_snapshots()

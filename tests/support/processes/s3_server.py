@@ -14,7 +14,7 @@ ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
 
 class S3Server:
     def __init__(self, directory: Path) -> None:
-        self._folder = directory
+        self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
         self.port = free_ports(1)[0]
         self.bucket = "checkpoints"
@@ -40,7 +40,7 @@ class S3Server:
 
     def start(self) -> None:
         environment = os.environ | {"ROOT_ACCESS_KEY": ACCESS_KEY, "ROOT_SECRET_KEY": SECRET_KEY}
-        with (self._folder / "gateway.log").open("ab") as log:
+        with (self._directory / "gateway.log").open("ab") as log:
             self._process = subprocess.Popen(
                 [binary("versitygw"), "--port", f"127.0.0.1:{self.port}", "posix", str(self.bucket_path.parent)],
                 env=environment,
@@ -52,7 +52,7 @@ class S3Server:
                 with socket.create_connection(("127.0.0.1", self.port), timeout=1.0):
                     return
             except OSError:
-                log_text = (self._folder / "gateway.log").read_text()
+                log_text = (self._directory / "gateway.log").read_text()
                 assert self._process.poll() is None, f"no S3 server: {log_text}"
                 time.sleep(0.02)
 

@@ -9,7 +9,7 @@ from ciuic_trainer.agent.ranks.exit_cause import describe_failure
 from ciuic_trainer.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"
-MISSING = "training.data.path: /cache/tokens/manifest.json cannot be read; make the folder"
+MISSING = "training.data.path: /cache/tokens/manifest.json cannot be read; make the directory"
 
 IN_A_THREAD = ["Exception in thread Thread-1 (feed):", "Traceback (most recent call last):", "  feed()", "MemoryError"]
 

@@ -27,8 +27,8 @@ def record_file(tmp_path: Path) -> Iterator[Path]:
 
 
 def start(command: list[str], record_file: Path) -> processes.Record:
-    folder = record_file.parent
-    return processes.start(command, record_file, folder / "it.log", "key", [folder / "procs"], os.environ)
+    directory = record_file.parent
+    return processes.start(command, record_file, directory / "it.log", "key", [directory / "procs"], os.environ)
 
 
 def test_child_writes_its_record_and_joins_the_cgroup(record_file: Path) -> None:

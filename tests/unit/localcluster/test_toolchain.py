@@ -9,10 +9,10 @@ from localcluster import go_build, python_packages
 from localcluster.layout import Layout
 
 
-def write_wheel(folder: Path, requirement: str) -> None:
+def write_wheel(directory: Path, requirement: str) -> None:
     name, _, version = requirement.partition("==")
     stem = f"{name.replace('-', '_')}-{version}"
-    with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
+    with zipfile.ZipFile(directory / f"{stem}-py3-none-any.whl", "w") as wheel:
         wheel.writestr("go/bin/go", "#!/bin/sh")
         wheel.writestr(f"{stem}.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
         wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")

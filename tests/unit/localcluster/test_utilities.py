@@ -29,12 +29,12 @@ from localcluster.layout import HERE, Layout
 MOUNTINFO = r"""21 26 0:20 / /proc rw - proc proc rw
 30 26 0:27 / /sys/fs/cgroup/pids rw,relatime shared:9 - cgroup cgroup rw,pids
 31 26 0:28 / /sys/fs/cgroup/unified rw - cgroup2 cgroup rw
-40 26 0:40 / /cache/run\040folder/pods/vol rw - tmpfs tmpfs rw
+40 26 0:40 / /cache/run\040directory/pods/vol rw - tmpfs tmpfs rw
 """
 
 
 def test_mount_points_with_spaces_are_parsed() -> None:
-    assert mounts.parse_mount_points(MOUNTINFO)[-1] == "/cache/run folder/pods/vol"
+    assert mounts.parse_mount_points(MOUNTINFO)[-1] == "/cache/run directory/pods/vol"
 
 
 def test_all_cgroup_hierarchies_are_found() -> None:

@@ -54,12 +54,12 @@ class Job:
     watchdog: bool = True
 
     def at(
-        self, seconds: float, *reports: Report, pods: tuple[Pod, ...] = PODS, heard_seconds_ago: float = 0.0
+        self, seconds: float, *reports: Report, pods: tuple[Pod, ...] = PODS, heartbeat_age_seconds: float = 0.0
     ) -> Plan:
         source = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend})
         observed = world(source, pods, dict(enumerate(reports)))
         agents = {
-            uid: replace(agent, heartbeat_age_seconds=heard_seconds_ago) for uid, agent in observed.agents.items()
+            uid: replace(agent, heartbeat_age_seconds=heartbeat_age_seconds) for uid, agent in observed.agents.items()
         }
         plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds), agents=agents))
         # Round-trip the status through JSON, as the API server does.
@@ -332,10 +332,10 @@ def test_failure_is_dated_by_the_earliest_fault() -> None:
     scenario = make_trained_job()
     failure = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="k", at_seconds_ago=30.0)
     broken = exited_report(0, 1, step=9, failure=failure)
-    scenario.at(140, broken, pods=(pod(0), pod(1, phase="Failed")), heard_seconds_ago=2.0)
+    scenario.at(140, broken, pods=(pod(0), pod(1, phase="Failed")), heartbeat_age_seconds=2.0)
     assert scenario.entry().reason == "PodFailed" and scenario.entry().stages == Stages(detect=32_000, decide=0)
     other = make_trained_job()
-    other.at(140, broken, training_report(1, step=9), heard_seconds_ago=2.0)
+    other.at(140, broken, training_report(1, step=9), heartbeat_age_seconds=2.0)
     assert other.entry().reason == "RankFailed" and other.entry().stages == Stages(detect=30_000, decide=2000)
 
 

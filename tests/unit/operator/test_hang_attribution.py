@@ -11,7 +11,7 @@ from ciuic_operator.diagnosis.hang_attribution import (
     find_suspect,
 )
 from tests.support import ROOT
-from tests.support.recorded_hangs import FOLDER, recorded
+from tests.support.recorded_hangs import DIRECTORY, recorded
 
 NOT_CALLED = "it has not reached all_reduce 26, where the other ranks are waiting: "
 NOT_IN = "it has not entered the collective that the other ranks are waiting in: "
@@ -96,7 +96,7 @@ def test_rank_missing_from_the_rendezvous_is_the_suspect() -> None:
 
 
 def test_every_recorded_hang_is_covered() -> None:
-    assert len(list(FOLDER.iterdir())) == 18
+    assert len(list(DIRECTORY.iterdir())) == 18
 
 
 def call(number: int, operation: str = "all_gather", group: str = "gloo:0", *, completed: bool = False) -> Collective:

@@ -94,7 +94,8 @@ def hang(seed: int, groups: dict[str, list[Group]], cause: str) -> tuple[int, li
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
-    ("cause", "expected"), [("a rank stops", "guilty"), ("the network fails", "nobody"), ("all others have left", None)]
+    ("cause", "expected"),
+    [("a rank stops", "suspect"), ("the network fails", "no suspect"), ("all others have left", None)],
 )
 def test_healthy_rank_is_never_the_suspect(layout: str, cause: str, expected: str | None) -> None:
     outcomes: Counter[str] = Counter()
@@ -103,5 +104,5 @@ def test_healthy_rank_is_never_the_suspect(layout: str, cause: str, expected: st
         suspect = find_suspect(stacks, {})
         rank = suspect.rank if suspect is not None else None
         assert rank in (None, faulty_rank), (seed, suspect, stacks)
-        outcomes["nobody" if rank is None else "guilty"] += 1
+        outcomes["no suspect" if rank is None else "suspect"] += 1
     assert expected is None or outcomes == {expected: SEEDS}
