@@ -60,7 +60,7 @@ class Rule:
     scope: Literal["cluster", "release", "lease"] = "cluster"
     """The scope selects a ClusterRole, a Role in the release namespace, or a Role in the Lease's namespace."""
     names: tuple[str, ...] = ()
-    """The rule is limited to these resourceNames. `<agent server CA secret>` is a placeholder for the Secret name that the chart sets."""
+    """The rule is limited to these resourceNames. `<agent server CA secret>` stands for the Secret name that the chart sets."""
 
 
 RULES = (

@@ -119,7 +119,7 @@ def test_custom_script_without_progress_hides_steps() -> None:
 
 
 def test_warning_conditions_are_shown() -> None:
-    message = "The agents of tiny-0-0 are bound to another installation of the operator at other:9443."
+    message = "The agents of tiny-0-0 are bound to another installation of the operator at other:9443"
     at = "2026-11-30T23:34:12Z"
     condition = {"type": "OperatorMismatch", "status": "True", "message": message, "lastTransitionTime": at}
     text = render(load_summary("running", conditions=[condition]))
