@@ -234,11 +234,11 @@ async def measure(agents: int) -> str:
     loops = [asyncio.create_task(operator.reconcile_on_change()), asyncio.create_task(operator.resync())]
     context, pipes = multiprocessing.get_context("spawn"), []
     for number in range(CLIENTS):
-        ours, theirs = context.Pipe()
+        parent_end, child_end = context.Pipe()
         numbers = range(agents * number // CLIENTS, agents * (number + 1) // CLIENTS)
-        arguments = (numbers, port, authority.certificate_pem, theirs)
+        arguments = (numbers, port, authority.certificate_pem, child_end)
         context.Process(target=client, args=arguments, daemon=True).start()
-        pipes.append(ours)
+        pipes.append(parent_end)
 
     async def receive(pipe: Connection) -> Any:
         return await asyncio.to_thread(pipe.recv)

@@ -60,15 +60,15 @@ class TrainingLoop:
             environ = {name: str(value) for name, value in place.items()}
             environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
             log = self.directory / f"{self.name}-{rank}.log"
-            ours, theirs = self.context.Pipe()
+            parent_end, child_end = self.context.Pipe()
             process = self.context.Process(
                 target=call,
-                args=("run", LOOPS[self.name], environ, log, self.directory / TRAINING, theirs),
+                args=("run", LOOPS[self.name], environ, log, self.directory / TRAINING, child_end),
                 daemon=True,
             )
             process.start()
-            theirs.close()
-            self._pipes.append(ours)
+            child_end.close()
+            self._pipes.append(parent_end)
             self._processes.append(process)
 
     def wait(self) -> None:

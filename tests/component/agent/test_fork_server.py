@@ -133,9 +133,9 @@ async def test_forked_script_supports_symlinks_chdir_and_excepthook(
     """Exit code 7 shows that the script's exception hook has run."""
     repository = tmp_path / "repository"
     repository.mkdir()
-    (repository / "beside.py").touch()
+    (repository / "sibling.py").touch()
     (repository / "train.py").write_text(
-        "import numpy, inspect, os, pathlib, sys\nimport beside\nos.chdir('/')\ninspect.getsource(sys.modules['__main__'])\n"
+        "import numpy, inspect, os, pathlib, sys\nimport sibling\nos.chdir('/')\ninspect.getsource(sys.modules['__main__'])\n"
         "assert pathlib.Path(__file__).exists()\nsys.excepthook = lambda *_: os._exit(7)\nraise ValueError\n"
     )
     (tmp_path / "linked.py").symlink_to(repository / "train.py")

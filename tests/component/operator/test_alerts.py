@@ -155,10 +155,10 @@ async def test_rejected_alert_is_dropped_and_mentioned_in_the_next_message(alert
 
 async def test_hanging_receiver_does_not_block_others(alerts_dir: Path) -> None:
     async with chat_server(Reply(hangs=True)) as hanging, chat_server() as healthy:
-        first = make_sender(alerts_dir, ReceiverType.SLACK, hanging.url, name="deaf")
-        second = make_sender(alerts_dir, ReceiverType.SLACK, healthy.url, name="well")
+        first = make_sender(alerts_dir, ReceiverType.SLACK, hanging.url, name="hanging")
+        second = make_sender(alerts_dir, ReceiverType.SLACK, healthy.url, name="healthy")
         async with delivering(first, second) as dispatcher:
-            job = routed(["deaf", "well"], JobStatus())
+            job = routed(["hanging", "healthy"], JobStatus())
             dispatcher.observe(job)
             for number in range(1, 300):
                 dispatcher.observe(replace(job, status=failing(number)))

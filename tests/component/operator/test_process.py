@@ -125,7 +125,7 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
 ) -> None:
     receivers = [
         {"name": "oncall", "type": "webhook"},
-        {"name": "deaf", "type": "wecom", "language": "zh"},
+        {"name": "hanging", "type": "wecom", "language": "zh"},
         {"name": "private", "type": "slack", "namespaces": ["other-*"]},
     ]
     settings = {"CIUIC_ALERT_RECEIVERS": json.dumps(receivers), "CIUIC_ALERTS_DIR": str(tmp_path)}
@@ -133,8 +133,8 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         (tmp_path / "oncall").mkdir()
         (tmp_path / "oncall/url").write_text(f"{chat.url}/hook/0123456789abcdef")
         await operator.start(**settings)
-        await job.start(alerts=[{"receiver": name} for name in ("oncall", "deaf", "missing", "private")])
-        names = f"names missing, private, but namespace {job.namespace} may use only these receivers: deaf, oncall."
+        await job.start(alerts=[{"receiver": name} for name in ("oncall", "hanging", "missing", "private")])
+        names = f"names missing, private, but namespace {job.namespace} may use only these receivers: hanging, oncall."
         await eventually(
             "the unknown receivers are reported",
             lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"],

@@ -44,11 +44,11 @@ def fork_server() -> ForkServerContext:
 
 def call(context: ForkServerContext, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call `function` in a forked process that has PyTorch loaded and return its result."""
-    ours, theirs = context.Pipe(duplex=False)
-    process = context.Process(target=_answer, args=(theirs, function, arguments))
+    parent_end, child_end = context.Pipe(duplex=False)
+    process = context.Process(target=_answer, args=(child_end, function, arguments))
     process.start()
-    theirs.close()
-    value, error = ours.recv()
+    child_end.close()
+    value, error = parent_end.recv()
     process.join()
     assert error is None, error
     return value

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-_REQUEST_PREFIX, _PROBLEMS = "asked-", "problems"
+_REQUEST_PREFIX, _PROBLEMS = "request-", "problems"
 
 
 class ObjectRange(NamedTuple):
