@@ -125,7 +125,9 @@ CASES: tuple[Case, ...] = (
         "preflight fails and no other node is free",
         preflight_world(RAN_BEFORE, 1, free=False),
         Reason.PREFLIGHT_FAILED,
-        all_of(no_action, excludes(), message_contains("Repair node node1"), lambda p: "delete" not in p.message),
+        all_of(
+            no_action, excludes(), message_contains("Repair node node1"), lambda p: "delete" not in p.message.lower()
+        ),
     ),
     Case(
         "a recent preflight failure may be temporary",
