@@ -37,7 +37,7 @@ data:
         num_key_value_heads=2, q_lora_rank=None, kv_lora_rank=32, qk_rope_head_dim=16, qk_nope_head_dim=16, v_head_dim=32,
         num_mtp_layers=0, pad_token_id=None, use_cache=False,
     ))
-    model.gradient_checkpointing_enable()
+    model.activation_checkpointing_enable()
     accelerator = Accelerator(
         deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=ZERO_3),
         # Needed only on CPUs, where each rank would otherwise run as a single process. Do not use `cpu=True`, which

@@ -217,7 +217,7 @@ def _settings(training: Training) -> dict[str, Any]:
 def _model(training: Training) -> Any:
     model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
     model.config.use_cache = False
-    model.gradient_checkpointing_enable()
+    model.activation_checkpointing_enable()
     model.train()
     return model
 
