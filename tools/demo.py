@@ -154,7 +154,7 @@ def print_summary(local: bool) -> None:
     print_heading("Summary")
     print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
     print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")
-    print(f"  Failure: {failure.get('message', 'none')}.")
+    print(f"  Failure: {failure.get('message', 'none')}")
     print(f"  Attempt {status['attempt']} resumed from a checkpoint after {failure.get('recoveredSeconds', '?')} s.")
     print_heading("Next steps")
     bin_directory = shlex.quote(str(Layout.from_environment().bin))

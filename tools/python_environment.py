@@ -54,7 +54,7 @@ def install(layout: Layout, lock_files: list[Path], venv: Path, compile_bytecode
     environment = {"UV_HTTP_TIMEOUT": "300"} | os.environ | locations
     for arguments in (
         ["venv", "-q", "--python", sys.executable, str(venv)],
-        ["pip", "install", "--require-hashes", *options],
+        ["pip", "install", "--quiet", "--require-hashes", *options],
     ):
         if subprocess.run([uv, *arguments], env=environment, stdout=sys.stderr).returncode != 0:
             raise Failure(f"Cannot install {names}. Fix the error above and try again.")
