@@ -25,6 +25,7 @@ from ciuic_operator.core.settings import Settings, SettingsError
 from ciuic_operator.kube.client import Kube
 from ciuic_operator.kube.leader_election import Lease
 from ciuic_operator.kube.transport import Transport
+from ciuic_operator.telemetry.log_format import EscapingFormatter
 from ciuic_operator.telemetry.metrics import Metrics
 from ciuic_operator.telemetry.probes import Probes
 
@@ -54,9 +55,9 @@ def main() -> int:
     except SettingsError as error:
         print(f"ciuic_operator: {error}", file=sys.stderr)
         return 2
-    logging.basicConfig(
-        level=config.log_level, format="%(asctime)s %(levelname)s %(name)s %(message)s", stream=sys.stderr
-    )
+    log_handler = logging.StreamHandler(sys.stderr)
+    log_handler.setFormatter(EscapingFormatter())
+    logging.basicConfig(level=config.log_level, handlers=[log_handler])
     sys.setrecursionlimit(RECURSION_LIMIT)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(serve(config))

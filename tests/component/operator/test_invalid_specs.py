@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
+from tests.support.waiting import eventually
 
 
 async def test_operator_survives_a_hostile_job_and_reports_a_template_typo(
@@ -34,3 +35,10 @@ async def test_operator_survives_a_hostile_job_and_reports_a_template_typo(
     await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     assert job.pods()["tiny-0-0"]["spec"]["nodeSelector"] == {"a": "b"}
     assert operator.logged_errors() == []
+
+
+async def test_spec_cannot_forge_a_log_entry(operator: OperatorProcess, job: LiveJob) -> None:
+    job.apply(podTemplate={"spec": {"a\nforged\r\x1b[2J": 1}})
+    await operator.start()
+    await eventually("the field is logged", lambda: "is an unknown field" in operator.log)
+    assert "a\n    forged\\r\\x1b[2J" in operator.log
