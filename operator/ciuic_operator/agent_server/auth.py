@@ -135,7 +135,9 @@ class Authenticator:
             raise Refused(403, "no-slot", f"pod {peer} has no valid slot and incarnation labels", str(peer))
         if job is None and self._clock() - self._started_at < JOB_SYNC_SECONDS:
             return
-        if job is None or not record.belongs_to(job):
+        if job is None:
+            raise Refused(403, "gone-job", f"the job of pod {peer} was deleted or is not known yet", str(peer))
+        if not record.belongs_to(job):
             raise _wrong_job(peer)
         if slot == SPARE:
             return

@@ -30,6 +30,8 @@ HEARTBEAT_SECONDS = 20.0
 """Idle connections are pinged at this interval to detect and close dead ones."""
 CLOSE_SECONDS = 2.0
 MAX_LOGGED_REJECTIONS = 4096
+ROUTINE_REJECTIONS = frozenset({"gone-job", "gone-pod", "replaced-pod"})
+"""These rejections occur in normal operation, because an agent keeps reconnecting until its pod has terminated."""
 REPORTS_PER_SECOND = 100.0
 """The server reads no faster than this from one connection. An agent normally sends one report per second."""
 REPORT_UNIT_BYTES = 16 * 1024
@@ -365,4 +367,5 @@ class AgentServer:
         while len(self._logged_rejections) >= MAX_LOGGED_REJECTIONS:
             self._logged_rejections.popitem(last=False)
         self._logged_rejections[key] = None
-        log.warning("rejected agent %s (%s): %.500s", refusal.peer, refusal.code, refusal)
+        level = logging.INFO if refusal.code in ROUTINE_REJECTIONS else logging.WARNING
+        log.log(level, "rejected agent %s (%s): %.500s", refusal.peer, refusal.code, refusal)

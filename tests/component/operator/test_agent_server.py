@@ -267,6 +267,7 @@ async def test_reports_from_a_replaced_pod_are_rejected(harness: Harness, caplog
         assert code == CLOSE_REFUSED and "was replaced" in reason
         socket = await harness.connect()
     assert harness.refusals == ["replaced-pod"] * 3 and len(refusals(caplog)) == 1, "logged once"
+    assert [record.levelname for record in caplog.records if "replaced-pod" in record.getMessage()] == ["INFO"]
     assert harness.agent_server.agents(JOB)["pod-0"].report.attempt == 1
     await assert_still_serving(harness)
 

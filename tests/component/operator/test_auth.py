@@ -211,8 +211,9 @@ async def test_unknown_job_is_tolerated_only_during_startup(cluster: Cluster) ->
     authenticator = make_authenticator(cluster)
     peer = await authenticator.admit(CLAIM)
     cluster.now = JOB_SYNC_SECONDS
-    with pytest.raises(Refused, match="does not belong"):
+    with pytest.raises(Refused, match="was deleted") as refused:
         authenticator.check(peer)
+    assert refused.value.code == "gone-job"
 
 
 @pytest.mark.parametrize(
