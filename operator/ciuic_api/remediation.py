@@ -30,7 +30,8 @@ _RECREATE = "kubectl {n}delete dsj {job} && kubectl {n}apply -f FILE"
 _SUSPEND = "kubectl deepseek suspend {job} {n}"
 
 REMEDIATIONS: dict[Reason, Remediation] = {
-    Reason.INVALID_SPEC: Remediation(_RECREATE, "correct the field"),
+    # If the field is immutable, the API server rejects the change and says to recreate the job.
+    Reason.INVALID_SPEC: Remediation("kubectl {n}apply -f FILE", "correct the field"),
     Reason.UNKNOWN_RECEIVER: Remediation("kubectl {n}edit dsj {job}"),
     Reason.SPEC_IGNORED: Remediation("kubectl {n}edit dsj {job}"),
     Reason.OPERATOR_MISMATCH: Remediation(_SUSPEND),

@@ -56,3 +56,8 @@ def test_unknown_reason_has_no_remediation() -> None:
 def test_remediation_never_suggests_the_status_command() -> None:
     """The status command displays the suggestion, so the user has already run it."""
     assert not [reason for reason, step in REMEDIATIONS.items() if "deepseek status" in step.command]
+
+
+def test_invalid_spec_is_corrected_without_deleting_the_job() -> None:
+    step = find_remediation("InvalidSpec", "team", "tiny")
+    assert str(step) == "correct the field, then kubectl -n team apply -f FILE"
