@@ -24,7 +24,7 @@ REPORT_TEXT_FIELDS = frozenset({"message", "advice", "cause", "fingerprint", "li
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""
 
 _URL_PASSWORD = re.compile(r'://[^\s/:"]*:([^\s/"]+)@')
-_URL_TOKEN = re.compile(r'https?://([^\s/:@"?]+)@')
+_URL_TOKEN = re.compile(r'https?://([^\s/:@"?]+)@', re.IGNORECASE)
 
 _secrets: set[str] = set()
 
@@ -37,7 +37,10 @@ def register_secret(value: str) -> None:
     for part in parts:
         if len(part) >= MIN_SECRET_CHARACTERS:
             raw = part.encode(errors="surrogateescape")
-            _secrets.update((part, json.dumps(part)[1:-1], repr(part)[1:-1]))
+            _secrets.update((part, json.dumps(part)[1:-1], json.dumps(part, ensure_ascii=False)[1:-1]))
+            _secrets.update((repr(part)[1:-1], repr(raw)[2:-1]))
+            # repr escapes single quotes only if the surrounding text also contains a double quote.
+            _secrets.update((repr(part + '"')[1:-2], repr(raw + b'"')[2:-2]))
             _secrets.update((quote(raw), quote(raw, safe=""), quote_plus(raw)))
 
 
