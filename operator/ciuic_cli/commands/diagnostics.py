@@ -14,6 +14,7 @@ from rich.text import Text
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_cli.client import kube
 from ciuic_cli.client.kube import Cluster
@@ -89,7 +90,7 @@ def show_diagnostics(
             (save / file).write_bytes(data)
     out.print(render_diagnostics(failure, parse_diagnostics(files), location, job["spec"]["nodes"]), crop=False)
     if save is not None:
-        print_hint(f"{len(files)} files written to {save}.")
+        print_hint(f"{format_count(len(files), 'file')} written to {save}.")
 
 
 def _fetch_from_s3(cluster: Cluster, job: Json, failure: Json) -> tuple[dict[str, bytes], str]:

@@ -12,6 +12,7 @@ import typer
 from rich.text import Text
 
 from ciuic_api.names import JSON_RECORD_PREFIX
+from ciuic_api.plurals import format_count
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
     JobSummary,
@@ -99,7 +100,10 @@ def parse_selection(job: JobSummary, rank: str) -> Selection:
         raise CliError(f"--rank is {rank!r}; use a number, all or failed")
     number, world = int(rank), job.nodes * job.ranks_per_node
     if number >= world:
-        raise CliError(f"--rank is {number} but job {job.name} has {world} ranks; use 0 to {world - 1}, all or failed")
+        valid = "0" if world == 1 else f"0 to {world - 1}"
+        raise CliError(
+            f"--rank is {number} but job {job.name} has {format_count(world, 'rank')}; use {valid}, all or failed"
+        )
     return Selection(slots=frozenset({number // job.ranks_per_node}), ranks=frozenset({number}))
 
 

@@ -12,6 +12,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import HARDWARE_REASONS
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import RECENT_FAILURES, TERMINAL
@@ -59,7 +60,7 @@ def format_totals(status: Json, custom_script: bool) -> str:
     if counts.get("falsePositive"):
         parts.append(f"{counts['falsePositive']} false positive")
     if not custom_script:
-        parts.append(f"{progress.get('lostSteps', 0):,} steps lost")
+        parts.append(f"{format_count(progress.get('lostSteps', 0), 'step')} lost")
     if ratio := format_ettr(progress.get("ettr"), progress.get("ettrLastHour")):
         parts.append(f"ETTR {ratio}")
     return "  ·  ".join(parts)

@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ciuic_api.names import slot_label
+from ciuic_api.plurals import format_count
 from ciuic_api.remediation import find_remediation
 from ciuic_api.wire.messages import Tier
 from ciuic_cli.client.job_summary import Checkpoint, Failure, JobSummary, WarningCondition
@@ -125,7 +126,8 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         split = f"{job.restarts_after_failures} after failures, {job.disruptions} after disruptions"
         table.add_row("restarts", f"{job.restarts} ({split})")
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
-        table.add_row("ETTR", f"{ratio}{f', {job.lost_steps:,} steps lost' if job.lost_steps else ''}")
+        lost = f", {format_count(job.lost_steps, 'step')} lost" if job.lost_steps else ""
+        table.add_row("ETTR", f"{ratio}{lost}")
     for node in job.excluded_nodes:
         table.add_row("excluded", Text(f"node {node}"))
     checkpoints = []

@@ -6,6 +6,7 @@ The status message is never translated, because it quotes program output that us
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.remediation import Remediation, find_remediation
 from ciuic_api.spec.alerts import AlertKind
@@ -99,7 +100,9 @@ def _render_lines(alert: Alert, locale: Locale) -> list[tuple[str, str]]:
         lines.append((locale.duration, template.format(duration=format_duration(alert.seconds))))
     if (lost := alert.lost_steps) is not None:
         text = locale.lost if alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET) else locale.not_uploaded
-        cost = text.format(lost=lost, step=alert.step, checkpoint=alert.checkpoint_step)
+        cost = text.format(
+            lost=lost, steps=format_count(lost, "step"), step=alert.step, checkpoint=alert.checkpoint_step
+        )
         lines.append((locale.impact, cost if lost else locale.nothing_lost))
     if alert.diagnostics_uri:
         lines.append((locale.diagnostics, alert.diagnostics_uri))

@@ -15,11 +15,6 @@ def join_sentences(*parts: str) -> str:
     return " ".join(sentences)
 
 
-def format_count(count: int, noun: str) -> str:
-    """Format a count with the singular or plural of a noun, such as "1 pod" or "2 pods"."""
-    return f"1 {noun}" if count == 1 else f"{count} {noun}s"
-
-
 def format_all_ranks(world_size: int) -> str:
     """Return a sentence subject that refers to every rank of a job, such as "All 8 ranks"."""
     return "Rank 0" if world_size == 1 else f"All {world_size} ranks"

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ciuic_api import API_VERSION, KIND, names
+from ciuic_api.plurals import format_count
 from ciuic_api.schema import quantity_bytes, without_nulls
 from ciuic_api.spec.checkpoint import Checkpoint
 from ciuic_api.spec.job import Prefork
@@ -83,8 +84,8 @@ def find_memory_tier_error(job: Job) -> str | None:
         return None
     remedy = "raise it, remove it, or set checkpoint.memory.peers to 0" if peers else "raise it or remove it"
     return (
-        f"checkpoint.memory.sizeLimit is {configured // 2**20} MiB, but {shards} shards of each of the pod's"
-        f" {job.spec.ranks_per_node} ranks need {-(-needed // 2**20)} MiB; {remedy}"
+        f"checkpoint.memory.sizeLimit is {configured // 2**20} MiB, but {shards} shards of each rank"
+        f" ({format_count(job.spec.ranks_per_node, 'rank')} per pod) need {-(-needed // 2**20)} MiB; {remedy}"
     )
 
 

@@ -156,6 +156,7 @@ def test_memory_tier_includes_peer_replicas() -> None:
     assert find_memory_tier_error(with_peers(2)) is None
     three = with_peers(2, sizeLimit=str(memory_tier_bytes(job())))
     message = find_memory_tier_error(three) or ""
+    assert "(1 rank per pod)" in message
     assert "but 5 shards of each" in message and message.endswith("or set checkpoint.memory.peers to 0")
 
 

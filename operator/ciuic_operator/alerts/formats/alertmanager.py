@@ -36,7 +36,7 @@ def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, An
     locale = LOCALES[language]
     text = render_alert(alert, locale)
     annotations = {"summary": text.headline, "description": alert.message, "reason": alert.reason}
-    annotations |= {"details": "; ".join(f"{label}: {line}" for label, line in text.lines)}
+    annotations |= {"details": "; ".join(f"{label}: {line.removesuffix('.')}" for label, line in text.lines)}
     # Alertmanager templates copy annotations into chat messages without escaping them.
     annotations = {name: escape_markdown(value) for name, value in annotations.items()}
     _, annotations["first"], annotations["next"] = text.next or ("", "", "")

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason
@@ -25,7 +26,7 @@ from ciuic_operator.planner.checkpoints.flush import (
     wait_for_flush,
     would_lose_snapshot,
 )
-from ciuic_operator.planner.messages import format_count, join_sentences
+from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.pods.builder import pod_template_hash
 
 from .node_exclusion import (

@@ -4,6 +4,7 @@ A terminating pod signals its ranks. All ranks of the job then stop after the sa
 immediately would lose the steps since the previous checkpoint.
 """
 
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
@@ -12,7 +13,6 @@ from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import make_plan
 from ciuic_operator.diagnosis.faults import EVICTIONS, received_sigterm
 from ciuic_operator.planner.checkpoints.flush import find_unsaved_snapshot
-from ciuic_operator.planner.messages import format_count
 from ciuic_operator.pods.builder import grace_seconds
 
 STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)

@@ -82,10 +82,11 @@ def _describe_unknown_receivers(world: World) -> str:
     unknown = sorted({route.receiver for route in world.job.spec.alerts or ()} - world.receivers)
     if not unknown:
         return ""
-    known = ", ".join(sorted(world.receivers)) or "none"
+    known = ", ".join(sorted(world.receivers))
+    allowed = f"may use only these receivers: {known}" if known else "has no receivers"
     names = ", ".join(unknown)
     return (
-        f"spec.alerts names {names}, but namespace {world.job.namespace} may use only these receivers: {known}."
+        f"spec.alerts names {names}, but namespace {world.job.namespace} {allowed}."
         " Correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers."
     )
 
