@@ -65,7 +65,7 @@ def test_failed_selects_the_failed_rank() -> None:
     job = load_summary("crash-loop")
     selection = parse_selection(job, "failed")
     assert selection.ranks == frozenset({1}) and selection.slots == frozenset({1})
-    assert selection.note.startswith("rank 1, RankFailed: rank 1 (slot 1, pod crashing-1-1")
+    assert selection.note.startswith("rank 1, RankFailed: Rank 1 (slot 1, pod crashing-1-1")
 
 
 def test_failure_without_a_rank_selects_its_slot() -> None:
