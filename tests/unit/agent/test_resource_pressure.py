@@ -56,7 +56,7 @@ def test_low_inodes_raise_a_warning() -> None:
 
     assert full(40, 1000) == ("has 40 inodes left in /out; delete unused files",)
     assert full(100, 1000, is_node_disk=True) == (
-        "has 100 inodes left on its node's disk, and the kubelet evicts pods below 5%; delete unused files",
+        "has 100 inodes left on its node's disk, and the kubelet evicts pods below 5% free inodes; delete unused files",
     )
     assert full(60, 1000) == full(0, 0) == full(2 * 10**6, 10**9) == ()
 
