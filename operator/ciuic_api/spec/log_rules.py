@@ -4,13 +4,14 @@ For a custom script that does not report progress, logs and exit codes are the o
 """
 
 import enum
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 from pydantic import ConfigDict, Field
 
 from ciuic_api.schema import Schema, bounded, cel, rules
 
-from .patterns import find_pattern_error
+from .patterns import MAX_JOB_COST, check_pattern
 
 MAX_LOG_RULES = 16
 
@@ -61,17 +62,34 @@ class LogRule(Schema):
     """A line that matches this pattern disables the rule's timeouts, for example when training ends and an export begins."""
 
     @property
-    def pattern_error(self) -> str | None:
-        """The error message if a pattern of this rule does not compile, otherwise None."""
-        for field, pattern in (("pattern", self.pattern), ("stopPattern", self.stop_pattern)):
-            if pattern is not None and (error := find_pattern_error(pattern)):
-                return f"watchdog.logRules[].{field} of rule {self.name} is {pattern}, which is not a valid RE2 pattern: {error}"
-        return None
-
-    @property
     def expects_line(self) -> bool:
         """Whether the rule triggers on a missing log line instead of a matching one."""
         return self.expect_within_seconds is not None or self.recur_every_seconds is not None
+
+
+def find_rule_errors(log_rules: Iterable[LogRule]) -> dict[str, str]:
+    """Return an error message for each unusable log rule of a job, by rule name.
+
+    Patterns are compiled in order until the job's budget is spent, so that no job can block the operator for long.
+    """
+    errors: dict[str, str] = {}
+    total_cost = 0
+    for rule in log_rules:
+        for field, pattern in (("pattern", rule.pattern), ("stopPattern", rule.stop_pattern)):
+            if pattern is None or rule.name in errors:
+                continue
+            subject = f"watchdog.logRules[].{field} of rule {rule.name} is {pattern}"
+            if total_cost >= MAX_JOB_COST:
+                errors[rule.name] = (
+                    f"{subject}, but the job's patterns are too complex in total (use fewer Unicode classes and"
+                    " smaller repetition counts)"
+                )
+                continue
+            cost, error = check_pattern(pattern)
+            total_cost += cost
+            if error:
+                errors[rule.name] = f"{subject}, which is not a valid RE2 pattern: {error}"
+    return errors
 
 
 BUILTIN_RULES = (

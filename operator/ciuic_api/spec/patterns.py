@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import lru_cache
+from typing import Any
 
 import re2
 
@@ -9,6 +10,10 @@ MAX_PROGRAM_BYTES = 96 * 1024
 """The memory budget within which a valid pattern compiles. Compile time can grow with the square of this number."""
 MATCHING_MEMORY_BYTES = 1024**2
 """The memory budget for matching, which leaves room for RE2's state cache."""
+MAX_JOB_COST = 8192
+"""The total compile cost of one job's patterns, in RE2 instructions. The operator compiles them on its event loop."""
+UNICODE_CLASS_COST = 32
+"""The extra cost of a Unicode class, which is slow to parse even when it adds no instructions."""
 
 Matcher = Callable[[str], bool]
 """A function that reports whether a pattern matches anywhere in a line."""
@@ -16,8 +21,23 @@ Matcher = Callable[[str], bool]
 _MISSING_LOWER_BOUND = re2.compile(r"[^\\]\{,([0-9]+)\}")
 
 
-def compile_pattern(pattern: str, memory_bytes: int = MATCHING_MEMORY_BYTES) -> Matcher:
+def compile_pattern(pattern: str) -> Matcher:
     """Compile an RE2 pattern. Raises ValueError if it is invalid or exceeds the memory budget."""
+    compiled = _compile(pattern, MATCHING_MEMORY_BYTES)
+    return lambda line: compiled.search(line.encode(errors="replace")) is not None
+
+
+@lru_cache(maxsize=4096)
+def check_pattern(pattern: str) -> tuple[int, str | None]:
+    """Return a pattern's compile cost in RE2 instructions, and the reason why it is invalid or None."""
+    parse_cost = UNICODE_CLASS_COST * pattern.lower().count(r"\p")
+    try:
+        return parse_cost + _compile(pattern, MAX_PROGRAM_BYTES).programsize, None
+    except ValueError as error:
+        return parse_cost + len(pattern), str(error)
+
+
+def _compile(pattern: str, memory_bytes: int) -> Any:
     # Python reads {,n} as a repetition. RE2 reads it as literal text, so the rule would silently never match.
     if repetition := _MISSING_LOWER_BOUND.search(pattern):
         raise ValueError(f"a repetition needs a lower bound, as in {{0,{repetition[1]}}}")
@@ -26,17 +46,6 @@ def compile_pattern(pattern: str, memory_bytes: int = MATCHING_MEMORY_BYTES) -> 
     options.never_capture = True
     options.log_errors = False
     try:
-        compiled = re2.compile(pattern.encode(), options)
+        return re2.compile(pattern.encode(), options)
     except re2.error as error:
         raise ValueError(error.args[0].decode(errors="replace")) from None
-    return lambda line: compiled.search(line.encode(errors="replace")) is not None
-
-
-@lru_cache(maxsize=4096)
-def find_pattern_error(pattern: str) -> str | None:
-    """Return the reason why a pattern does not compile, or None if it is valid."""
-    try:
-        compile_pattern(pattern, MAX_PROGRAM_BYTES)
-    except ValueError as error:
-        return str(error)
-    return None

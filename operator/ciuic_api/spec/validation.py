@@ -9,6 +9,7 @@ from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_con
 from ciuic_api.training.spec import DATA_REQUIRED
 
 from .job import JobSpec
+from .log_rules import find_rule_errors
 
 MAX_SPEC_BYTES = 96 * 1024
 """Most of a spec is passed to the agent in one environment variable, which Linux limits to 128 KiB."""
@@ -78,7 +79,7 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
 def find_setting_errors(spec: JobSpec) -> list[str]:
     """Return the errors that prevent a job from starting, but that do not stop a job that has already started."""
     rules = spec.watchdog.log_rules if spec.watchdog else ()
-    errors = [f"{rule.pattern_error}; change it and apply the job again" for rule in rules if rule.pattern_error]
+    errors = [f"{error}; change it and apply the job again" for error in find_rule_errors(rules).values()]
     if spec.training is not None and spec.training.lacks_data():
         errors.append(DATA_REQUIRED)
     return errors

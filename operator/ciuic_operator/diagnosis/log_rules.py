@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ciuic_api.conditions import ConditionKind
-from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction, LogRule
+from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction, LogRule, find_rule_errors
 from ciuic_api.spec.watchdog import WatchdogMode
 from ciuic_api.wire.messages import AgentState, FailureKind, LogObservation, Report
 from ciuic_operator.core.model import Job, World
@@ -40,7 +40,8 @@ def get_active_rules(job: Job) -> tuple[LogRule, ...]:
     """Return the job's valid log rules, followed by the built-in rules that they do not override by name."""
     if not job.watchdog:
         return ()
-    custom = tuple(rule for rule in job.watchdog_config.log_rules if rule.pattern_error is None)
+    errors = find_rule_errors(job.watchdog_config.log_rules)
+    custom = tuple(rule for rule in job.watchdog_config.log_rules if rule.name not in errors)
     return custom + tuple(rule for rule in BUILTIN_RULES if rule.name not in {item.name for item in custom})
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from ciuic_api.spec.log_rules import BUILTIN_RULES, LogRule
-from ciuic_api.spec.patterns import compile_pattern
+from ciuic_api.spec.log_rules import BUILTIN_RULES, LogRule, find_rule_errors
+from ciuic_api.spec.patterns import check_pattern, compile_pattern
 
 
 @pytest.mark.parametrize("field", ["pattern", "stopPattern"])
@@ -19,9 +19,9 @@ from ciuic_api.spec.patterns import compile_pattern
 )
 def test_invalid_pattern_is_rejected_with_field_and_value(field: str, pattern: str, error: str) -> None:
     rule = LogRule.model_validate({"name": "bad", "pattern": "fine", "recurEverySeconds": 9, field: pattern})
-    assert rule.pattern_error is not None
-    assert rule.pattern_error.startswith(f"watchdog.logRules[].{field} of rule bad is {pattern}, ")
-    assert error in rule.pattern_error
+    message = find_rule_errors([rule])["bad"]
+    assert message.startswith(f"watchdog.logRules[].{field} of rule bad is {pattern}, ")
+    assert error in message
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,15 @@ def test_invalid_pattern_is_rejected_with_field_and_value(field: str, pattern: s
     ],
 )
 def test_common_patterns_are_accepted(pattern: str) -> None:
-    assert LogRule(name="fine", pattern=pattern).pattern_error is None
+    assert not find_rule_errors([LogRule(name="fine", pattern=pattern)])
+
+
+@pytest.mark.parametrize("pattern", ["a{0,1000}" * 3, "(?i)[" + r"\PL" * 160 + "]"], ids=["repetition", "unicode"])
+def test_expensive_patterns_stop_being_compiled(pattern: str) -> None:
+    check_pattern.cache_clear()
+    errors = find_rule_errors(LogRule(name=f"r{index}", pattern=f"{pattern}{index}") for index in range(16))
+    assert check_pattern.cache_info().misses == 2
+    assert len(errors) == 14 and "too complex in total" in errors["r2"]
 
 
 @pytest.mark.parametrize(
@@ -78,4 +86,4 @@ def test_common_patterns_are_accepted(pattern: str) -> None:
 )
 def test_builtin_rules_match_library_errors(line: str, name: str | None) -> None:
     assert [rule.name for rule in BUILTIN_RULES if compile_pattern(rule.pattern)(line)] == ([name] if name else [])
-    assert not any(rule.pattern_error for rule in BUILTIN_RULES)
+    assert not find_rule_errors(BUILTIN_RULES)

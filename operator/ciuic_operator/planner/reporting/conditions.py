@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.log_rules import find_rule_errors
 from ciuic_api.status.job import MAX_FINDINGS, TERMINAL, Failure, JobStatus, State
 from ciuic_api.wire.messages import RankWarning, WarningReason
 from ciuic_operator.core.model import EmitEvent, Plan, World
@@ -106,15 +107,13 @@ def _describe_ignored_spec(world: World) -> str:
 
 def _check_log_rules(world: World) -> Notice:
     """Report invalid log rules, and triggered rules whose action is only to notify."""
-    invalid = [rule for rule in world.job.watchdog_config.log_rules if rule.pattern_error]
+    errors = find_rule_errors(world.job.watchdog_config.log_rules)
     triggered = [
         finding
         for finding in (*find_matches(world), *find_missing_lines(world))
         if not requires_action(world.job, finding)
     ]
-    messages = {
-        f"{rule.name}/invalid": join_sentences(f"{rule.pattern_error}", "The rule is ignored.") for rule in invalid
-    }
+    messages = {f"{name}/invalid": join_sentences(error, "The rule is ignored.") for name, error in errors.items()}
     messages |= {finding.key: finding.message for finding in triggered}
     if triggered:
         return _combine_findings(messages, triggered[0].slot, triggered[0].rank)
