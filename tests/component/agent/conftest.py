@@ -73,7 +73,7 @@ def new_agent(agent_server: FakeAgentServer, tmp_path: Path, prefork: bool) -> I
         incarnation: int = 0,
         environment: dict[str, str] | None = None,
         start: bool = True,
-        only_news: bool = False,
+        no_heartbeats: bool = False,
         **changes: Any,
     ) -> AgentProcess:
         fields = {
@@ -85,7 +85,7 @@ def new_agent(agent_server: FakeAgentServer, tmp_path: Path, prefork: bool) -> I
         if prefork and "command" in changes:
             forked = str(RANK_SCRIPT.with_name("forked_rank.py"))
             fields["command"] = tuple(forked if part == str(RANK_SCRIPT) else part for part in changes["command"])
-        agent = AgentProcess(agent_config(**fields), tmp_path / f"pod-{incarnation}", environment or {}, only_news)
+        agent = AgentProcess(agent_config(**fields), tmp_path / f"pod-{incarnation}", environment or {}, no_heartbeats)
         agents.append(agent)
         if start:
             agent.start()
