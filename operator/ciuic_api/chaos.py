@@ -3,7 +3,7 @@
 import enum
 
 
-class Chaos(enum.StrEnum):
+class Chaos(str, enum.Enum):
     KILL = "kill"
     """The process is killed by SIGKILL."""
     SEGFAULT = "segfault"
@@ -41,3 +41,6 @@ class Chaos(enum.StrEnum):
     def targets_pod(self) -> bool:
         """Whether this fault targets the whole pod instead of one rank process."""
         return self in (Chaos.DELETE_POD, Chaos.EVICT_POD)
+
+    def __str__(self) -> str:
+        return self.value

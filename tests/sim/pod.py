@@ -357,14 +357,14 @@ class SimulatedPod:
         self.later(self.cluster.random.uniform(*LOAD_SECONDS), loaded)
 
     def skips_step(self, step: int) -> bool:
-        return self.ranks is not None and any(skip.first <= step < skip.end for skip in self.ranks.skips)
+        return self.ranks is not None and any(skip.start <= step < skip.end for skip in self.ranks.skips)
 
     def diverge(self, step: int) -> None:
         """Request a rollback to before the diverged step and exit the rank."""
         ranks = self.ranks
         assert ranks is not None
         message = f"the loss diverged at step {step}"
-        ranks.rollback = Rollback(message=message, to_step=max(0, step - 2), skip=Skip(first=step - 1, end=step + 1))
+        ranks.rollback = Rollback(message=message, to_step=max(0, step - 2), skip=Skip(start=step - 1, end=step + 1))
         ranks.alive, ranks.exit_code = False, 1
         self.act()
 

@@ -9,6 +9,8 @@
 Each call takes a few microseconds. If all ranks call `step`, the job's status shows the step and loss, and hangs are detected.
 """
 
+from __future__ import annotations
+
 import functools
 import os
 from collections.abc import Iterator

@@ -5,40 +5,15 @@ Checkpoints that an earlier attempt wrote after the step its successor restored 
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Self
+from typing import Annotated
 
 import msgspec
 
+from .records import CheckpointId as CheckpointId
+from .records import Skip as Skip
+
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 """JSON integers have no size limit. Decoding rejects those that the job status cannot store."""
-
-
-class CheckpointId(msgspec.Struct, frozen=True, order=True):
-    """Identifies a checkpoint. IDs sort by step first, so within one lineage the greater ID is the newer checkpoint."""
-
-    step: Int64
-    attempt: Int64
-
-    def __str__(self) -> str:
-        return f"{self.step}.a{self.attempt}"
-
-    @classmethod
-    def parse(cls, text: str) -> Self | None:
-        """Parse a checkpoint name such as `120.a3`. Return None if `text` has another form."""
-        step, _, attempt = text.partition(".a")
-        if not step.isdecimal() or not attempt.isdecimal():
-            return None
-        return cls(int(step), int(attempt))
-
-
-class Skip(msgspec.Struct, frozen=True, kw_only=True):
-    """A range of samples on which training diverged. An attempt that restores an older checkpoint skips them."""
-
-    first: Int64 = msgspec.field(name="start")
-    end: Int64
-    """The exclusive end of the range of skipped sample indices."""
-    rate_factor: float = msgspec.field(default=1.0, name="lr_factor")
-    """The learning rate is multiplied by this factor from the restored step onward."""
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,8 +9,11 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from .lineage import Attempt, CheckpointId, Int64, Skip
+from .lineage import Attempt, CheckpointId, Int64
 from .phases import Phase
+from .records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
+from .records import RestoreFailure as RestoreFailure
+from .records import Rollback as Rollback
 
 PATH = "/v1/agent"
 HEADER_NAMESPACE = "X-Ciuic-Namespace"
@@ -32,8 +35,6 @@ RANKS_REMAIN = "RanksRemain"
 """This failure reason means that old rank processes still exist a minute after SIGKILL. The pod is replaced."""
 AGENT_RESTARTED = "AgentRestarted"
 """This failure reason means that the container restarted while ranks were running in it."""
-STOPPED_EXIT_CODE = 75
-"""A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""
 PEER_FAILED_EXIT_CODE = 76
 """The built-in trainer exits with this code when it cannot continue because another rank has failed."""
 TERMINATED_EXIT_CODE = 143
@@ -197,25 +198,11 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The highest attempt that has uploaded anything to the run. It is only looked up before the job's first attempt."""
 
 
-class RestoreFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
-    checkpoint: CheckpointId
-    message: str
-
-
 class RestoreWait(Message, frozen=True, kw_only=True, omit_defaults=True):
     """A checkpoint download is slow or temporarily failing. The agent keeps trying and starts no ranks meanwhile."""
 
     seconds: Seconds
     message: str
-
-
-class Rollback(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """The trainer's request to roll back, because training diverged and would do so again from the latest checkpoint."""
-
-    message: str
-    to_step: Int64 | None = None
-    """The last known good step. None means that no rollback can help and the job must fail."""
-    skip: Skip | None = None
 
 
 class WarningReason(enum.StrEnum):

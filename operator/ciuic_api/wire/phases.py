@@ -3,7 +3,7 @@
 import enum
 
 
-class Phase(enum.StrEnum):
+class Phase(str, enum.Enum):
     """The current activity of a rank. Progress records store the index of a member, so add new members at the end."""
 
     INIT = "init"
@@ -17,3 +17,6 @@ class Phase(enum.StrEnum):
     PROFILE = "profile"
     SCRIPT = "script"
     """A custom script has not reported a step yet, so its progress is unknown."""
+
+    def __str__(self) -> str:
+        return self.value

@@ -14,8 +14,8 @@ from botocore.stub import Stubber
 from ciuic_trainer.agent.data.cache import CacheFullError, ShardCache
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
-from ciuic_trainer.ipc import data_requests
-from ciuic_trainer.ipc.data_requests import DataFile
+from ciuic_trainer.storage import data_requests
+from ciuic_trainer.storage.data_requests import DataFile
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start
 from tests.support.fakes.agent_server import FakeAgentServer

@@ -69,7 +69,7 @@ async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_ne
 ) -> None:
     """If the operator saw only the exit, it would resume from the newest checkpoint."""
     agent = new_agent(command=rank_command("diverge"))
-    for attempt, skips in ((1, ()), (2, (Skip(first=0, end=16),))):
+    for attempt, skips in ((1, ()), (2, (Skip(start=0, end=16),))):
         ready = await quiesce(agent_server, agent, attempt)
         assert (ready.rollback, ready.warnings) == (None, ())
         lineage = (Attempt(attempt=attempt, skips=skips),)
@@ -79,7 +79,7 @@ async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_ne
         )
         start = 16 * len(skips)
         assert first.rollback is not None and first.rollback.to_step == 5
-        assert first.rollback.skip == Skip(first=start, end=start + 16)
+        assert first.rollback.skip == Skip(start=start, end=start + 16)
         assert [(entry.reason, entry.message) for entry in first.warnings] == [("StepSkipped", "step 7 was skipped")]
 
 

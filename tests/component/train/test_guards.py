@@ -13,6 +13,7 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Rollback
+from ciuic_trainer.agent.util.rank_messages import decode_rank_message
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.ipc import messages
 from ciuic_trainer.ipc.progress import ProgressReader
@@ -70,7 +71,7 @@ def receive_all(receiver: socket.socket) -> list[messages.RankMessage]:
     with receiver:
         while True:
             try:
-                received.append(messages.decode(receiver.recv(messages.MAX_DATAGRAM_BYTES)))
+                received.append(decode_rank_message(receiver.recv(messages.MAX_DATAGRAM_BYTES)))
             except BlockingIOError:
                 return [message for message in received if message is not None]
 
@@ -201,7 +202,7 @@ def test_non_finite_weights_cause_a_rollback_that_skips_samples(
             assert f"step 4: the weights of {POISONED_PARAMETER} are not finite" in attempt.output(rank)
             assert [snapshot.checkpoint for snapshot in running.list_snapshots(rank)] == [CheckpointId(2, 1)]
         rollbacks = [message.rollback for message in received if isinstance(message, messages.RollbackRequested)]
-        skip = Skip(first=32, end=64, rate_factor=0.5)
+        skip = Skip(start=32, end=64, lr_factor=0.5)
         assert [(rollback.to_step, rollback.skip) for rollback in rollbacks] == [(2, skip)] * WORLD_SIZE
 
         rolled_back = running.start(2, restore=CheckpointId(2, 1), patch=partial(print_cursors, {}), skips=(skip,))

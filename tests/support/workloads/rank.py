@@ -189,8 +189,8 @@ def train(control: str, size_bytes: str = "65536") -> None:
 
 def data(url: str, size_bytes: str, crc32: str) -> None:
     """Request a token file from the agent and wait for it."""
-    from ciuic_trainer.ipc import data_requests
     from ciuic_trainer.ipc.rank_env import RankEnv
+    from ciuic_trainer.storage import data_requests
 
     directory = RankEnv.from_environ(os.environ).data_dir
     assert directory is not None
@@ -213,7 +213,7 @@ def diverge() -> None:
     sender = Sender(env.messages_socket)
     sender.send(RankWarning(env.rank, "StepSkipped", "step 7 was skipped"))
     last = max((skip.end for skip in env.skips), default=0)
-    rollback = Rollback(message="the loss is not finite", to_step=5, skip=Skip(first=last, end=last + 16))
+    rollback = Rollback(message="the loss is not finite", to_step=5, skip=Skip(start=last, end=last + 16))
     sender.send(RollbackRequested(env.rank, rollback))
     os._exit(1)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_api.wire.messages import Collective
-from ciuic_trainer.ipc import flight_recorder
+from ciuic_trainer.agent.diagnostics.collectives import read_dump, select_for_report
 
 
 def test_report_covers_all_process_groups() -> None:
@@ -15,7 +15,7 @@ def test_report_covers_all_process_groups() -> None:
         for turn in range(3)
         for group in range(24)
     ]
-    assert {call.group for call in flight_recorder.select_for_report(calls, ranks=8)} == {call.group for call in calls}
+    assert {call.group for call in select_for_report(calls, ranks=8)} == {call.group for call in calls}
 
 
 def test_backends_of_one_group_are_tracked_separately(tmp_path: Path) -> None:
@@ -30,7 +30,7 @@ def test_backends_of_one_group_are_tracked_separately(tmp_path: Path) -> None:
 
     file = tmp_path / "answer"
     file.write_text("\n".join((dump("gloo:broadcast", 28, 29, 30), dump("nccl:_all_gather_base", 6, 7))))
-    reported = flight_recorder.select_for_report(flight_recorder.read_dump(file), ranks=1)
+    reported = select_for_report(read_dump(file), ranks=1)
     assert reported == (
         Collective(group="gloo:0", number=29, operation="broadcast", completed=True),
         Collective(group="gloo:0", number=30, operation="broadcast", completed=True),

@@ -82,7 +82,7 @@ def find_string_fields(name: str, kind: msgspec.inspect.Type) -> Iterator[str]:
     match kind:
         case msgspec.inspect.StrType():
             yield name
-        case msgspec.inspect.StructType():
+        case msgspec.inspect.StructType() | msgspec.inspect.DataclassType():
             for field in kind.fields:
                 yield from find_string_fields(field.name, field.type)
         case msgspec.inspect.UnionType():

@@ -13,7 +13,7 @@ import pytest
 
 from ciuic_api.wire.messages import Collective, Stack
 from ciuic_operator.diagnosis.hang_attribution import find_suspect
-from ciuic_trainer.ipc.flight_recorder import select_for_report
+from ciuic_trainer.agent.diagnostics.collectives import select_for_report
 
 RANKS, SEEDS = 4, 25
 Group = tuple[int, ...]

@@ -7,7 +7,7 @@ import json
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import is_dataclass, replace
 from datetime import timedelta
 from typing import Any
 
@@ -123,9 +123,9 @@ def overwrite_fields(value: Any, overrides: Json) -> Any:
     """Set the named fields at any depth of a message, without checking their types."""
     if isinstance(value, tuple):
         return tuple(overwrite_fields(item, overrides) for item in value)
-    if not isinstance(value, msgspec.Struct):
+    if not isinstance(value, msgspec.Struct) and not is_dataclass(value):
         return value
-    fields = msgspec.structs.asdict(value)
+    fields = msgspec.structs.asdict(value) if isinstance(value, msgspec.Struct) else vars(value)
     return {name: overrides.get(name, overwrite_fields(item, overrides)) for name, item in fields.items()}
 
 

@@ -210,7 +210,7 @@ def test_rollback_targets_the_step_before_the_bad_ones() -> None:
         state = update_guard_state(CONFIG, state, step, 16 * (step - 1), Verdict(verdict), math.nan, math.nan, {})
     assert (state.consecutive_bad_steps, state.suspect_step) == (3, StepStart(completed_steps=1, cursor=16))
     rollback = build_rollback(state.suspect_step, 80, "why")
-    assert (rollback.to_step, rollback.skip) == (1, Skip(first=16, end=80, rate_factor=0.5))
+    assert (rollback.to_step, rollback.skip) == (1, Skip(start=16, end=80, lr_factor=0.5))
     assert build_rollback(state.suspect_step, 80, "why", restored=1).to_step == 0, (
         "a repeated rollback goes further back"
     )
@@ -234,7 +234,7 @@ def test_data_change_restores_the_previous_learning_rate() -> None:
 
 
 def test_skipped_ranges_are_passed_and_dropped() -> None:
-    state = apply_rollbacks(GuardState(lr_factor=0.5), (Skip(first=20, end=40, rate_factor=0.5),), step=9)
+    state = apply_rollbacks(GuardState(lr_factor=0.5), (Skip(start=20, end=40, lr_factor=0.5),), step=9)
     assert (state.lr_factor, state.lr_changed_at_step) == (0.25, 9)
     assert advance_past_skips(state, 0, 16) == (state, 0)
     later, cursor = advance_past_skips(state, 16, 16)

@@ -12,6 +12,7 @@ from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive
 from ciuic_trainer.agent.health.resource_pressure import ResourceMonitor
 from ciuic_trainer.agent.ranks.reporting import StartupStage
 from ciuic_trainer.agent.util.attempt_marker import AttemptMarker
+from ciuic_trainer.agent.util.rank_messages import decode_rank_message
 from ciuic_trainer.agent.util.threads import Wakeup
 from ciuic_trainer.ipc import messages
 
@@ -103,7 +104,7 @@ class Runtime:
     def _receive_rank_messages(self) -> None:
         while True:
             try:
-                message = messages.decode(self._rank_socket.recv(messages.MAX_DATAGRAM_BYTES))
+                message = decode_rank_message(self._rank_socket.recv(messages.MAX_DATAGRAM_BYTES))
             except BlockingIOError:
                 return
             if message is not None:

@@ -5,6 +5,8 @@ installs a signal handler and creates a marker file. The handler reads the fault
 middle of the rank's own code, like a real bug.
 """
 
+from __future__ import annotations
+
 import ctypes
 import gc
 import os

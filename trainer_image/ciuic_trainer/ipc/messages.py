@@ -3,20 +3,23 @@
 A lost datagram only causes a delay, so the sender never blocks, retries or raises.
 """
 
+from __future__ import annotations
+
+import json
 import socket
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Union
 
-import msgspec
-
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import RestoreFailure, Rollback
+from ciuic_api.wire.records import CheckpointId, RestoreFailure, Rollback
 
 MAX_DATAGRAM_BYTES = 64 * 1024
 FATAL_ERROR_PREFIX = "rank {rank}: "
 """Marks the line on stderr that holds the built-in trainer's fatal error, so that the agent can find it."""
 
 
-class CheckpointWritten(msgspec.Struct, frozen=True, tag="checkpoint"):
+@dataclass(frozen=True)
+class CheckpointWritten:
     """Notifies the agent that a snapshot is complete, so that it does not have to wait for its next poll."""
 
     rank: int
@@ -24,7 +27,8 @@ class CheckpointWritten(msgspec.Struct, frozen=True, tag="checkpoint"):
     persist: bool
 
 
-class RankWarning(msgspec.Struct, frozen=True, tag="record"):
+@dataclass(frozen=True)
+class RankWarning:
     """A warning for the user, for example about a skipped step or a setting that could not be applied."""
 
     rank: int
@@ -32,31 +36,31 @@ class RankWarning(msgspec.Struct, frozen=True, tag="record"):
     message: str
 
 
-class RollbackRequested(msgspec.Struct, frozen=True, tag="rollback"):
+@dataclass(frozen=True)
+class RollbackRequested:
     """Requests a rollback just before all ranks exit. If every rank's request is lost, the next attempt repeats it."""
 
     rank: int
     rollback: Rollback
 
 
-class RestoreFailed(msgspec.Struct, frozen=True, tag="restore-failed"):
+@dataclass(frozen=True)
+class RestoreFailed:
     """Reports a failed restore just before the rank exits. If the message is lost, the next attempt repeats it."""
 
     rank: int
     failure: RestoreFailure
 
 
-class ProfileWritten(msgspec.Struct, frozen=True, tag="profiled"):
+@dataclass(frozen=True)
+class ProfileWritten:
     """Notifies the agent that a profiler trace was written to the directory of the rank's progress file."""
 
     rank: int
     name: str
 
 
-RankMessage = CheckpointWritten | RankWarning | RollbackRequested | RestoreFailed | ProfileWritten
-
-_encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(RankMessage).decode
+RankMessage = Union[CheckpointWritten, RankWarning, RollbackRequested, RestoreFailed, ProfileWritten]
 
 
 class Sender:
@@ -69,8 +73,9 @@ class Sender:
 
     def send(self, message: RankMessage) -> bool:
         """Send a message and return whether the agent's socket accepted it. A failure can safely be ignored."""
+        datagram = json.dumps([type(message).__name__, asdict(message)]).encode()
         try:
-            self._socket.sendto(_encode(message), self._path)
+            self._socket.sendto(datagram, self._path)
         except OSError:
             return False
         return True
@@ -83,11 +88,3 @@ def bind(path: Path) -> socket.socket:
     receiver.setblocking(False)
     receiver.bind(str(path))
     return receiver
-
-
-def decode(datagram: bytes) -> RankMessage | None:
-    """Decode a rank's message. Returns None for invalid data, since any process in the pod can write to the socket."""
-    try:
-        return _decode(datagram)
-    except msgspec.DecodeError:
-        return None

@@ -5,6 +5,8 @@ rank holds the GIL, hangs in a collective or is killed. Writes alternate between
 checksum. Readers use the newest valid slot, so they never see a partially written record.
 """
 
+from __future__ import annotations
+
 import math
 import mmap
 import os
@@ -31,7 +33,7 @@ _DURATIONS_OFFSET_BYTES = 512
 FILE_BYTES = _DURATIONS_OFFSET_BYTES + phase_durations.size_bytes(len(_PHASES))
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Progress:
     attempt: int
     phase: Phase = Phase.INIT

@@ -3,13 +3,14 @@
 The standard torchrun variables are included. Custom scripts may ignore those that start with CIUIC_.
 """
 
+from __future__ import annotations
+
+import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
-import msgspec
-
-from ciuic_api.wire.lineage import CheckpointId, Skip
+from ciuic_api.wire.records import CheckpointId, Skip
 
 ATTEMPT = "CIUIC_ATTEMPT"
 PROGRESS_FILE = "CIUIC_PROGRESS_FILE"
@@ -35,7 +36,7 @@ class RankEnvError(ValueError):
     """A rank environment variable is missing or invalid. The process was not started by an agent of the same version."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class RankEnv:
     rank: int
     world_size: int
@@ -115,11 +116,11 @@ class RankEnv:
         if self.restore is not None:
             env[RESTORE] = str(self.restore)
         if self.skips:
-            env[SKIPPED_SAMPLES] = msgspec.json.encode(self.skips).decode()
+            env[SKIPPED_SAMPLES] = json.dumps([asdict(skip) for skip in self.skips], separators=(",", ":"))
         return env
 
     @classmethod
-    def from_environ(cls, environ: Mapping[str, str]) -> "RankEnv":
+    def from_environ(cls, environ: Mapping[str, str]) -> RankEnv:
         def text(name: str) -> str:
             try:
                 return environ[name]
@@ -171,6 +172,6 @@ def _read_restore(environ: Mapping[str, str]) -> CheckpointId | None:
 
 def parse_skips(text: str) -> tuple[Skip, ...]:
     try:
-        return msgspec.json.decode(text, type=tuple[Skip, ...])
-    except msgspec.DecodeError as error:
+        return tuple(Skip(**fields) for fields in json.loads(text))
+    except (TypeError, ValueError) as error:
         raise RankEnvError(f"{SKIPPED_SAMPLES}={text!r} is not a valid list of samples to skip: {error}") from None

@@ -1,5 +1,7 @@
 """Reads this container's memory usage, limit and out-of-memory kills from cgroup v1 or v2."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -4,6 +4,7 @@ Secrets are registered for the whole process, and all functions are thread-safe.
 because a part of a secret is not recognized.
 """
 
+import dataclasses
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -111,6 +112,8 @@ def _redact_field(name: str, value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         fields = {field: _redact_field(field, getattr(value, field)) for field in value.__struct_fields__}
         return msgspec.structs.replace(value, **fields)
+    if dataclasses.is_dataclass(type(value)):
+        return dataclasses.replace(value, **{field: _redact_field(field, item) for field, item in vars(value).items()})
     # Compare exact types, so that enum members and named tuples stay as they are.
     if type(value) is tuple:
         return tuple(_redact_field(name, item) for item in value)

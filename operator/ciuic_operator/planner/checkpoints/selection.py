@@ -37,14 +37,14 @@ def merge_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ..
     links = {link.attempt: link for link in (run.attempts if run else ())}
     for link in status.lineage:
         restored = CheckpointId(link.restored.step, link.restored.attempt) if link.restored else None
-        skips = tuple(Skip(first=skip.first, end=skip.end, rate_factor=skip.rate_factor) for skip in link.skips)
+        skips = tuple(Skip(start=skip.first, end=skip.end, lr_factor=skip.rate_factor) for skip in link.skips)
         links[link.attempt] = Attempt(attempt=link.attempt, parent=link.parent, restored=restored, skips=skips)
     return tuple(links[number] for number in sorted(links))
 
 
 def to_skipped_samples(skip: Skip) -> SkippedSamples:
     """Convert a range of skipped samples from its wire format to its status format."""
-    return SkippedSamples(first=skip.first, end=skip.end, rate_factor=skip.rate_factor)
+    return SkippedSamples(first=skip.start, end=skip.end, rate_factor=skip.lr_factor)
 
 
 def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nodes: int) -> Tier:

@@ -29,7 +29,7 @@ from tests.support.builders import (
 )
 from tests.unit.operator.planner_cases.fixtures import NEW_STATUS
 
-SKIP = Skip(first=160, end=272, rate_factor=0.5)
+SKIP = Skip(start=160, end=272, lr_factor=0.5)
 ROLLED_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(90, 1), skips=(SKIP,))
 TO_90 = restarting(
     3,

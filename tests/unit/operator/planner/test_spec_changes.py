@@ -56,7 +56,7 @@ def test_resume_resets_the_rollback_limit(started_at: str, reason: Reason) -> No
 
 
 def test_pending_rollback_survives_suspension() -> None:
-    skip = Skip(first=160, end=272)
+    skip = Skip(start=160, end=272)
     diverged = training_report(0, 1, 17, rollback=Rollback(to_step=10, message="losses went bad", skip=skip))
     plan = planner.plan(
         world(job(status(), runPolicy={"suspend": True}), PODS, {0: diverged, 1: training_report(1, 1, 17)})

@@ -34,7 +34,7 @@ from tests.unit.operator.planner_cases.fixtures import (
     restores,
 )
 
-SKIP = Skip(first=160, end=272, rate_factor=0.5)
+SKIP = Skip(start=160, end=272, lr_factor=0.5)
 SKIPPED = SkippedSamples(first=160, end=272, rate_factor=0.5)
 ROLLBACK = Rollback(message="steps 15 to 17 were bad in a row", to_step=13, skip=SKIP)
 UNRECOVERABLE = Rollback(message="more than 1024 samples are bad")
@@ -66,7 +66,7 @@ def skips(*expected: SkippedSamples) -> Check:
 
     def check(plan: Plan) -> bool:
         links = [directive.lineage[-1] for directive in plan.directives.values()]
-        wanted = tuple(Skip(first=skip.first, end=skip.end, rate_factor=skip.rate_factor) for skip in expected)
+        wanted = tuple(Skip(start=skip.first, end=skip.end, lr_factor=skip.rate_factor) for skip in expected)
         is_recorded = plan.status.lineage[-1].skips == expected and plan.status.rollback is None
         return is_recorded and len(links) == 2 and all(link.skips == wanted for link in links)
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
-from ciuic_trainer.ipc.data_requests import DataFile
+from ciuic_trainer.storage.data_requests import DataFile
 
 MIN_FREE_FRACTION = 0.1
 """The cache leaves this fraction of the disk free, because the kubelet evicts pods below it."""

@@ -14,8 +14,8 @@ import msgspec
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
-from ciuic_trainer.ipc import data_requests
-from ciuic_trainer.ipc.data_requests import DataFile, DownloadProblem
+from ciuic_trainer.storage import data_requests
+from ciuic_trainer.storage.data_requests import DataFile, DownloadProblem
 from ciuic_trainer.storage.s3 import (
     PART_BYTES,
     ObjectNotFoundError,

@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from ciuic_api.wire.messages import Stack
+from ciuic_trainer.agent.diagnostics.collectives import read_dump, select_for_report
 from ciuic_trainer.agent.ranks.group import RankInfo
 from ciuic_trainer.agent.ranks.processes import list_descendants
 from ciuic_trainer.ipc import flight_recorder
@@ -86,14 +87,14 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
     after, stack_error = stacks.read_stacks(pid)
     main_frames = next((threads[0].frames for threads in (after, before) if threads), ())
     elapsed = max(time.monotonic() - started_at, 0.001)
-    calls = flight_recorder.read_dump(target.collectives_file)
+    calls = read_dump(target.collectives_file)
     cpu_share = round(max(0.0, _read_cpu_seconds(pid) - initial_cpu_seconds) / elapsed, 2)
     summary = Stack(
         rank=target.rank,
         process_state=state,
         cpu_share=cpu_share,
         frames=tuple(frame[:MAX_FRAME_CHARACTERS] for frame in main_frames[:MAX_FRAMES]),
-        collectives=flight_recorder.select_for_report(calls, rank_count),
+        collectives=select_for_report(calls, rank_count),
     )
     details = {
         "rank": target.rank,

@@ -3,8 +3,8 @@
 import time
 from pathlib import Path
 
-from ciuic_trainer.ipc import data_requests
 from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.storage import data_requests
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 S3 = "s3://"

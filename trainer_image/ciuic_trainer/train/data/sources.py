@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 
 from ciuic_api.training.spec import Data
-from ciuic_trainer.ipc import data_requests
-from ciuic_trainer.ipc.data_requests import DataFile
 from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.storage import data_requests
+from ciuic_trainer.storage.data_requests import DataFile
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 from . import remote_files

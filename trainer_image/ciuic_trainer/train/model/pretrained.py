@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ciuic_trainer.ipc.data_requests import ObjectRange
+from ciuic_trainer.storage.data_requests import ObjectRange
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.engine.adapter import local_partition
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from ciuic_trainer.ipc import data_requests
-from ciuic_trainer.ipc.data_requests import DataFile, ObjectRange
 from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.storage import data_requests
+from ciuic_trainer.storage.data_requests import DataFile, ObjectRange
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data import remote_files
 

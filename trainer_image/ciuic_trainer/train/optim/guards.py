@@ -184,7 +184,7 @@ def build_rollback(since: StepStart, cursor: int, message: str, restored: int | 
     return Rollback(
         message=message,
         to_step=max(0, to_step),
-        skip=Skip(first=since.cursor, end=cursor, rate_factor=LR_REDUCTION) if cursor else None,
+        skip=Skip(start=since.cursor, end=cursor, lr_factor=LR_REDUCTION) if cursor else None,
     )
 
 
@@ -192,7 +192,7 @@ def apply_rollbacks(state: GuardState, skips: Sequence[Skip], step: int) -> Guar
     """Add the skipped sample ranges and learning rate reductions of later rollbacks to the state restored at `step`."""
     if not skips:
         return state
-    factor = max(MIN_LR_FACTOR, state.lr_factor * math.prod(skip.rate_factor for skip in skips))
+    factor = max(MIN_LR_FACTOR, state.lr_factor * math.prod(skip.lr_factor for skip in skips))
     return msgspec.structs.replace(
         state, skipped_samples=(*state.skipped_samples, *skips), lr_factor=factor, lr_changed_at_step=step
     )
@@ -217,7 +217,7 @@ def reset_spike_baseline(state: GuardState) -> GuardState:
 def advance_past_skips(state: GuardState, cursor: int, count: int) -> tuple[GuardState, int]:
     """Advance the data cursor until the next `count` samples overlap no skipped range. Return the new state and cursor."""
     while skip := next(
-        (span for span in state.skipped_samples if span.first < cursor + count and cursor < span.end), None
+        (span for span in state.skipped_samples if span.start < cursor + count and cursor < span.end), None
     ):
         cursor = skip.end
     remaining = tuple(skip for skip in state.skipped_samples if skip.end > cursor)

@@ -1,0 +1,77 @@
+"""The parts of the protocol that also exist inside a user's process, where only the standard library is available.
+
+msgspec encodes and validates these dataclasses like the structs that contain them. The field names of `CheckpointId` and `Skip`
+are part of the checkpoint format.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+STOPPED_EXIT_CODE = 75
+"""A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""
+
+
+@dataclass(frozen=True, order=True)
+class CheckpointId:
+    """Identifies a checkpoint. IDs sort by step first, so within one lineage the greater ID is the newer checkpoint."""
+
+    step: int
+    attempt: int
+
+    def __post_init__(self) -> None:
+        _require_int64(self.step, self.attempt)
+
+    def __str__(self) -> str:
+        return f"{self.step}.a{self.attempt}"
+
+    @classmethod
+    def parse(cls, text: str) -> CheckpointId | None:
+        """Parse a checkpoint name such as `120.a3`. Return None if `text` has another form or a number is too large."""
+        step, _, attempt = text.partition(".a")
+        if not step.isdecimal() or not attempt.isdecimal():
+            return None
+        try:
+            return cls(int(step), int(attempt))
+        except ValueError:
+            return None
+
+
+@dataclass(frozen=True)
+class Skip:
+    """A range of samples on which training diverged. An attempt that restores an older checkpoint skips them."""
+
+    start: int
+    end: int
+    """The exclusive end of the range of skipped sample indices."""
+    lr_factor: float = 1.0
+    """The learning rate is multiplied by this factor from the restored step onward."""
+
+    def __post_init__(self) -> None:
+        _require_int64(self.start, self.end)
+
+
+@dataclass(frozen=True)
+class RestoreFailure:
+    checkpoint: CheckpointId
+    message: str
+
+
+@dataclass(frozen=True)
+class Rollback:
+    """The trainer's request to roll back, because training diverged and would do so again from the latest checkpoint."""
+
+    message: str
+    to_step: int | None = None
+    """The last known good step. None means that no rollback can help and the job must fail."""
+    skip: Skip | None = None
+
+    def __post_init__(self) -> None:
+        _require_int64(self.to_step or 0)
+
+
+def _require_int64(*values: int) -> None:
+    """Raise ValueError for an integer that the job status cannot store."""
+    for value in values:
+        if not -(2**63) <= value < 2**63:
+            raise ValueError("expected a 64-bit integer")
