@@ -14,7 +14,7 @@ from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Restore
-from ciuic_trainer.agent.ranks import fork_server
+from ciuic_trainer.agent.prefork import fork_server
 from ciuic_trainer.agent.ranks.processes import list_descendants
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 from tests.support import WORKLOADS

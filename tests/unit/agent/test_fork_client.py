@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent.ranks.fork_client import Program, parse_command, plan_preload
-from ciuic_trainer.agent.ranks.script_imports import find_preload
+from ciuic_trainer.agent.prefork.fork_client import Program, parse_command, plan_preload
+from ciuic_trainer.agent.prefork.script_imports import find_preload
 
 HERE = str(Path(sys.executable).parent)
 
@@ -80,15 +80,15 @@ def test_unsupported_commands_are_not_forked(command: tuple[str, ...]) -> None:
     assert parse_command(command, f"{HERE}:{os.defpath}") is None
 
 
-def test_another_python_is_not_forked(tmp_path: Path) -> None:
-    """The interpreter's location selects the virtual environment, so a symlink may see different packages."""
-    (tmp_path / "python").symlink_to(sys.executable)
-    assert parse_command(("python", __file__), str(tmp_path)) is None
-
-
 def test_only_python_scripts_have_preloaded_imports(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("import torch\n")
     assert plan_preload(("python", str(script)), {"PATH": HERE}).names == ("torch",)
     assert plan_preload(("python", "-m", "train"), {"PATH": HERE}).names == ()
     assert plan_preload(("bash", str(script)), {"PATH": HERE}).names == ()
+
+
+def test_a_wrapper_script_named_python_is_not_forked(tmp_path: Path) -> None:
+    (tmp_path / "python").write_text(f'#!/bin/sh\nCUDA_VISIBLE_DEVICES=$LOCAL_RANK exec {sys.executable} "$@"')
+    (tmp_path / "python").chmod(0o755)
+    assert parse_command(("python", __file__), str(tmp_path)) is None

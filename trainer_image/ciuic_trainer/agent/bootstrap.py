@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ciuic_api.wire import agent_config
-from ciuic_trainer.agent.ranks.fork_client import ForkServer
+from ciuic_trainer.agent.prefork.fork_client import ForkServer
 from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.system.redaction import register_environment
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_api.wire.messages import AgentFailure, Directive, Metrics, PhaseTime, RankState, RankWarning, Rollback
+from ciuic_trainer.agent.prefork import fork_client
+from ciuic_trainer.agent.prefork.fork_client import ForkServer
 from ciuic_trainer.ipc import fault_injection, messages
 from ciuic_trainer.ipc.progress import Progress, ProgressReader
 from ciuic_trainer.system import cgroup_memory
 
-from . import fork_client
-from .fork_client import ForkServer
 from .launch import Launcher
 from .log_watch import LogWatcher
 from .phase_times import summarize_phase_times

@@ -4,9 +4,8 @@ import json
 import logging
 import random
 import socket
-import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,13 +16,13 @@ from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.messages import Directive
+from ciuic_trainer.agent.prefork.fork_client import SINGLE_THREAD_ENV, TRAINER_MODULES, ForkServer, plan_preload
+from ciuic_trainer.agent.prefork.interpreter import build_python_path, find_trainer_python
+from ciuic_trainer.agent.prefork.script_imports import Preload
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.ipc import fault_injection, flight_recorder, progress
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
-
-from .fork_client import SINGLE_THREAD_ENV, TRAINER_MODULES, ForkServer, plan_preload
-from .script_imports import Preload
 
 logger = logging.getLogger(__name__)
 
@@ -192,7 +191,7 @@ class Launcher:
         return self._scratch_dir / f"attempt-{attempt}"
 
     def _get_command(self) -> tuple[str, ...]:
-        return self._config.command or (sys.executable, "-u", "-m", "ciuic_trainer.train")
+        return self._config.command or (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer.train")
 
     def start_fork_server(self) -> ForkServer | None:
         """Start a fork server, or return None if ranks must be started by exec."""
@@ -203,14 +202,21 @@ class Launcher:
         modules = list(TRAINER_MODULES)
         if (self._config.training or {}).get("precision") == "fp8":
             modules.append("torchao.float8")  # `warm_imports` omits it
-        return ForkServer(modules, self.build_environ() | SINGLE_THREAD_ENV, time.monotonic())
+        return self._spawn_fork_server(modules, self.build_environ() | SINGLE_THREAD_ENV)
+
+    def _spawn_fork_server(self, modules: Sequence[str], environ: Mapping[str, str]) -> ForkServer | None:
+        try:
+            return ForkServer(self._get_command()[0], modules, environ, time.monotonic())
+        except OSError as error:
+            logger.warning("ranks are started by exec because the fork server cannot be started: %s", error)
+            return None
 
     def _start_script_fork_server(self) -> ForkServer | None:
         environ = self.build_environ()
         preload = plan_preload(self._config.command, environ)
         if preload.names:
             logger.info("preloading only %s: %s", ", ".join(preload.names), preload.stop_reason)
-            return ForkServer(preload.names, environ, time.monotonic())
+            return self._spawn_fork_server(preload.names, environ)
         if preload != self._logged_preload:
             logger.info("ranks are started by exec because nothing can be preloaded: %s", preload.stop_reason)
             self._logged_preload = preload
@@ -236,6 +242,7 @@ class Launcher:
             and not name.startswith(REDACT_ENV_PREFIX)
             and not (self._config.store is not None and name in CREDENTIALS)
         }
+        base["PYTHONPATH"] = build_python_path(base)
         vendor = parse_vendor(self._config.accelerator)
         if self._config.interface is not None:
             for name, prefix in vendor.interface_env:

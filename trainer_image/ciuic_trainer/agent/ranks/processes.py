@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ciuic_api.names import JSON_RECORD_PREFIX
+from ciuic_trainer.agent.prefork.fork_client import CannotForkError, ForkServer
 from ciuic_trainer.agent.util.log import write_line
 from ciuic_trainer.ipc import rank_env
 from ciuic_trainer.system.redaction import redact
 
-from .fork_client import CannotForkError, ForkServer
 from .output import RankOutput, render_line
 
 logger = logging.getLogger(__name__)

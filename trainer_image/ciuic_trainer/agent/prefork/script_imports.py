@@ -1,5 +1,7 @@
 """Rules for preloading a custom script's imports without changing its behavior. See decision 0010."""
 
+from __future__ import annotations
+
 import ast
 import importlib
 import os

@@ -5,10 +5,13 @@ three descriptors: the rank's output, a pipe on which the agent permits the rank
 If a forked rank could differ from a new process, the server refuses and the agent uses exec.
 """
 
+from __future__ import annotations
+
 import atexit
 import builtins
 import gc
 import io
+import json
 import os
 import pkgutil
 import runpy
@@ -19,9 +22,7 @@ from collections.abc import Sequence
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import TracebackType
-from typing import NoReturn
-
-import msgspec
+from typing import NamedTuple, NoReturn
 
 from ciuic_trainer.ipc import fault_injection, flight_recorder, rank_env
 from ciuic_trainer.system import ptrace
@@ -32,14 +33,14 @@ MAX_MESSAGE_BYTES = 1 << 20
 SERVER_FRAME_FILES = (__file__, runpy.__file__, "<frozen runpy>", "<frozen importlib._bootstrap>")
 
 
-class ForkRequest(msgspec.Struct, frozen=True, kw_only=True):
+class ForkRequest(NamedTuple):
     name: str
     """The process name shown by `ps` and `top`, at most 15 bytes."""
-    module: str = ""
+    module: str
     """The module to run as with `python -m`, or an empty string for a script."""
-    script: str = ""
-    arguments: tuple[str, ...] = ()
-    command: tuple[str, ...]
+    script: str
+    arguments: Sequence[str]
+    command: Sequence[str]
     """The full command line, for `sys.orig_argv`."""
     environ_changes: dict[str, str | None]
     """The variables that differ from those the server was started with. None removes a variable."""
@@ -47,7 +48,7 @@ class ForkRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The number of intra-op threads to set in torch; None keeps the number that torch chose."""
 
 
-class ForkReply(msgspec.Struct, frozen=True, kw_only=True):
+class ForkReply(NamedTuple):
     """The fork server's reply to a request. An empty reply is also sent once to signal that the imports have finished."""
 
     pid: int = 0
@@ -65,12 +66,12 @@ def main(arguments: Sequence[str]) -> NoReturn:
     _stop_thread_pools()
     gc.freeze()  # the collector never touches frozen objects, so their pages stay shared with the ranks
     gc.enable()
-    channel.send(msgspec.json.encode(ForkReply()))
+    channel.send(json.dumps(ForkReply()).encode())
     while True:
         message, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, 3)
         if not message:
             os._exit(0)  # the agent has exited; skip the slow and noisy interpreter shutdown
-        request = msgspec.json.decode(message, type=ForkRequest)
+        request = ForkRequest(*json.loads(message))
         error = import_error or _check_fork_safety()
         if request.script and not error:
             error = inputs.find_conflict(_find_import_directory(request), request.environ_changes)
@@ -83,7 +84,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
             reply = ForkReply(pid=pid)
         for descriptor in descriptors:
             os.close(descriptor)
-        channel.send(msgspec.json.encode(reply))
+        channel.send(json.dumps(reply).encode())
 
 
 def _preload(names: Sequence[str]) -> str:
@@ -176,8 +177,9 @@ def _run_rank(request: ForkRequest, output_fd: int, permit_fd: int, listener_fd:
     if torch is not None and request.threads is not None:
         torch.set_num_threads(request.threads)
     sys.argv = [request.script or request.module, *request.arguments]
-    sys.orig_argv = list(request.command)
-    if not sys.flags.safe_path:
+    if hasattr(sys, "orig_argv"):
+        sys.orig_argv = list(request.command)
+    if not getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, _find_import_directory(request))
     try:
         if request.module:
@@ -201,7 +203,7 @@ def _run_script(script: str) -> None:
     main.__dict__.update(__file__=script, __builtins__=builtins, __cached__=None, __annotations__={})
     sys.modules["__main__"] = main
     with io.open_code(script) as source:
-        code = compile(source.read(), script, "exec")
+        code = compile(source.read(), script, "exec", dont_inherit=True)
     exec(code, main.__dict__)
 
 

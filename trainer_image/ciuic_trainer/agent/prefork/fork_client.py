@@ -8,11 +8,9 @@ import asyncio
 import enum
 import logging
 import os
-import shutil
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from .fork_server import MAX_MESSAGE_BYTES, ForkReply, ForkRequest
+from .interpreter import is_python
 from .script_imports import Preload, find_preload
 
 logger = logging.getLogger(__name__)
@@ -34,8 +33,9 @@ SINGLE_THREAD_ENV = dict.fromkeys(
 """Keeps the built-in trainer's imports from starting threads. A custom script's imports see the real values."""
 TRAINER_MODULES = ("ciuic_trainer.train.warm_imports",)
 SERVER_CODE = (
-    "import sys; sys.flags.safe_path or sys.path.pop(0);"
-    " from ciuic_trainer.agent.ranks.fork_server import main; main(sys.argv[1:])"
+    "import sys; sys.version_info >= (3, 9) or sys.exit('the fork server needs Python 3.9 or later');"
+    " getattr(sys.flags, 'safe_path', False) or sys.path.pop(0);"
+    " from ciuic_trainer.agent.prefork.fork_server import main; main(sys.argv[1:])"
 )
 """Unlike `python -m`, this keeps the working directory off `sys.path`, as it is for a script."""
 
@@ -60,14 +60,8 @@ class Program:
 
 
 def parse_command(command: Sequence[str], path: str) -> Program | None:
-    """Parse a command that runs a module or script with the agent's own interpreter. Returns None for any other command."""
-    executable = shutil.which(command[0], path=path)
-    interpreter = Path(sys.executable)
-    if (
-        executable is None
-        or Path(executable).parent.absolute() != interpreter.parent.absolute()
-        or not interpreter.samefile(executable)
-    ):
+    """Parse a command that runs a module or script with Python. Returns None for any other command."""
+    if not is_python(command[0], path):
         return None
     rest = list(command[1:])
     while rest and rest[0] == "-u":
@@ -83,7 +77,7 @@ def plan_preload(command: Sequence[str], environ: Mapping[str, str]) -> Preload:
     """Return what a fork server may import for a custom command. Without any names, ranks are started by exec."""
     target = parse_command(command, environ.get("PATH", os.defpath))
     if target is None or not target.script:
-        return Preload((), "the command does not run a script file with the image's Python")
+        return Preload((), "the command does not run a script file with a Python binary")
     return find_preload(Path(target.script), environ)
 
 
@@ -95,10 +89,11 @@ def _parse_thread_count(environ: Mapping[str, str]) -> int:
 class ForkServer:
     """A handle to one fork server process, which starts importing immediately and cannot be restarted."""
 
-    def __init__(self, modules: Sequence[str], environ: Mapping[str, str], now: float) -> None:
+    def __init__(self, python: str, modules: Sequence[str], environ: Mapping[str, str], now: float) -> None:
+        """Start the server with `python`, the interpreter of the ranks. Raises OSError if it cannot be executed."""
         agent_socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with server_socket:
-            command = [sys.executable, "-c", SERVER_CODE, str(server_socket.fileno())]
+            command = [python, "-c", SERVER_CODE, str(server_socket.fileno())]
             process = subprocess.Popen(
                 [*command, *modules],
                 env=environ,
@@ -158,7 +153,7 @@ class ForkServer:
         """
         target = parse_command(command, environ.get("PATH", os.defpath))
         if target is None:
-            raise CannotForkError(f"{command[0]} does not run a module or script with the agent's Python")
+            raise CannotForkError(f"{command[0]} does not run a module or script with Python")
         if self.state is not State.READY or self._channel is None:
             raise CannotForkError(f"the fork server is not ready (state: {self.state})")
         if target.script and find_preload(Path(target.script), environ).names != self._modules:
