@@ -7,6 +7,7 @@
     progress.step(step, loss=loss.item())     # after each optimizer step
 
 Each call takes a few microseconds. If all ranks call `step`, the job's status shows the step and loss, and hangs are detected.
+The first call of `step` or `restored` turns off the automatic step reports of the startup hook.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ciuic_trainer.ipc.progress import Phase, ProgressWriter
+from ciuic_trainer.ipc.progress import Phase, ProgressWriter, Source
 from ciuic_trainer.ipc.rank_env import ATTEMPT, PROGRESS_FILE
 
 from .ipc import flight_recorder
@@ -29,6 +30,7 @@ MAX_STEPS = 10**15
 def restored(completed: int) -> None:
     """Report that the script has restored a checkpoint and resumes after `completed` steps."""
     if writer := _get_writer():
+        writer.set_source(Source.EXPLICIT)
         writer.enter(Phase.COMPILE)  # the first step takes longer than others
         writer.restored(completed)
 
@@ -41,6 +43,7 @@ def step(completed: int, *, loss: float | None = None, tokens_per_second: float 
     if not 0 <= completed < MAX_STEPS:
         raise ValueError(f"progress.step received {completed}; pass the number of completed steps, from 0 to 10**15")
     if writer := _get_writer():
+        writer.set_source(Source.EXPLICIT)
         writer.enter(Phase.STEP)
         writer.step(completed, loss=loss, tokens_per_second=tokens_per_second)
 

@@ -68,6 +68,11 @@ class Prefork(enum.StrEnum):
     NEVER = "Never"
 
 
+class StartupHook(enum.StrEnum):
+    ENABLED = "Enabled"
+    DISABLED = "Disabled"
+
+
 class CleanPodPolicy(enum.StrEnum):
     NONE = "None"
     RUNNING = "Running"
@@ -164,6 +169,10 @@ class JobSpec(Schema):
     """`Auto` forks ranks from a process that has already imported torch and similar packages, which makes restarts faster.
     For a `command`, only imports at the top of a Python script, before any user code, are preloaded. `Never` starts each
     rank as a new process."""
+    startup_hook: StartupHook = StartupHook.ENABLED
+    """`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions without changes to
+    the script, finds the workers below a launcher, and resumes the Hugging Face Trainer. `Disabled` turns all of this off.
+    The built-in trainer never uses the hook."""
     checkpoint: Checkpoint | None = None
     watchdog: Watchdog | None = None
     network: Network = Network()

@@ -68,7 +68,7 @@ IMMUTABLE = (
 """The fields that cannot change after a job is created."""
 
 MUTABLE_WHILE_SUSPENDED = (
-    *("image", "podTemplate", "checkpoint.everySteps"),
+    *("image", "podTemplate", "startupHook", "checkpoint.everySteps"),
     *(
         f"training.{name}"
         for field, info in Training.model_fields.items()

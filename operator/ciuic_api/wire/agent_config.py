@@ -67,6 +67,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     disable_transparent_huge_pages: bool = False
     prefork: bool = True
     """Whether ranks are forked from a process that has already imported PyTorch, instead of being started with exec."""
+    startup_hook: bool = True
+    """Whether the Python processes of a custom command load the startup hook."""
     grace_seconds: int = 30
     chaos: bool = False
     """Whether fault injection is allowed in this pod."""

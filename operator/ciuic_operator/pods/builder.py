@@ -9,7 +9,7 @@ from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.plurals import format_count
 from ciuic_api.schema import quantity_bytes, without_nulls
 from ciuic_api.spec.checkpoint import Checkpoint
-from ciuic_api.spec.job import Prefork
+from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.compatibility import build_compatibility_key
@@ -430,6 +430,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         cache_bytes=quantity_bytes(spec.cache.size) if spec.cache and spec.cache.size else 0,
         interface=spec.network.interface,
         prefork=spec.prefork is Prefork.AUTO and spec.vendor.forkable,
+        startup_hook=spec.startup_hook is StartupHook.ENABLED,
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.NEVER,
         grace_seconds=grace_seconds(job),
         chaos=platform.chaos,

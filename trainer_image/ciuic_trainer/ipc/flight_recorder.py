@@ -1,7 +1,7 @@
 """Collects a rank's recent collectives from the PyTorch flight recorder.
 
 During a stall, the agent opens a named pipe, and a thread in the rank responds by writing a dump file. A rank cannot respond
-while another thread holds the GIL. A script started with exec only responds after its first call to the progress API.
+while another thread holds the GIL.
 """
 
 from __future__ import annotations
@@ -16,18 +16,27 @@ from typing import Any
 
 ENV = "CIUIC_COLLECTIVES_FILE"
 
+_server_pid = 0
+
 
 # --- Rank side ---
 
 
-def start_dump_server(environ: Mapping[str, str]) -> None:
-    """Start the thread that dumps the flight recorder on request, if the environment names a dump file. This is idempotent."""
+def start_dump_server(environ: Mapping[str, str], *, take_over: bool = False) -> None:
+    """Start the thread that dumps the flight recorder on request, if the environment names a dump file.
+
+    This is idempotent. With `take_over`, this process replaces any other that has served the rank's dumps so far.
+    """
+    global _server_pid
     if ENV not in environ:
         return
+    if take_over and _server_pid != os.getpid():
+        _pipe_path(Path(environ[ENV])).unlink(missing_ok=True)
     try:
         os.mkfifo(_pipe_path(Path(environ[ENV])))
     except FileExistsError:  # This process, or another one of the same rank, is already serving dumps.
         return
+    _server_pid = os.getpid()
     threading.Thread(target=_serve_dumps, args=(Path(environ[ENV]),), name="collectives", daemon=True).start()
 
 

@@ -7,6 +7,7 @@ checksum. Readers use the newest valid slot, so they never see a partially writt
 
 from __future__ import annotations
 
+import enum
 import math
 import mmap
 import os
@@ -23,14 +24,46 @@ from ciuic_api.wire.phases import Phase as Phase
 from . import phase_durations
 
 _SLOT_OFFSETS_BYTES = (0, 256)
-_BODY = struct.Struct("<QQQQQIddddQQd")
+_BODY = struct.Struct("<QQQQQIddddQQdBQ")
 """A binary progress record holds a sequence number followed by the `Progress` fields, in the order that the writer packs them."""
 _CRC = struct.Struct("<I")
+_ACTIVITY = struct.Struct("<QQ")
+_ACTIVITY_OFFSET_BYTES = 496
 
 
 _PHASES = tuple(Phase)
 _DURATIONS_OFFSET_BYTES = 512
 FILE_BYTES = _DURATIONS_OFFSET_BYTES + phase_durations.size_bytes(len(_PHASES))
+
+
+class Source(enum.IntEnum):
+    """The origin of a rank's step numbers."""
+
+    EXPLICIT = 0
+    """The built-in trainer or the progress API reports them."""
+    FRAMEWORK = 1
+    """The startup hook reads them from a training framework."""
+    COUNTED = 2
+    """The startup hook counts optimizer steps, so the numbers are relative to the start of the process."""
+
+
+@dataclass(frozen=True)
+class Activity:
+    """Counters that change while a rank does work other than steps. Only a change is meaningful, not its size."""
+
+    collectives: int = 0
+    forward_passes: int = 0
+
+
+class ActivityWriter:
+    """Writes a rank's activity counters. They are outside of the progress record, so another thread can write them."""
+
+    def __init__(self, path: Path) -> None:
+        self._map = _map(path, writable=True)
+
+    def write(self, activity: Activity) -> None:
+        packed = _ACTIVITY.pack(activity.collectives, activity.forward_passes)
+        self._map[_ACTIVITY_OFFSET_BYTES : _ACTIVITY_OFFSET_BYTES + _ACTIVITY.size] = packed
 
 
 @dataclass(frozen=True)
@@ -53,6 +86,9 @@ class Progress:
     """The number of completed steps whose optimizer update was skipped by a numerical guard."""
     compute_seconds: float = 0.0
     """This rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
+    source: Source = Source.EXPLICIT
+    first_step: int = 0
+    """The number of steps that were already completed when this process began to train."""
 
 
 class ProgressWriter:
@@ -64,6 +100,7 @@ class ProgressWriter:
         self._current = Progress(attempt=attempt, phase=phase, pid=os.getpid())
         self._interval_start_seconds = time.monotonic()
         self._longest_interval_seconds = 0.0
+        self.has_explicit_steps = False
         self._write(self._current)
 
     @property
@@ -86,7 +123,13 @@ class ProgressWriter:
             self._interval_start_seconds -= paused_seconds - since_seconds
 
     def restored(self, step: int) -> None:
-        self._write(replace(self._current, step=step, micro_step=0))
+        self._write(replace(self._current, step=step, first_step=step, micro_step=0))
+
+    def set_source(self, source: Source) -> None:
+        """Set the origin of the following step numbers. It is published with the next update."""
+        self.has_explicit_steps = source is Source.EXPLICIT
+        if source is not self._current.source:
+            self._current = replace(self._current, source=source)
 
     def micro_step(self, completed: int) -> None:
         self._write(replace(self._current, micro_step=completed))
@@ -150,6 +193,8 @@ class ProgressWriter:
             progress.metrics_step,
             progress.skipped_steps,
             progress.compute_seconds,
+            progress.source,
+            progress.first_step,
         )
         offset = _SLOT_OFFSETS_BYTES[self._sequence % 2]
         self._map[offset : offset + _BODY.size + _CRC.size] = body + _CRC.pack(zlib.crc32(body))
@@ -170,6 +215,9 @@ class ProgressReader:
             if not any(self._map[: _SLOT_OFFSETS_BYTES[1] + _BODY.size]):
                 return None
         return None
+
+    def read_activity(self) -> Activity:
+        return Activity(*_ACTIVITY.unpack_from(self._map, _ACTIVITY_OFFSET_BYTES))
 
     def read_phase_durations(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
         """Return, for each phase, the total sample count and the most recent durations in seconds, unordered."""
@@ -201,7 +249,7 @@ def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
         if not any(body) or _CRC.unpack(raw[_BODY.size :])[0] != zlib.crc32(body):
             continue
         sequence, attempt, step, micro_step, pid, phase, updated_at, *numbers = _BODY.unpack(body)
-        loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds = numbers
+        loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds, source, first_step = numbers
         progress = Progress(
             attempt=attempt,
             phase=_PHASES[phase],
@@ -215,6 +263,8 @@ def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
             tokens_per_second=_unpack_optional(rate),
             skipped_steps=skipped_steps,
             compute_seconds=compute_seconds,
+            source=Source(source),
+            first_step=first_step,
         )
         records.append((sequence, progress))
     return records

@@ -24,6 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, NoReturn
 
+from ciuic_trainer.hook import startup
 from ciuic_trainer.ipc import fault_injection, flight_recorder, rank_env
 from ciuic_trainer.system import ptrace
 
@@ -181,6 +182,7 @@ def _run_rank(request: ForkRequest, output_fd: int, permit_fd: int, listener_fd:
         sys.orig_argv = list(request.command)
     if not getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, _find_import_directory(request))
+    startup.install()
     try:
         if request.module:
             runpy.run_module(request.module, run_name="__main__", alter_sys=True)
@@ -190,6 +192,7 @@ def _run_rank(request: ForkRequest, output_fd: int, permit_fd: int, listener_fd:
         raise
     except BaseException as error:  # noqa: BLE001 - print it as the interpreter would
         trace = _strip_server_frames(error.__traceback__)
+        sys.last_value = error
         sys.excepthook(type(error), error.with_traceback(trace), trace)
         sys.exit(1)
     sys.exit(0)

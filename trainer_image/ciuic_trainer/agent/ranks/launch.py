@@ -2,6 +2,7 @@
 
 import json
 import logging
+import os
 import random
 import socket
 import time
@@ -20,7 +21,7 @@ from ciuic_trainer.agent.prefork.fork_client import SINGLE_THREAD_ENV, TRAINER_M
 from ciuic_trainer.agent.prefork.interpreter import build_python_path, find_trainer_python
 from ciuic_trainer.agent.prefork.script_imports import Preload
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-from ciuic_trainer.ipc import fault_injection, flight_recorder, progress
+from ciuic_trainer.ipc import fault_injection, flight_recorder, progress, workers
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 
@@ -67,6 +68,10 @@ class Launcher:
     @property
     def world_size(self) -> int:
         return self._config.nodes * self._config.ranks_per_node
+
+    @property
+    def _uses_startup_hook(self) -> bool:
+        return self._config.startup_hook and bool(self._config.command)
 
     def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
@@ -136,6 +141,8 @@ class Launcher:
         address, _, port = directive.rendezvous.rpartition(":")
         self.get_data_dir(directive.attempt).mkdir(exist_ok=True)
         base = self.build_environ()
+        if self._uses_startup_hook:
+            base[workers.ATTEMPT_DIR] = str(directory)
         specs = []
         for local_rank in range(self._config.ranks_per_node):
             number = directive.slot * self._config.ranks_per_node + local_rank
@@ -178,6 +185,8 @@ class Launcher:
             if self._config.chaos:
                 environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, number))
             specs.append(RankSpec(number, self._get_command(), environ, progress_file))
+        if self._uses_startup_hook:
+            workers.write_rank_environs(directory, [spec.environ for spec in specs])
         return specs
 
     def get_collectives_file(self, attempt: int, rank: int) -> Path:
@@ -256,4 +265,6 @@ class Launcher:
         if not self._config.command and "PYTORCH_ALLOC_CONF" not in base:
             # Otherwise the allocator flushes its cache in every step when memory is nearly full, which delays all ranks.
             base.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+        if self._uses_startup_hook:
+            base["PYTHONPATH"] = os.pathsep.join(filter(None, (str(workers.SITE_DIR), base.get("PYTHONPATH"))))
         return base

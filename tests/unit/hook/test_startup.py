@@ -1,0 +1,145 @@
+"""Tests how the startup hook loads and which processes it registers. No test here imports torch."""
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+
+from ciuic_trainer.agent.ranks.launch import Launcher
+from ciuic_trainer.hook.startup import find_launcher
+from ciuic_trainer.ipc import workers
+from ciuic_trainer.ipc.progress import Phase, Source
+from tests.support.builders import agent_config
+from tests.support.processes.hooked import HookedAttempt
+
+PRELUDE = """
+import os, subprocess, sys, threading
+from ciuic_trainer import progress
+from ciuic_trainer.hook import registration
+from ciuic_trainer.hook.heartbeats import heartbeats
+def step(): heartbeats.count_optimizer_step(None)
+"""
+
+
+@pytest.fixture
+def attempt(tmp_path: Path) -> HookedAttempt:
+    return HookedAttempt(tmp_path)
+
+
+def test_worker_registers_silently_and_imports_no_third_party_package(attempt: HookedAttempt) -> None:
+    code = "import sys; assert not {'torch', 'numpy', 'msgspec', 'pydantic', 'psutil'} & set(sys.modules)"
+    assert attempt.run(code, LOCAL_RANK="1", RANK="5", WORLD_SIZE="8") == ""
+    worker = attempt.read_workers()[1]
+    assert (worker.rank, worker.world_size, worker.exception) == (5, 8, "")
+    assert attempt.readers[1].read() is None
+
+
+def test_existing_sitecustomize_still_runs(attempt: HookedAttempt) -> None:
+    attempt.add_module("sitecustomize.py", "print('first'); value = 7")
+    assert attempt.run("import sitecustomize; print(sitecustomize.value)", LOCAL_RANK="0") == "first\n7\n"
+    assert attempt.read_workers()
+
+
+def test_script_runs_when_the_hook_fails(attempt: HookedAttempt) -> None:
+    output = attempt.run("print('trained')", LOCAL_RANK="0", CIUIC_ATTEMPT_DIR="/nonexistent")
+    assert "startupHook: Disabled" in output and output.endswith("trained\n")
+
+
+def test_unknown_library_version_imports_normally(attempt: HookedAttempt) -> None:
+    attempt.add_module("torch.py", "")
+    assert attempt.run("import torch; print(type(torch.__loader__).__name__)").endswith("SourceFileLoader\n")
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_setting_controls_the_hook(tmp_path: Path, enabled: bool) -> None:
+    launcher = Launcher(
+        agent_config(command=("true",), startup_hook=enabled), {"PYTHONPATH": "/app"}, tmp_path, tmp_path
+    )
+    paths = launcher.build_environ()["PYTHONPATH"].split(":")
+    assert "/app" in paths and (str(workers.SITE_DIR) in paths) == enabled
+
+
+def test_exception_is_recorded_despite_a_custom_excepthook(attempt: HookedAttempt) -> None:
+    attempt.run("import sys; sys.excepthook = print; raise ValueError('bad batch')", exit_code=1, LOCAL_RANK="0")
+    worker = attempt.read_workers()[0]
+    assert worker.exception == "ValueError: bad batch" and "train.py" in worker.traceback
+
+
+@pytest.mark.parametrize(
+    "blocker",
+    [
+        "threading.Thread(target=threading.Event().wait, name='prefetch').start()",
+        "from concurrent import futures; futures.ThreadPoolExecutor(1, 'prefetch').submit(threading.Event().wait)",
+    ],
+)
+def test_process_exits_after_its_main_thread_crashes(attempt: HookedAttempt, blocker: str) -> None:
+    code = f"{PRELUDE}registration.EXIT_TIMEOUT_SECONDS = 0\n{blocker}\nraise RuntimeError('bad batch')"
+    output = attempt.run(code, exit_code=1, LOCAL_RANK="0")
+    assert "still waiting for prefetch" in output and output.endswith("RuntimeError: bad batch\n")
+
+
+def test_thread_may_outlive_a_main_thread_that_returned(attempt: HookedAttempt) -> None:
+    code = f"{PRELUDE}registration.EXIT_TIMEOUT_SECONDS = 0\nthreading.Timer(1.2, print, ['done']).start()"
+    assert attempt.run(code, LOCAL_RANK="0") == "done\n"
+
+
+def test_children_of_a_training_worker_are_ignored(attempt: HookedAttempt) -> None:
+    attempt.add_module("torchrun", PRELUDE + "step()")
+    code = "step()\nif not os.fork(): step(); sys.exit()\nos.wait()\nsubprocess.run([sys.executable, 'lib/torchrun'])\n"
+    pid = int(attempt.run(PRELUDE + code + "print(os.getpid())", LOCAL_RANK="0"))
+    record = attempt.readers[0].read()
+    assert record is not None and (record.pid, record.step) == (pid, 1)
+    assert attempt.read_workers()[0].pid == pid and workers.read_launcher(attempt.directory) is None
+
+
+@pytest.mark.parametrize("trains", [True, False])
+def test_child_replaces_its_parent_only_if_it_trains(attempt: HookedAttempt, trains: bool) -> None:
+    attempt.add_module("child.py", f"{PRELUDE}if {trains}: step()\nprint(os.getpid())")
+    child = int(attempt.run(PRELUDE + "subprocess.run([sys.executable, 'lib/child.py'])", LOCAL_RANK="0"))
+    assert (attempt.read_workers()[0].pid == child) == trains
+
+
+def test_next_program_replaces_a_worker_that_exited(attempt: HookedAttempt) -> None:
+    attempt.run(PRELUDE + "step()", LOCAL_RANK="0")
+    assert int(attempt.run("import os; print(os.getpid())", LOCAL_RANK="0")) == attempt.read_workers()[0].pid
+
+
+def test_launcher_and_its_front_end_are_not_workers(attempt: HookedAttempt) -> None:
+    attempt.add_module("torchrun", "")
+    attempt.run(PRELUDE + "subprocess.run([sys.executable, 'lib/torchrun'])", LOCAL_RANK="0")
+    assert attempt.read_workers() == {} and workers.read_launcher(attempt.directory) == "torchrun"
+
+
+def test_process_without_rank_variables_registers_when_it_joins(attempt: HookedAttempt) -> None:
+    attempt.run(PRELUDE + "registration.get().join(3, 4); step()")
+    record = attempt.readers[1].read()
+    assert attempt.read_workers()[1].rank == 3
+    assert record is not None and (record.step, record.source, record.phase) == (1, Source.COUNTED, Phase.SCRIPT)
+
+
+def test_explicit_steps_turn_automatic_steps_off(attempt: HookedAttempt) -> None:
+    attempt.run(PRELUDE + "step(); progress.step(100); step()", LOCAL_RANK="0")
+    record = attempt.readers[0].read()
+    assert record is not None and (record.step, record.source) == (100, Source.EXPLICIT)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "launcher"),
+    [
+        ("/usr/bin/torchrun train.py", "torchrun"),
+        ("-W ignore -um torch.distributed.run", "torchrun"),
+        ("-u -m deepspeed.launcher.launch", "deepspeed"),
+        ("/bin/accelerate launch", "accelerate launch"),
+        ("/bin/accelerate env", None),
+        ("train.py --strategy deepspeed", None),
+    ],
+)
+def test_launcher_is_recognized_by_its_command_line(arguments: str, launcher: str | None) -> None:
+    assert find_launcher(arguments.split()) == launcher
+
+
+@pytest.mark.parametrize("change", [{"pid": -1}, {"rank": 2**70}, {"stage": []}, {"ended_at": "nan"}])
+def test_invalid_registration_is_ignored(tmp_path: Path, change: dict[str, object]) -> None:
+    (tmp_path / "worker-0.json").write_text(json.dumps(asdict(workers.Worker(9, 0, 0, 1)) | change))
+    assert workers.read_workers(tmp_path) == {}

@@ -1,0 +1,115 @@
+"""Helpers that extend the user's libraries without importing them and without raising errors in the user's code."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_callbacks: dict[str, list[Callable[[Any], None]]] = {}
+
+
+def log(message: str) -> None:
+    """Write a line to the standard error descriptor. The script may have replaced or locked `sys.stderr`."""
+    with suppress(OSError):
+        os.write(2, f"DeepSeekJob: {message}\n".encode(errors="replace"))
+
+
+def guarded(function: Callable[..., object]) -> Callable[..., None]:
+    """Make a function return None and never raise an `Exception`. Only its first error is logged."""
+    has_failed = False
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> None:
+        nonlocal has_failed
+        try:
+            function(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - monitoring must not stop the training
+            if not has_failed:
+                has_failed = True
+                log(
+                    f"the startup hook ignored {error!r} in {call.__name__}; set spec.startupHook: Disabled to turn it off"
+                )
+
+    return call
+
+
+def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
+    """Replace a function or method with `around(original, *args, **kwargs)`, if this version of the library has it."""
+    original = getattr(owner, name, None)
+    if original is None:
+        return
+
+    @functools.wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return around(original, *args, **kwargs)
+
+    setattr(owner, name, call)
+
+
+def before_call(owner: Any, name: str, callback: Callable[..., object]) -> None:
+    """Pass the arguments of each call of a function or method to a guarded callback first."""
+    notify = guarded(callback)
+
+    def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        notify(*args, **kwargs)
+        return original(*args, **kwargs)
+
+    wrap(owner, name, around)
+
+
+def after_import(name: str, callback: Callable[[Any], object]) -> None:
+    """Pass a module to a guarded callback when the script has imported it, or now if it is already imported."""
+    if sys.modules.get(name) is not None:
+        guarded(callback)(sys.modules[name])
+        return
+    _callbacks.setdefault(name, []).append(guarded(callback))
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+
+
+class _Finder:
+    """Lets the other finders locate a module that has callbacks, and wraps its loader."""
+
+    def __init__(self) -> None:
+        self._searching: set[str] = set()
+
+    def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        # Other import hooks also delegate to all finders, including this one.
+        if name not in _callbacks or name in self._searching:
+            return None
+        self._searching.add(name)
+        try:
+            specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+            spec = next(filter(None, specs), None)
+        finally:
+            self._searching.discard(name)
+        if spec is not None and hasattr(spec.loader, "exec_module"):
+            loader: Any = _Loader(spec)
+            spec.loader = loader
+        return spec
+
+
+class _Loader:
+    """Runs a module with its real loader, and then runs its callbacks."""
+
+    def __init__(self, spec: ModuleSpec) -> None:
+        self._spec = spec
+        self._loader: Any = spec.loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_loader"), name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__loader__ = self._spec.loader = self._loader
+        self._loader.exec_module(module)
+        for callback in _callbacks.pop(self._spec.name, ()):
+            callback(sys.modules.get(self._spec.name, module))
+
+
+_finder = _Finder()

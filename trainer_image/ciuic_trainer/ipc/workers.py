@@ -1,0 +1,151 @@
+"""Files in an attempt's directory with which a custom command's training processes register with the agent.
+
+A worker is the Python process that does the work of one rank. It can be any descendant of the command, for example below a
+shell and a launcher. Any process in the pod can write these files, so readers ignore invalid content.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+ATTEMPT_DIR = "CIUIC_ATTEMPT_DIR"
+"""This variable names the attempt's directory. The startup hook does nothing without it."""
+SITE_DIR = Path(__file__).parent.parent / "hook" / "site"
+"""With this directory on PYTHONPATH, Python runs the startup hook."""
+MAX_FILE_BYTES = 1 << 20
+_LAUNCHER_FILE, _ENVIRONS_FILE = "launcher.json", "rank-environs.json"
+
+
+class Stage(enum.IntEnum):
+    """The evidence that a process is a worker. A process at a later stage replaces one at an earlier stage."""
+
+    STARTED = 1
+    """The process was started with LOCAL_RANK set."""
+    JOINED = 2
+    """The process has initialized the default process group."""
+    TRAINING = 3
+
+
+@dataclass(frozen=True)
+class Worker:
+    """The registration of one worker. Its texts are not redacted."""
+
+    pid: int
+    local_rank: int
+    rank: int
+    world_size: int
+    """The size of the process group, or WORLD_SIZE before there is a group, or 0 if neither is known."""
+    stage: Stage = Stage.STARTED
+    ended_at: float | None = None
+    """The monotonic time at which the main thread ended, or None if it is running or was killed."""
+    exception: str = ""
+    """The type and message of the main thread's uncaught exception."""
+    traceback: str = ""
+    blocking_threads: tuple[str, ...] = ()
+    """The names of the non-daemon threads that were alive when the main thread ended."""
+
+
+def write_worker(directory: Path, worker: Worker) -> None:
+    _write_json(_get_worker_file(directory, worker), asdict(worker))
+
+
+def remove_worker(directory: Path, worker: Worker) -> None:
+    _get_worker_file(directory, worker).unlink(missing_ok=True)
+
+
+def read_workers(directory: Path) -> dict[int, Worker]:
+    """Return the latest worker of each local rank, including workers that have exited."""
+    parsed = (_parse_worker(_read_json(path)) for path in sorted(directory.glob("worker-*.json")))
+    return {worker.local_rank: worker for worker in parsed if worker is not None}
+
+
+def write_launcher(directory: Path, name: str) -> None:
+    _write_json(directory / _LAUNCHER_FILE, name)
+
+
+def read_launcher(directory: Path) -> str | None:
+    """Return the name of the launcher that the command has started, or None if it has started none."""
+    name = _read_json(directory / _LAUNCHER_FILE)
+    return _clean_text(name)[:64] if isinstance(name, str) else None
+
+
+def write_rank_environs(directory: Path, environs: Sequence[Mapping[str, str]]) -> None:
+    """Publish the CIUIC_ variables of each local rank, because a launcher gives all workers the same ones."""
+    selected = [{name: value for name, value in environ.items() if name.startswith("CIUIC_")} for environ in environs]
+    _write_json(directory / _ENVIRONS_FILE, selected)
+
+
+def read_rank_environs(directory: Path) -> list[dict[str, str]]:
+    return _read_json(directory / _ENVIRONS_FILE) or []
+
+
+def is_running(pid: int) -> bool:
+    """Return whether a process exists and is not a zombie."""
+    fields = _read_stat(pid)
+    return bool(fields) and fields[0] not in (b"Z", b"X")
+
+
+def list_ancestors(pid: int) -> list[int]:
+    """Return the PIDs of a process's ancestors, starting with its parent."""
+    ancestors = []
+    while fields := _read_stat(pid):
+        pid = int(fields[1])
+        ancestors.append(pid)
+    return ancestors
+
+
+def _read_stat(pid: int) -> list[bytes]:
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return []
+
+
+def _get_worker_file(directory: Path, worker: Worker) -> Path:
+    return directory / f"worker-{worker.local_rank:05d}.json"
+
+
+def _parse_worker(fields: Any) -> Worker | None:
+    try:
+        worker = Worker(
+            pid=int(fields["pid"]),
+            local_rank=int(fields["local_rank"]),
+            rank=int(fields["rank"]),
+            world_size=int(fields["world_size"]),
+            stage=Stage(fields["stage"]),
+            ended_at=None if fields["ended_at"] is None else float(fields["ended_at"]),
+            exception=_clean_text(fields["exception"]),
+            traceback=_clean_text(fields["traceback"]),
+            blocking_threads=tuple(map(_clean_text, fields["blocking_threads"])),
+        )
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return None
+    numbers = (worker.pid, worker.local_rank, worker.rank, worker.world_size, worker.ended_at or 0)
+    return worker if worker.pid > 0 and all(0 <= number < 2**31 for number in numbers) else None
+
+
+def _clean_text(value: object) -> str:
+    """Replace lone surrogates, which cannot be encoded in a report."""
+    return str(value).encode(errors="replace").decode()
+
+
+def _read_json(path: Path) -> Any:
+    try:
+        if not path.is_file():  # Opening a named pipe would block.
+            return None
+        with path.open("rb") as file:
+            return json.loads(file.read(MAX_FILE_BYTES))
+    except (OSError, ValueError, RecursionError):
+        return None
+
+
+def _write_json(path: Path, value: object) -> None:
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.write_bytes(json.dumps(value).encode())
+    temporary.rename(path)
