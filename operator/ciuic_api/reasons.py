@@ -116,6 +116,14 @@ class Reason(enum.StrEnum):
         "A failure occurred before the first checkpoint, so training restarts at step 0.",
     )
     SCRIPT_STARTED = "ScriptStarted", "The custom script has started. It is responsible for restoring its own state."
+    LAUNCHER_DETECTED = (
+        "LauncherDetected",
+        "The command started a launcher, so it is started again, once per pod. This does not count as a restart.",
+    )
+    WORLD_SIZE_MISMATCH = (
+        "WorldSizeMismatch",
+        "The command does not start one group of nodes x ranksPerNode workers. The message says what to change.",
+    )
     TRAINING = "Training", "All ranks are training."
     RESTART_REQUESTED = "RestartRequested", "A user requested a restart with `kubectl deepseek restart`."
     RANK_FAILED = "RankFailed", "A training process exited with an error."

@@ -50,6 +50,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.RUN_HAS_CHECKPOINTS: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
     Reason.CHECKPOINT_INCOMPATIBLE: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
     Reason.MEMORY_TIER_TOO_SMALL: Remediation(_RECREATE, "raise or remove spec.checkpoint.memory.sizeLimit"),
+    Reason.WORLD_SIZE_MISMATCH: Remediation(_RECREATE, "correct the launcher's options or spec.launchMode"),
     Reason.RANK_FAILED: Remediation(_DIAGNOSTICS),
     Reason.RANK_KILLED: Remediation(_DIAGNOSTICS),
     Reason.RANK_STOPPED: Remediation(_FAILED_LOG),

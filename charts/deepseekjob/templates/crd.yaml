@@ -80,13 +80,9 @@ spec:
             - message: 'exactly one of training and command must be given: training for the built-in trainer, command for
                 a custom script'
               rule: has(self.training) != has(self.command)
-            - message: 'command must not use a launcher such as torchrun: it already runs once per rank, so each rank would
-                train a separate model; run the script directly, for example [python, train.py]'
-              rule: '!has(self.command) || self.nodes * self.ranksPerNode == 1 || self.command.exists(word, word.contains(''--nnodes'')
-                || word.contains(''--num_machines'')) || !([''torchrun'', ''deepspeed'', ''accelerate''].exists(name, self.command[0]
-                == name || self.command[0].endsWith(''/'' + name)) || self.command.exists(word, word in [''torch.distributed.run'',
-                ''torch.distributed.launch'', ''accelerate.commands.launch''] || word.matches(''(^|[\\n;&|(]) *(exec +)?([^
-                \\n#]*/)?(python3? +-m +)?(torchrun|deepspeed|accelerate +launch|torch[.]distributed[.](run|launch)) '')))'
+            - message: 'args and launchMode: PerNode require command; set command (the image''s ENTRYPOINT is not used), or
+                remove them'
+              rule: has(self.command) || !has(self.args) && self.launchMode != 'PerNode'
             - message: checkpoint.memory.sizeLimit is required with command, because the state size of a custom script is
                 unknown; set it to 3 times the checkpoint size per pod, for example 24Gi
               rule: '!has(self.command) || !has(self.checkpoint) || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)'
@@ -1265,13 +1261,29 @@ spec:
                         maxLength: 253
               command:
                 type: array
-                description: A custom training command that runs once per rank. It receives the same environment variables
-                  as under torchrun, such as RANK, WORLD_SIZE and MASTER_ADDR.
+                description: 'A custom training command: a script, or a launcher such as torchrun. `$(NAME)` is replaced with
+                  an environment variable as in a pod, including RANK, WORLD_SIZE and MASTER_ADDR.'
                 minItems: 1
-                maxItems: 64
+                maxItems: 4096
                 items:
                   type: string
-                  maxLength: 4096
+                  maxLength: 65536
+              args:
+                type: array
+                description: Arguments that are appended to `command`.
+                maxItems: 4096
+                items:
+                  type: string
+                  maxLength: 65536
+              launchMode:
+                type: string
+                description: '`PerRank` runs `command` once per rank. `PerNode` runs it once per pod, for launchers that start
+                  their own workers. `Auto` uses PerRank unless it finds a launcher, either in the command or at run time.'
+                default: Auto
+                enum:
+                - Auto
+                - PerRank
+                - PerNode
               prefork:
                 type: string
                 description: '`Auto` forks ranks from a process that has already imported torch and similar packages, which
@@ -1801,7 +1813,7 @@ spec:
                     !(e.name in [''RANK'', ''WORLD_SIZE'', ''LOCAL_RANK'', ''LOCAL_WORLD_SIZE'', ''GROUP_RANK'', ''NODE_RANK'',
                     ''MASTER_ADDR'', ''MASTER_PORT'', ''TORCHELASTIC_RUN_ID'', ''TORCHELASTIC_RESTART_COUNT'', ''CIUIC_AGENT_CONFIG''])))'
                 - message: podTemplate.spec.containers[] sets command or args for trainer, which would replace the agent;
-                    use spec.command instead
+                    use spec.command and spec.args instead
                   rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name != ''trainer''
                     || (!has(c.command) && !has(c.args)))'
                 - message: podTemplate.spec.containers[] has a container that is not trainer and has no image; name it trainer
@@ -1908,6 +1920,14 @@ spec:
               attempt:
                 type: integer
                 description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
+              launchMode:
+                type: string
+                description: Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until
+                  it first starts.
+                enum:
+                - Auto
+                - PerRank
+                - PerNode
               ready:
                 type: string
                 description: Pods with a connected agent out of all rank pods, such as `7/8`.
@@ -2617,6 +2637,13 @@ spec:
           fieldPath: .spec
         - rule: has(self.spec.cache) == has(oldSelf.spec.cache) && (!has(self.spec.cache) || self.spec.cache == oldSelf.spec.cache)
           message: cache cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args)
+          message: args cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: has(self.spec.launchMode) == has(oldSelf.spec.launchMode) && (!has(self.spec.launchMode) || self.spec.launchMode
+            == oldSelf.spec.launchMode)
+          message: launchMode cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
             && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model)

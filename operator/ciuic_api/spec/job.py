@@ -6,6 +6,7 @@ from typing import Annotated, Any
 from pydantic import ConfigDict, Field
 
 from ciuic_api.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
+from ciuic_api.launchers import LaunchMode, find_launcher
 from ciuic_api.schema import Schema, bounded, cel, rules
 from ciuic_api.spec.pod.settings import Cache, Memory, Network
 from ciuic_api.spec.pod.template import POD_TEMPLATE_SCHEMA
@@ -14,6 +15,9 @@ from ciuic_api.training.spec import Training
 from .alerts import AlertRoute
 from .checkpoint import Checkpoint
 from .watchdog import Watchdog
+
+MAX_ARGUMENTS = 4096
+Argument = Annotated[str, Field(max_length=65536)]
 
 
 class Accelerator(enum.StrEnum):
@@ -109,15 +113,8 @@ class JobSpec(Schema):
                 " command for a custom script",
             ),
             cel(
-                "!has(self.command) || self.nodes * self.ranksPerNode == 1 ||"
-                " self.command.exists(word, word.contains('--nnodes') || word.contains('--num_machines')) ||"
-                " !(['torchrun', 'deepspeed', 'accelerate'].exists(name,"
-                " self.command[0] == name || self.command[0].endsWith('/' + name)) || self.command.exists(word, word in"
-                " ['torch.distributed.run', 'torch.distributed.launch', 'accelerate.commands.launch'] ||"
-                " word.matches('(^|[\\\\n;&|(]) *(exec +)?([^ \\\\n#]*/)?(python3? +-m +)?"
-                "(torchrun|deepspeed|accelerate +launch|torch[.]distributed[.](run|launch)) ')))",
-                "command must not use a launcher such as torchrun: it already runs once per rank, so each rank would train a"
-                " separate model; run the script directly, for example [python, train.py]",
+                "has(self.command) || !has(self.args) && self.launchMode != 'PerNode'",
+                "args and launchMode: PerNode require command; set command (the image's ENTRYPOINT is not used), or remove them",
             ),
             cel(
                 "!has(self.command) || !has(self.checkpoint)"
@@ -160,11 +157,14 @@ class JobSpec(Schema):
     image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The image of the rank pods. It contains the agent and the built-in trainer. Defaults to the chart value `trainerImage`."""
     training: Training | None = None
-    command: Annotated[
-        tuple[Annotated[str, Field(max_length=4096)], ...] | None, Field(min_length=1, max_length=64)
-    ] = None
-    """A custom training command that runs once per rank. It receives the same environment variables as under torchrun,
-    such as RANK, WORLD_SIZE and MASTER_ADDR."""
+    command: Annotated[tuple[Argument, ...] | None, Field(min_length=1, max_length=MAX_ARGUMENTS)] = None
+    """A custom training command: a script, or a launcher such as torchrun. `$(NAME)` is replaced with an environment
+    variable as in a pod, including RANK, WORLD_SIZE and MASTER_ADDR."""
+    args: Annotated[tuple[Argument, ...] | None, Field(max_length=MAX_ARGUMENTS)] = None
+    """Arguments that are appended to `command`."""
+    launch_mode: LaunchMode = LaunchMode.AUTO
+    """`PerRank` runs `command` once per rank. `PerNode` runs it once per pod, for launchers that start their own workers.
+    `Auto` uses PerRank unless it finds a launcher, either in the command or at run time."""
     prefork: Prefork = Prefork.AUTO
     """`Auto` forks ranks from a process that has already imported torch and similar packages, which makes restarts faster.
     For a `command`, only imports at the top of a Python script, before any user code, are preloaded. `Never` starts each
@@ -186,6 +186,18 @@ class JobSpec(Schema):
     @property
     def world_size(self) -> int:
         return self.nodes * self.ranks_per_node
+
+    @property
+    def full_command(self) -> tuple[str, ...]:
+        """The custom command followed by its arguments. It is empty for the built-in trainer."""
+        return (*(self.command or ()), *(self.args or ()))
+
+    @property
+    def initial_launch_mode(self) -> LaunchMode:
+        """The launch mode of the first attempt, with `Auto` resolved from the command line."""
+        if self.launch_mode is not LaunchMode.AUTO:
+            return self.launch_mode
+        return LaunchMode.PER_NODE if find_launcher(self.full_command) else LaunchMode.PER_RANK
 
     @property
     def vendor(self) -> Vendor:

@@ -62,6 +62,7 @@ COMPATIBILITY_FIELDS = tuple(f"training.{name}" for name in IMMUTABLE_FIELDS)
 
 IMMUTABLE = (
     *("nodes", "ranksPerNode", "accelerator", "customAccelerator", "command", "prefork", "network", "memory", "cache"),
+    *("args", "launchMode"),
     *(DATA_PATH_FIELD, *(f"training.{name}" for name in IMMUTABLE_FIELDS)),
     *(f"checkpoint.{name}" for name in ("path", "run", "resume", "secretName", "s3", "memory")),
 )

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 from pydantic import Field, GetJsonSchemaHandler, model_validator
 from pydantic.alias_generators import to_camel
 
+from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_api.wire.messages import FailureKind, Tier
@@ -411,6 +412,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """A human-readable explanation of the state."""
     attempt: int = 0
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
+    launch_mode: LaunchMode | None = None
+    """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first starts."""
     ready: str = ""
     """Pods with a connected agent out of all rank pods, such as `7/8`."""
     spares: str | None = None

@@ -75,7 +75,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def encode(config: AgentConfig) -> str:
-    return msgspec.json.encode(config).decode()
+    """Encode the configuration so that the kubelet finds no `$(NAME)` or `$$` to expand, which could corrupt the JSON."""
+    return msgspec.json.encode(config).decode().replace("$(", r"$\u0028").replace("$$", r"\u0024\u0024")
 
 
 def decode(text: str) -> AgentConfig:

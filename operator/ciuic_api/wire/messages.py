@@ -329,6 +329,15 @@ class PeerHealth(Message, frozen=True, kw_only=True, omit_defaults=True):
     """How long the peer has not answered heartbeats, or 0 if it answered the last one."""
 
 
+class Launch(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """Describes how a custom command has started its own workers in this pod."""
+
+    launcher: str = ""
+    """The name of the launcher, such as torchrun. It is empty if none was recognized."""
+    world_size: Int64 = 0
+    """The world size of the workers, or 0 if it is not known yet."""
+
+
 class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The complete observed state of a pod, which its agent sends to the operator. It also serves as a heartbeat."""
 
@@ -340,6 +349,7 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     state: AgentState
     ranks: tuple[RankState, ...] = ()
     failure: AgentFailure | None = None
+    launch: Launch | None = None
     local_checkpoints: tuple[CheckpointId, ...] = ()
     """The snapshots in this pod's memory tier that are complete and verified for all of its ranks."""
     replica_checkpoints: tuple[CheckpointId, ...] = ()
@@ -410,6 +420,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The pod's index in the job, or names.SPARE for a spare pod. An assigned slot is never revoked."""
     parent: int | None = None
     rendezvous: str = ""
+    per_node: bool = False
+    """Whether the command runs once in the pod and starts the ranks itself."""
     restore: Restore | None = None
     """The checkpoint to restore. If it is None and `run` is true, the ranks start at step 0."""
     peers: tuple[Peer, ...] = ()

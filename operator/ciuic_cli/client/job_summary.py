@@ -85,6 +85,7 @@ class JobSummary:
     restored: str
     """The ID of the restored checkpoint, such as `20.a1`, or empty if the attempt started at step 0."""
     watchdog: bool
+    launch_mode: str | None
     custom_script: bool
     """True if the job runs a custom script, which may not report its steps."""
     step: int
@@ -135,6 +136,7 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
         ranks_started=internal.get("ranksStarted", False),
         restored=f"{restored['step']}.a{restored['attempt']}" if restored else "",
         watchdog=has_watchdog(job),
+        launch_mode=status.get("launchMode"),
         custom_script="command" in spec,
         step=progress.get("step", 0),
         total_steps=progress.get("totalSteps") or planned_steps,

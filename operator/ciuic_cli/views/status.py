@@ -120,6 +120,8 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         elif job.ranks_started and not job.custom_script:
             start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
+    if job.launch_mode:
+        table.add_row("launch mode", job.launch_mode)
     if not job.watchdog and not job.is_finished:
         table.add_row("watchdog", Text("off: the first failure fails the job", "yellow"))
     if job.restarts:

@@ -17,7 +17,7 @@ from ciuic_operator.planner.reporting.conditions import update_warnings
 from .checkpoints import flush
 from .lifecycle import completion, running, startup, suspend, validation
 from .placement import pods, spares
-from .recovery import drain, failure_policy, hang, late_eviction_cause, log_rules, lost_pod, rollback
+from .recovery import drain, failure_policy, hang, late_eviction_cause, launch_mode, log_rules, lost_pod, rollback
 from .reporting import progress, recovery_times
 
 Rule = Callable[[World], Plan | None]
@@ -71,6 +71,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # These come first because the rules below can wait indefinitely.
         completion.enforce_deadlines,
         pods.delete_duplicate_pods,
+        # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
+        launch_mode.check_launch,
         # Once the final checkpoint is committed, a fault must not cause a restart.
         completion.complete_job,
         # Specific causes come before the generic rank failures that they lead to.

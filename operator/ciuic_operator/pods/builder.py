@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ciuic_api import API_VERSION, KIND, names
+from ciuic_api.launchers import LaunchMode
 from ciuic_api.plurals import format_count
 from ciuic_api.schema import quantity_bytes, without_nulls
 from ciuic_api.spec.checkpoint import Checkpoint
@@ -420,7 +421,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         server_url=platform.server_url,
         server_ca_pem=platform.server_ca_pem,
         compatibility_key=build_compatibility_key(spec.training) if spec.training else "",
-        command=tuple(spec.command or ()),
+        command=spec.full_command,
         training=spec.training.to_json() if spec.training else None,
         store=store_config(job.namespace, job.name, checkpoint),
         checkpoint_every_steps=checkpoint.every_steps if checkpoint else 0,
@@ -429,7 +430,9 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         memory_peers=memory_peers(job),
         cache_bytes=quantity_bytes(spec.cache.size) if spec.cache and spec.cache.size else 0,
         interface=spec.network.interface,
-        prefork=spec.prefork is Prefork.AUTO and spec.vendor.forkable,
+        prefork=spec.prefork is Prefork.AUTO
+        and spec.vendor.forkable
+        and LaunchMode.PER_NODE not in (spec.launch_mode, job.status.launch_mode),
         startup_hook=spec.startup_hook is StartupHook.ENABLED,
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.NEVER,
         grace_seconds=grace_seconds(job),

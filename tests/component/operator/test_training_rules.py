@@ -184,25 +184,9 @@ def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: J
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        (
-            {"command": ["torchrun", "train.py"]},
-            "command must not use a launcher such as torchrun: it already runs once per rank",
-        ),
-        ({"command": ["/opt/venv/bin/torchrun", "train.py"]}, "command must not use a launcher"),
-        ({"command": ["python", "-m", "torch.distributed.run", "train.py"]}, "command must not use a launcher"),
-        ({"command": ["python", "-m", "torch.distributed.launch", "train.py"]}, "command must not use a launcher"),
-        (
-            {"command": ["bash", "-c", "cd /x && torchrun --nproc-per-node 8 train.py"]},
-            "command must not use a launcher",
-        ),
-        ({"command": ["bash", "-c", "cd /x\n/opt/bin/accelerate launch train.py"]}, "command must not use a launcher"),
-        ({"command": ["sh", "-c", "cd /x; exec deepspeed --num_gpus 8 train.py"]}, "command must not use a launcher"),
-        ({"command": ["sh", "-c", "python -m torch.distributed.run train.py"]}, "command must not use a launcher"),
-        ({"command": ["sh", "-c", "# was: torchrun train.py\npkill torchrun ; python train.py"]}, ""),
-        ({"command": ["bash", "-c", "pip install deepspeed accelerate && python train.py"]}, ""),
-        ({"command": ["bash", "-c", "torchrun --nnodes=2 --rdzv-endpoint=a:1 train.py"]}, ""),
-        ({"command": ["torchrun", "--nproc-per-node=8", "train.py"], "nodes": 1}, ""),
-        ({"command": ["torchrun", "--nnodes=2", "--rdzv-endpoint=a:1", "train.py"]}, ""),
+        ({"command": ["torchrun", "train.py"], "launchMode": "PerNode"}, ""),
+        ({"command": ["python", *["x"] * 500], "args": ["x" * 10000, *["x"] * 500]}, ""),
+        ({"args": ["train.py"]}, "args and launchMode: PerNode require command"),
         ({"command": ["python", "train.py"]}, ""),
         (
             {"command": ["python", "x"], "podTemplate": {"spec": {"containers": [{"name": "trainer", "args": ["x"]}]}}},

@@ -76,7 +76,7 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
             f"!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name != '{CONTAINER}' ||"
             " (!has(c.command) && !has(c.args)))",
             f"podTemplate.spec.containers[] sets command or args for {CONTAINER}, which would replace the agent; use"
-            " spec.command instead",
+            " spec.command and spec.args instead",
         ),
         cel(
             f"!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name == '{CONTAINER}' ||"

@@ -4,6 +4,7 @@ import hmac
 
 from msgspec.structs import replace
 
+from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import SPARE
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import TERMINAL, JobStatus, State
@@ -107,6 +108,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
         slot=SPARE,
         parent=status.parent,
         rendezvous=rendezvous,
+        per_node=status.launch_mode is LaunchMode.PER_NODE,
         lineage=merge_attempts(status, run)[-32:],
         take_over=get_takeover_uid(world, run.owner if run is not None else None),
         stop=status.ranks_started and (suspending or (is_finished and not finish)),

@@ -193,6 +193,8 @@ def start_ranks(world: World) -> Plan:
     initial_step = 0 if job.spec.training is not None else None  # A custom script may never report steps.
     step = restored.step if restored else initial_step
     status = update_status(status, ranks_started=True, restored=restored, step=step)
+    if job.spec.command is not None and status.launch_mode is None:
+        status = update_status(status, launch_mode=job.spec.initial_launch_mode)
     attempts = merge_attempts(status, run)
     skips = [to_skipped_samples(skip) for skip in collect_skips_since(selection.checkpoint, attempts)]
     if status.rollback is not None:

@@ -32,11 +32,21 @@ from tests.support.builders import (
     training_report,
     world,
 )
-from tests.unit.operator.planner_cases import completion, divergence, recovery, running, spares, startup, user_requests
+from tests.unit.operator.planner_cases import (
+    completion,
+    divergence,
+    launchers,
+    recovery,
+    running,
+    spares,
+    startup,
+    user_requests,
+)
 from tests.unit.operator.planner_cases.fixtures import HEALTHY, NEW_STATUS, Case
 
 CASES = (
     *startup.CASES,
+    *launchers.CASES,
     *running.CASES,
     *recovery.CASES,
     *spares.CASES,

@@ -1,0 +1,66 @@
+"""Launch modes, and the recognition of launchers such as torchrun in a command line."""
+
+import enum
+import re
+from collections.abc import Iterator, Sequence
+from itertools import dropwhile
+
+
+class LaunchMode(enum.StrEnum):
+    AUTO = "Auto"
+    PER_RANK = "PerRank"
+    PER_NODE = "PerNode"
+
+
+LAUNCHERS = frozenset(
+    {
+        *("torchrun", "torch.distributed.run", "torch.distributed.launch"),
+        *("accelerate launch", "accelerate-launch", "accelerate.commands.launch"),
+        *("deepspeed", "deepspeed.launcher.runner"),
+        *(f"trl {task}" for task in ("sft", "dpo", "grpo", "kto", "reward", "rloo")),
+        *(f"swift {task}" for task in ("sft", "pt", "rlhf")),
+        *("llamafactory-cli train", "axolotl train"),
+    }
+)
+"""Programs, Python modules and subcommands that start their own workers."""
+SHELLS = frozenset({"sh", "bash", "dash", "busybox", "zsh"})
+
+_WRAPPER = re.compile(r"exec|env|time|nohup|uv|poetry|run|python[\d.]*|-u|-m")
+_ASSIGNMENT = re.compile(r"\w+=")
+_SHELL_TOKEN = re.compile(r"""#[^\n]*|[;&|\n]|(?:[^\s;&|'"\\]|\\.|'[^']*'?|"(?:[^"\\]|\\.)*"?)+""")
+
+
+def find_launcher(command: Sequence[str]) -> str | None:
+    """Return the launcher that a command runs directly or through `sh -c`, or None. Script files are not read."""
+    for words in _list_simple_commands(command):
+        program, subcommand, *_ = *dropwhile(_is_wrapper, words), "", ""
+        for name in (_get_basename(program), f"{_get_basename(program)} {subcommand}"):
+            if name in LAUNCHERS and subcommand not in ("--help", "-h", "--version"):
+                return name
+    return None
+
+
+def _list_simple_commands(command: Sequence[str]) -> Iterator[Sequence[str]]:
+    command = list(dropwhile(_is_wrapper, command))
+    if not command or _get_basename(command[0]) not in SHELLS:
+        yield command
+        return
+    _, script, *_ = *dropwhile(lambda word: not re.fullmatch(r"-[a-z]*c", word), command), "", ""
+    words: list[str] = []
+    for token in _SHELL_TOKEN.findall(script.replace("\\\n", "")):
+        if token.startswith("<<") or token in ("if", "case"):
+            break  # What follows may never run, so it is left to detection at run time.
+        if token in ";&|\n":
+            yield words
+            words = []
+        else:
+            words.append(token)
+    yield words
+
+
+def _is_wrapper(word: str) -> bool:
+    return bool(_ASSIGNMENT.match(word) or _WRAPPER.fullmatch(_get_basename(word)))
+
+
+def _get_basename(path: str) -> str:
+    return path.rpartition("/")[2]
