@@ -52,6 +52,8 @@ class Goodput(Schema):
     """When the current suspension began, in RFC 3339 format with milliseconds. Accounting is paused while it is set."""
     attempt: int = 0
     """The attempt that completed the latest step. The time between its steps counts as productive."""
+    step_offset: int = 0
+    """The number added to the steps of a custom script that are counted from zero in each attempt."""
     marks: Annotated[tuple[ProgressMark, ...], Field(min_length=1, max_length=24)]
     """Progress samples: the first two, two per 10 minutes of the last hour, and the latest ones. Values between samples
     are interpolated linearly.

@@ -149,6 +149,10 @@ class FailureRecord(Schema):
     """Whether many jobs, or several nodes of this job, failed together. No node is excluded for such a failure."""
     step: int
     """The last step that the job completed before the failure."""
+    made_progress: bool = False
+    """Whether a custom script without comparable step numbers ran for 10 minutes or committed a checkpoint in this
+    attempt. Such a failure does not continue a crash loop.
+    """
     slot: int | None = None
     """The index of the pod in which the failure occurred, if known."""
     rank: int | None = None

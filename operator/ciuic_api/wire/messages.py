@@ -61,12 +61,25 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The number of optimizer steps that the rank has completed."""
     micro_step: Int64 = 0
     stalled_seconds: Seconds = 0.0
+    """Time since the rank's last progress. For a custom script, collectives, forward passes and file I/O count too."""
     no_output_seconds: Seconds = 0.0
-    """Time since the rank last wrote any output. It is 0 for ranks that report their progress."""
+    """Time since the rank last wrote output or showed activity. It is 0 for ranks that report their progress."""
     exit_code: Int64 | None = None
     """The exit code is None while the process runs, and the negated signal number if a signal killed it."""
     compute_seconds: Seconds = 0.0
     """The rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
+    first_step: Int64 | None = None
+    """The step from which a custom script resumed, if it is known."""
+    relative_step: bool = False
+    """Whether `step` counts from the start of the process instead of the start of the run."""
+    instrumented: bool = False
+    """Whether the startup hook observes the rank's collectives and forward passes."""
+    stopped: bool = False
+    """Whether the process of a custom script is stopped by a signal."""
+    printing: bool = False
+    """Whether a custom script keeps writing output although it makes no progress."""
+    main_thread_ended: bool = False
+    """Whether the main thread of a custom script has ended while its process is still running."""
 
 
 class PhaseTime(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -99,6 +112,8 @@ class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The process state from /proc: R (running), S (sleeping), D (waiting for I/O), T (stopped) or Z (zombie)."""
     cpu_share: float = 0.0
     """The CPU usage of the process while it was sampled, where 1.0 is one core."""
+    busy_children: bool = False
+    """Whether a child process was running or waiting for I/O."""
     frames: tuple[str, ...] = ()
     """The main thread's frames as `file:line function`, innermost first. Empty if the stack could not be read."""
     collectives: tuple[Collective, ...] = ()

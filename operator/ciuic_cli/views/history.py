@@ -50,7 +50,7 @@ def render_history(job: Json) -> RenderableType:
 
 
 def format_totals(status: Json, custom_script: bool) -> str:
-    """Summarize restarts, lost steps and ETTR in one line. Lost steps are omitted for custom scripts."""
+    """Summarize restarts, lost steps and ETTR in one line. A custom script's lost steps may be unknown."""
     counts = status.get("restarts") or {}
     progress = status.get("progress", {})
     failures = counts.get("software", 0) + counts.get("hardware", 0)
@@ -59,7 +59,7 @@ def format_totals(status: Json, custom_script: bool) -> str:
     ]
     if counts.get("falsePositive"):
         parts.append(f"{counts['falsePositive']} false positive")
-    if not custom_script:
+    if not custom_script or progress.get("lostSteps"):
         parts.append(f"{format_count(progress.get('lostSteps', 0), 'step')} lost")
     if ratio := format_ettr(progress.get("ettr"), progress.get("ettrLastHour")):
         parts.append(f"ETTR {ratio}")

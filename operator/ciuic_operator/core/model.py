@@ -12,7 +12,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, Report
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report
 from ciuic_api.wire.phases import Phase
 
 from .phase_timeouts import compute_timeout_seconds
@@ -286,11 +286,20 @@ class World:
     def current_step(self) -> int:
         """Return the job's last completed step, from its status or from more recent agent reports."""
         status = self.job.status
-        return (
-            max(get_current_step(status), self.completed_step or 0)
-            if status.goodput is not None
-            else status.highest_step
-        )
+        # The goodput record of a custom script may add up the steps of several attempts.
+        if status.goodput is None or self.job.spec.training is None:
+            return status.highest_step
+        return max(get_current_step(status), self.completed_step or 0)
+
+    @cached_property
+    def ranks(self) -> list[RankState]:
+        """Return the reported state of every rank of the current attempt."""
+        return [rank for report in self.attempt_reports for rank in report.ranks]
+
+    @cached_property
+    def has_halted_rank(self) -> bool:
+        """Return whether any rank is stopped by a signal, has exited successfully or has lost its main thread."""
+        return any(rank.stopped or rank.exit_code == 0 or rank.main_thread_ended for rank in self.ranks)
 
     def phase_timeout_seconds(self, phase: Phase) -> float:
         """Return how many seconds a rank may spend in the given phase without making progress."""
@@ -302,7 +311,7 @@ class World:
     @cached_property
     def inactive_seconds(self) -> float:
         """Return the seconds since any rank last made progress. Log output counts for ranks that do not report progress."""
-        ranks = (rank for report in self.attempt_reports for rank in report.ranks if rank.exit_code is None)
+        ranks = (rank for rank in self.ranks if rank.exit_code is None)
         return min((max(rank.stalled_seconds, rank.no_output_seconds) for rank in ranks), default=0.0)
 
     @cached_property
@@ -336,7 +345,7 @@ STATUS_INDEPENDENT_CACHES = (
     "stale_agents",
     "log_reports",
 )
-PER_ATTEMPT_CACHES = ("attempt_reports", "completed_step", "inactive_seconds")
+PER_ATTEMPT_CACHES = ("attempt_reports", "ranks", "completed_step", "inactive_seconds")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Timeouts
 from ciuic_api.status.job import PhaseDuration
-from ciuic_api.wire.messages import Report
+from ciuic_api.wire.messages import RankState, Report
 from ciuic_api.wire.phases import Phase
 
 MIN_TIMEOUT_SECONDS = 30.0
@@ -51,6 +51,20 @@ def compute_timeout_seconds(
                 minimum = MIN_DATA_TIMEOUT_SECONDS
             return max(minimum, P99_MULTIPLIER * duration.p99_milliseconds / 1000)
     return DEFAULT_TIMEOUT_SECONDS.get(phase, max(DEFAULT_TIMEOUT_SECONDS.values()))
+
+
+def find_silence_timeout(rank: RankState, timeouts: Timeouts) -> float | None:
+    """Return the configured timeout in seconds for a rank that reports no phase, or None if no timeout is set.
+
+    The rank may be in any phase, so the longest timeout applies. An instrumented rank is known to be outside its training
+    loop, where a short step timeout must not interrupt it.
+    """
+    longest = max(filter(None, map(timeouts.get_seconds, Phase)), default=None)
+    if longest is None or not rank.instrumented:
+        return longest
+    if rank.step == 0 and timeouts.init_seconds is not None:
+        return max(timeouts.init_seconds, timeouts.restore_seconds or 0, timeouts.compile_seconds or 0)
+    return max(longest, MIN_SCRIPT_TIMEOUT_SECONDS)
 
 
 def update_phase_durations(stored: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tuple[PhaseDuration, ...]:

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from ciuic_api.status.job import FINGERPRINT_MAX
 from ciuic_api.wire.messages import Collective, Stack
 
 INNERMOST_FRAMES = 4
@@ -37,10 +38,14 @@ class Suspect:
     location: str
     """The code location of the hang omits line numbers, so that repeats of the same hang compare equal."""
 
+    @property
+    def fingerprint(self) -> str:
+        return f"Hang/{self.location}"[:FINGERPRINT_MAX]
+
 
 def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]) -> Suspect | None:
     """Return the rank that most likely blocks the others, or None. `positions` maps each rank to its (step, micro-step)."""
-    stopped = [stack for stack in stacks if _is_stopped(stack)]
+    stopped = [stack for stack in stacks if is_stopped(stack)]
     if stopped:
         return Suspect(rank=stopped[0].rank, explanation="its process is stopped by a signal", location="stopped")
     readable = [stack for stack in stacks if stack.frames]
@@ -201,7 +206,7 @@ def _build_suspect(stack: Stack, explanation: str) -> Suspect:
 
 def find_ranks_waiting_for_storage(stacks: Sequence[Stack]) -> list[int]:
     """Return the ranks that wait for an S3 download if all other ranks wait for them, otherwise an empty list."""
-    if any(map(_is_stopped, stacks)):
+    if any(map(is_stopped, stacks)):
         return []
     if not all(_waits_for_file(stack) or waits_for_others(stack) or _waits_on_device(stack) for stack in stacks):
         return []
@@ -212,13 +217,19 @@ def _waits_for_file(stack: Stack) -> bool:
     return any(frame.startswith(DOWNLOAD_MODULE) for frame in stack.frames)
 
 
-def _is_stopped(stack: Stack) -> bool:
+def is_stopped(stack: Stack) -> bool:
     return stack.process_state in ("T", "t")
 
 
 def _waits_on_device(stack: Stack) -> bool:
     """Return whether the rank has an unfinished GPU collective, which is asynchronous and not visible in its stack trace."""
     return any(not call.completed and not call.group.startswith(CPU_GROUP_PREFIX) for call in stack.collectives)
+
+
+def is_in_collective(stack: Stack) -> bool:
+    """Return whether the rank is certainly in a collective, and not merely in code of a distributed library."""
+    frames = stack.frames[:INNERMOST_FRAMES]
+    return _waits_on_device(stack) or any("distributed_c10d.py" in frame for frame in frames)
 
 
 def waits_for_others(stack: Stack) -> bool:

@@ -3,12 +3,15 @@
 import math
 from dataclasses import dataclass
 
-from ciuic_api.wire.messages import AgentState
+from ciuic_api.wire.messages import AgentState, RankState
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import World
+from ciuic_operator.core.phase_timeouts import MIN_SCRIPT_TIMEOUT_SECONDS, find_silence_timeout
 
 LAUNCHED_STATES = (AgentState.RUNNING, AgentState.EXITED)
 """Agents in these states have launched their ranks."""
+EARLY_CHECK_SECONDS = 90.0
+"""A custom script is inspected after this long without activity, well before its default timeout, if a hang is likely."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,6 +22,38 @@ class Stall:
     phase: Phase
     seconds: float
     limit_seconds: float
+    """The timeout. It is greater than `seconds` during the early check of a custom script."""
+
+
+def is_phase_unknown(rank: RankState) -> bool:
+    """Return whether the rank reports no progress, so that only its output and activity show that it is alive."""
+    return rank.no_output_seconds > 0
+
+
+def find_configured_timeout(world: World, rank: RankState) -> float | None:
+    """Return the timeout in seconds that the spec sets for the rank's current phase, or None."""
+    timeouts = world.job.watchdog_config.timeouts
+    return find_silence_timeout(rank, timeouts) if is_phase_unknown(rank) else timeouts.get_seconds(rank.phase)
+
+
+def _get_idle_seconds(rank: RankState) -> float:
+    return max(rank.stalled_seconds, rank.no_output_seconds)
+
+
+def _get_timeout_seconds(world: World, rank: RankState) -> float:
+    if is_phase_unknown(rank):
+        return find_configured_timeout(world, rank) or MIN_SCRIPT_TIMEOUT_SECONDS
+    return world.phase_timeout_seconds(rank.phase)
+
+
+def _seconds_until_check(world: World, rank: RankState) -> float:
+    """Return the seconds until a rank counts as stalled. The result is zero or negative if it already does."""
+    seconds = _get_timeout_seconds(world, rank)
+    if world.job.spec.training is None and find_configured_timeout(world, rank) is None:
+        is_training = rank.instrumented and rank.phase is Phase.STEP
+        if is_training or world.has_halted_rank:
+            seconds = EARLY_CHECK_SECONDS
+    return seconds - _get_idle_seconds(rank)
 
 
 def find_stall(world: World) -> Stall | None:
@@ -39,11 +74,12 @@ def find_stall(world: World) -> Stall | None:
         for rank in report.ranks:
             if rank.exit_code == 0:
                 continue
-            timeout = world.phase_timeout_seconds(rank.phase)
-            if rank.exit_code is not None or rank.stalled_seconds < timeout:
+            if rank.exit_code is not None or _seconds_until_check(world, rank) > 0:
                 return None
-            if stall is None or rank.stalled_seconds / timeout < stall.seconds / stall.limit_seconds:
-                stall = Stall(rank=rank.rank, phase=rank.phase, seconds=rank.stalled_seconds, limit_seconds=timeout)
+            seconds, timeout = _get_idle_seconds(rank), _get_timeout_seconds(world, rank)
+            if stall is None or seconds / timeout < stall.seconds / stall.limit_seconds:
+                phase = Phase.SCRIPT if is_phase_unknown(rank) else rank.phase
+                stall = Stall(rank=rank.rank, phase=phase, seconds=seconds, limit_seconds=timeout)
     return stall
 
 
@@ -52,7 +88,7 @@ def may_still_be_stalled(world: World) -> bool:
     if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.slot_agents.values()):
         return False
     ranks = [rank for agent in world.slot_agents.values() if agent.fresh for rank in agent.report.ranks]
-    return all(rank.exit_code == 0 or rank.stalled_seconds >= world.phase_timeout_seconds(rank.phase) for rank in ranks)
+    return all(rank.exit_code == 0 or _seconds_until_check(world, rank) <= 0 for rank in ranks)
 
 
 def seconds_until_stall(world: World) -> float:
@@ -63,9 +99,7 @@ def seconds_until_stall(world: World) -> float:
         for rank in agent.report.ranks:
             if rank.exit_code is not None:
                 continue
-            remaining_seconds = (
-                world.phase_timeout_seconds(rank.phase) - rank.stalled_seconds - agent.heartbeat_age_seconds
-            )
+            remaining_seconds = _seconds_until_check(world, rank) - agent.heartbeat_age_seconds
             if remaining_seconds > 0:
                 return remaining_seconds
     return 0.0

@@ -303,7 +303,7 @@ def test_hang_is_dated_to_the_last_progress() -> None:
     assert scenario.status.last_failure is not None and scenario.status.last_failure.recovered_seconds == 2014
 
 
-def test_custom_script_has_no_ettr() -> None:
+def test_custom_script_without_steps_has_no_ettr() -> None:
     scenario = status(State.STARTING)
     observed = world(
         job(scenario, command=("python", "train.py")),

@@ -233,6 +233,7 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         counts_toward_limit=fault.counts_toward_limit,
         correlated=fault.correlated or fault.nodes > 1,
         step=world.current_step,
+        made_progress=_has_unnumbered_progress(world, status, fault),
         slot=fault.slot,
         rank=fault.rank,
         node=fault.node,
@@ -260,6 +261,21 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         quarantined = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, message=fault.message)
         status = update_status(status, quarantined=(*status.quarantined, quarantined))
     return count_restart(world, status) if fault.counts_toward_limit else status
+
+
+def _has_unnumbered_progress(world: World, status: JobStatus, fault: Fault) -> bool:
+    """Return whether a custom script made progress in this attempt that its step numbers cannot show."""
+    if world.job.spec.training is not None or any(rank.step and not rank.relative_step for rank in world.ranks):
+        return False
+    if status.last_committed is not None and status.last_committed.attempt == status.attempt:
+        return True
+    uptime_seconds = seconds_since(status.state_since, world.now) - max(fault.seconds_ago, _get_stall_seconds(world))
+    return status.state is State.RUNNING and uptime_seconds >= MIN_UPTIME_SECONDS
+
+
+def _get_stall_seconds(world: World) -> float:
+    """Return the duration of the job's current stall, which can end in a crash such as a collective timeout."""
+    return min((rank.stalled_seconds for rank in world.ranks if rank.exit_code is None), default=0.0)
 
 
 def count_restart(world: World, status: JobStatus) -> JobStatus:
@@ -300,7 +316,7 @@ def _describe_repeated_failures(world: World, status: JobStatus, count: int, ide
     recent = list_crash_loop_candidates(status)[-count:]
     if len(recent) < count or (identical and len({entry.fingerprint for entry in recent}) > 1):
         return ""
-    if any(entry.step > recent[0].step for entry in recent):
+    if any(entry.step > recent[0].step or entry.made_progress for entry in recent[1:]):
         return ""
     if world.job.spec.training is not None:
         return f"{count} times without progress past step {recent[0].step}"

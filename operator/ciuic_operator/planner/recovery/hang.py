@@ -26,6 +26,7 @@ from ciuic_operator.core.status import (
 )
 from ciuic_operator.diagnosis import gpu_faults, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
+from ciuic_operator.diagnosis.hang_confirmation import Verdict, assess_stall, describe_ended_rank
 from ciuic_operator.diagnosis.hang_detection import Stall, find_stall
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.planner.messages import join_sentences
@@ -34,8 +35,6 @@ from .failure_policy import restart_or_fail
 
 DIAGNOSTICS_TIMEOUT_SECONDS = 10.0
 """The operator waits this long for stack traces before it decides without the missing ones."""
-UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
-"""A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
 
 
 def handle_hang(world: World) -> Plan | None:
@@ -58,26 +57,23 @@ def handle_hang(world: World) -> Plan | None:
     if stall is None:
         return None
     status, job = world.job.status, world.job
-    summary = (
-        f"No rank has made progress for {int(stall.seconds)} s (phase {stall.phase}, timeout {int(stall.limit_seconds)} s,"
-        f" step {world.current_step})."
-    )
+    summary = _describe_stall(world, stall)
     status, diagnostics = collect_diagnostics(world)
     if diagnostics is None:
         return wait_for_diagnostics(world, status, summary)
     stacks = [stack for bundle in diagnostics.values() for stack in bundle.stacks]
-    suspect = _identify_suspect(world, stacks)
-    fault = _find_driver_fault(world, summary, suspect) or _find_network_fault(world, stall, summary)
+    verdict = assess_stall(world, stall, stacks)
+    suspect, fault = verdict.suspect, None
+    if stall.seconds >= stall.limit_seconds and math.isfinite(verdict.hang_seconds):
+        fault = _find_driver_fault(world, summary, suspect) or _find_network_fault(world, stall, summary)
     if fault is None and _is_storage_outage(world, stacks, suspect):
         message = (
             f"No rank has made progress since step {world.current_step} because ranks are waiting for data files."
             " Check the storage. Training continues when it responds."
         )
         return _report_stall(world, status, message)
-    if fault is None and suspect is None and stall.seconds < UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds:
-        hang_seconds = UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds
-        message = f"{summary} Stack traces show no suspect rank. The stall will be treated as a hang after {int(hang_seconds)} s."
-        return _report_stall(world, status, message)
+    if fault is None and stall.seconds < verdict.hang_seconds:
+        return _report_stall(world, status, join_sentences(summary, _describe_verdict(verdict)))
     fault = fault or _make_hang_fault(world, summary, suspect)
     if not job.watchdog:
         return _report_stall(
@@ -162,9 +158,28 @@ def _report_stall(world: World, status: JobStatus, message: str, fault: Fault | 
     return make_plan(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
 
 
-def _identify_suspect(world: World, stacks: list[Stack]) -> hang_attribution.Suspect | None:
-    positions = {rank.rank: (rank.step, rank.micro_step) for report in world.reports.values() for rank in report.ranks}
-    return hang_attribution.find_suspect(stacks, positions)
+def _describe_stall(world: World, stall: Stall) -> str:
+    seconds, timeout = int(stall.seconds), f"timeout {int(stall.limit_seconds)} s"
+    if stall.seconds < stall.limit_seconds:
+        timeout = "early check"
+    step = world.current_step if world.job.spec.training is not None else world.completed_step
+    summary = f"No rank has made progress for {seconds} s (phase {stall.phase}, {timeout}, step {step})."
+    if stall.phase is Phase.SCRIPT:
+        summary = f"No rank has written output or shown other activity for {seconds} s ({timeout})."
+    return f"{summary} {describe_ended_rank(world)}".strip()
+
+
+def _describe_verdict(verdict: Verdict) -> str:
+    """Explain why a stall is not treated as a hang yet."""
+    suspect, evidence = verdict.suspect, "Stack traces show no suspect rank."
+    if suspect is not None and suspect.rank is not None:
+        evidence = f"Rank {suspect.rank} may be blocking the other ranks: {suspect.explanation}"
+    if math.isfinite(verdict.hang_seconds):
+        return join_sentences(evidence, f"The stall will be treated as a hang after {int(verdict.hang_seconds)} s.")
+    return join_sentences(
+        evidence,
+        "The job is not restarted because the script may still be working. To allow a restart, set watchdog.timeouts.",
+    )
 
 
 def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
@@ -228,7 +243,7 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
 def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault:
     if suspect is None or suspect.rank is None:
         cause = suspect.explanation if suspect is not None else "No suspect rank was identified."
-        fingerprint = f"Hang/{suspect.location if suspect is not None else 'unknown'}"
+        fingerprint = suspect.fingerprint if suspect is not None else "Hang/unknown"
         return Fault(reason=Reason.HANG, slot=None, message=join_sentences(summary, cause), fingerprint=fingerprint)
     slot = suspect.rank // world.job.spec.ranks_per_node
     pod = world.current_pods[slot]
@@ -240,5 +255,5 @@ def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspe
         message=join_sentences(
             summary, f"Rank {suspect.rank} ({pod.location}) is blocking the other ranks: {suspect.explanation}"
         ),
-        fingerprint=f"Hang/{suspect.location}",
+        fingerprint=suspect.fingerprint,
     )

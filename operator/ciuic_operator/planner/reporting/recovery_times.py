@@ -24,9 +24,8 @@ def update_accounting(world: World, plan: Plan) -> Plan:
     after = _mark_false_positive(world, after)
     lost = _count_lost_steps(world, before, after)
     after = _update_recovery(world, after, lost)
-    if world.job.spec.training is not None:
-        after = _update_goodput(world, before, after)
     after = update_status(after, lost_steps=before.lost_steps + (lost or 0))
+    after = _update_goodput(world, before, after)
     stage_finished = _get_newest_stages(after) != _get_newest_stages(plan.status) or _is_first_step(before, after)
     return replace(plan, status=after, urgent=plan.urgent or stage_finished)
 
@@ -142,13 +141,20 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         record = goodput.start_accounting(world.now, max(start, completed))
     failure = _find_new_failure(before, after)
     until = goodput.parse_timestamp(failure.failed_at) if failure is not None and failure.failed_at else world.now
-    record = goodput.record_step(record, before.attempt, completed, until)
+    is_script = world.job.spec.training is None
+    if is_script and record.attempt != before.attempt and _has_script_stepped(world):
+        record, after = _record_script_resume(world, record, after)
+        record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
+    elif not is_script or record.attempt == before.attempt:
+        record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
     if after.ranks_started and not before.ranks_started:
         record = goodput.record_resumption(record, world.now)
-        record = goodput.record_restore(record, after.restored.step if after.restored is not None else 0)
+        if not is_script:
+            record = goodput.record_restore(record, after.restored.step if after.restored is not None else 0)
     if after.state is State.SUSPENDED:
         record = goodput.record_suspension(record, world.now)
-    if after.state is State.COMPLETE and len(record.marks) == 1:  # The restored run was already complete.
+    # A script may never report a step, and a restored run may already be complete.
+    if (is_script or after.state is State.COMPLETE) and len(record.marks) == 1:
         return update_status(after, goodput=record)
     at = (
         record.marks[-1].elapsed_milliseconds
@@ -161,6 +167,27 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         ettr=goodput.compute_ettr(record, at),
         ettr_last_hour=goodput.compute_ettr_last_hour(record, at),
     )
+
+
+def _has_script_stepped(world: World) -> bool:
+    """Return whether a custom script has completed a step in the current attempt."""
+    return (world.completed_step or 0) > max((rank.first_step or 0 for rank in world.ranks), default=0)
+
+
+def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tuple[Goodput, JobStatus]:
+    """Discard the work that a custom script repeats. Only its first step shows where it has resumed."""
+    if any(rank.relative_step for rank in world.ranks):
+        # Steps that restart from zero do not show what is repeated, so only the downtime counts as lost.
+        return record.model_copy(update={"step_offset": record.marks[-1].step}), after
+    first_steps = [rank.first_step for rank in world.ranks if rank.first_step is not None]
+    step = max(first_steps, default=(world.completed_step or 1) - 1)
+    lost = goodput.count_lost_steps(record, step) if record.attempt else 0
+    history = tuple(
+        entry.model_copy(update={"lost_steps": lost}) if entry.attempt + 1 == world.job.status.attempt else entry
+        for entry in after.failure_history
+    )
+    record = goodput.record_restore(record, step).model_copy(update={"step_offset": 0})
+    return record, update_status(after, lost_steps=after.lost_steps + lost, failure_history=history)
 
 
 def _find_new_failure(before: JobStatus, after: JobStatus) -> FailureRecord | None:

@@ -93,6 +93,7 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
         rank=target.rank,
         process_state=state,
         cpu_share=cpu_share,
+        busy_children=any(child["process_state"] in ("R", "D") for child in children["children"]),
         frames=tuple(frame[:MAX_FRAME_CHARACTERS] for frame in main_frames[:MAX_FRAMES]),
         collectives=select_for_report(calls, rank_count),
     )

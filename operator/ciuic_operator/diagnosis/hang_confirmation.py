@@ -1,0 +1,94 @@
+"""These pure functions decide how long a stall must last before it is treated as a hang.
+
+A custom script can do legitimate work that nothing reports, so weaker evidence means a longer wait. CPU usage only delays
+a restart and never prevents one, because hung ranks can spin.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ciuic_api.wire.messages import RankState, Stack
+from ciuic_api.wire.phases import Phase
+from ciuic_operator.core.model import World
+
+from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
+from .hang_detection import Stall, find_configured_timeout, is_phase_unknown
+
+UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
+"""A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
+MAX_IDLE_CPU_SHARE = 0.1
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The suspect of a stall, and the duration at which the stall is a hang. It is infinite if that cannot be proved."""
+
+    suspect: Suspect | None
+    hang_seconds: float
+
+
+def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict:
+    """Weigh the stack traces of a stalled job. The first rule that applies decides."""
+    suspect = find_suspect(stacks, {rank.rank: (rank.step, rank.micro_step) for rank in world.ranks})
+    longest_seconds = UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds
+    usual = Verdict(suspect, longest_seconds if suspect is None else stall.limit_seconds)
+    if world.job.spec.training is not None:
+        return usual
+    if any(map(is_stopped, stacks)):
+        return Verdict(suspect, 0.0)
+
+    running = [rank for rank in world.ranks if rank.exit_code is None]
+    on_defaults = [rank for rank in running if find_configured_timeout(world, rank) is None]
+    if any(is_phase_unknown(rank) and not rank.instrumented for rank in on_defaults):
+        return Verdict(None, math.inf)  # The script may be training quietly, in which case its stacks are arbitrary.
+    if (exited := _find_awaited_exit(world, stacks)) is not None:
+        return Verdict(exited, 0.0 if all(rank.instrumented for rank in running) else stall.limit_seconds)
+
+    candidates = [rank for rank in on_defaults if suspect is None or suspect.rank in (None, rank.rank)]
+    if any(rank.instrumented and rank.printing for rank in candidates):
+        return Verdict(suspect, math.inf)
+    if any(map(is_phase_unknown, on_defaults)):
+        return Verdict(suspect, math.inf if suspect is None else longest_seconds)
+    if suspect is not None and _is_blocked_in_step(suspect, running, stacks) and not _is_repeat(world, suspect):
+        return Verdict(suspect, 0.0)
+    return usual
+
+
+def describe_ended_rank(world: World) -> str:
+    """Describe a rank of a custom script that has ended while the job keeps running, or return an empty string."""
+    if world.job.spec.training is not None:
+        return ""
+    for slot, report in world.reports.items():
+        location = world.current_pods[slot].location
+        for rank in report.ranks:
+            if rank.exit_code == 0:
+                return f"Rank {rank.rank} ({location}) has exited with code 0, but other ranks are still running."
+            if rank.main_thread_ended:
+                return (
+                    f"The main thread of rank {rank.rank} ({location}) has ended, but another thread or an exit handler"
+                    " keeps its process running."
+                )
+    return ""
+
+
+def _find_awaited_exit(world: World, stacks: Sequence[Stack]) -> Suspect | None:
+    """Return a rank that has exited if all remaining ranks are in a collective."""
+    exited = next((rank for rank in world.ranks if rank.exit_code == 0), None)
+    waiting = {stack.rank for stack in stacks if is_in_collective(stack)}
+    if exited is None or any(rank.exit_code is None and rank.rank not in waiting for rank in world.ranks):
+        return None
+    return Suspect(rank=exited.rank, explanation="they are waiting for it in a collective", location="exited")
+
+
+def _is_blocked_in_step(suspect: Suspect, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:
+    """Return whether all ranks are in the training loop, and the suspect and its child processes are asleep."""
+    stack = next((stack for stack in stacks if stack.rank == suspect.rank), None)
+    if stack is None or not all(rank.instrumented and rank.phase is Phase.STEP for rank in running):
+        return False
+    return stack.process_state == "S" and stack.cpu_share < MAX_IDLE_CPU_SHARE and not stack.busy_children
+
+
+def _is_repeat(world: World, suspect: Suspect) -> bool:
+    """Return whether the job was already restarted for a hang in the same function, which may be a legitimate wait."""
+    return any(entry.fingerprint == suspect.fingerprint for entry in world.job.status.failure_history)

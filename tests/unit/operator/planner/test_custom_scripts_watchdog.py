@@ -1,0 +1,165 @@
+"""Tests hang detection, crash-loop detection and goodput accounting for custom scripts."""
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import Watchdog
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.messages import Diagnostics, RankState, Stack
+from ciuic_api.wire.phases import Phase
+from ciuic_operator.core.model import Plan
+from ciuic_operator.core.status import update_status
+from ciuic_operator.planner import plan
+from tests.support.builders import NOW, PODS, committed, job, status, training_report, world
+
+Fields = dict[str, Any]
+SILENT: Fields = {"phase": Phase.SCRIPT}
+STARTING: Fields = SILENT | {"instrumented": True}
+STEPPING: Fields = {"phase": Phase.STEP, "step": 17, "instrumented": True}
+SAVING: Fields = STEPPING | {"phase": Phase.CHECKPOINT}
+PRINTING: Fields = STEPPING | {"printing": True}
+EXITED: Fields = {"exit_code": 0}
+WAITING: Fields = {
+    "frames": ("torch/distributed/distributed_c10d.py:9 barrier",),
+    "process_state": "R",
+    "cpu_share": 1.0,
+}
+ASLEEP: Fields = {"frames": ("train.py:7 read",), "process_state": "S"}
+STOPPED: Fields = ASLEEP | {"process_state": "T"}
+
+
+def reconcile(
+    before: JobStatus, *ranks: Fields, at: float = 0, stacks: tuple[Fields, ...] = (), timeouts: Fields | None = None
+) -> Plan:
+    script = job(before, command=["python", "train.py"])
+    spec = script.spec.model_copy(update={"watchdog": Watchdog.model_validate({"timeouts": timeouts or {}})})
+    reports = {}
+    for slot, rank in enumerate(ranks):
+        own = (Stack(rank=slot, **stacks[slot]),) if slot < len(stacks) else ()
+        diagnostics = Diagnostics(attempt=before.attempt, request_id=before.diagnostics_request_id, stacks=own)
+        reports[slot] = training_report(
+            slot, before.attempt, ranks=(RankState(rank=slot, **rank),), diagnostics=diagnostics
+        )
+    return plan(replace(world(replace(script, spec=spec), PODS, reports), now=NOW + timedelta(seconds=at)))
+
+
+def stall(seconds: float, *ranks: Fields, before: JobStatus | None = None, **options: Any) -> Plan:
+    """Return the decision for ranks that have been idle for `seconds`, after their stacks have arrived."""
+    idle = [
+        rank | {"no_output_seconds" if rank.get("phase") is Phase.SCRIPT else "stalled_seconds": seconds}
+        for rank in ranks
+    ]
+    return reconcile(reconcile(before or status(), *idle, **options).status, *idle, **options)
+
+
+def restart(result: Plan) -> JobStatus:
+    return update_status(result.status, ranks_started=True)
+
+
+STALLS: dict[str, tuple[tuple[Fields, ...], tuple[Fields, ...], Fields, int, int | None]] = {
+    "sleeping suspect": ((STEPPING, STEPPING), (WAITING, ASLEEP), {}, 90, 90),
+    "computing suspect": ((STEPPING, STEPPING), (WAITING, ASLEEP | {"cpu_share": 1.0}), {}, 90, 600),
+    "suspect in fsync": ((STEPPING, STEPPING), (WAITING, ASLEEP | {"process_state": "D"}), {}, 90, 600),
+    "busy subprocess": ((STEPPING, STEPPING), (WAITING, ASLEEP | {"busy_children": True}), {}, 90, 600),
+    "printing suspect": ((STEPPING, PRINTING), (WAITING, ASLEEP), {}, 90, None),
+    "printing bystander": ((PRINTING, STEPPING), (WAITING, ASLEEP), {}, 90, 90),
+    "printing with a timeout": ((STEPPING, PRINTING), (WAITING, ASLEEP), {"stepSeconds": 30}, 30, 30),
+    "long timeout": ((STEPPING, STEPPING), (WAITING, ASLEEP), {"stepSeconds": 900}, 900, 900),
+    "all ranks spin": ((STEPPING, STEPPING), (WAITING, WAITING), {}, 90, 1800),
+    "slow save": ((STEPPING, SAVING), (WAITING, ASLEEP), {}, 1800, 1800),
+    "stopped in a save": ((STEPPING, SAVING | {"stopped": True}), (WAITING, STOPPED), {}, 90, 90),
+    "silence": ((SILENT, SILENT), (WAITING, ASLEEP), {}, 600, None),
+    "silence with timeouts": ((SILENT, SILENT), (ASLEEP, ASLEEP), {"stepSeconds": 20, "initSeconds": 30}, 30, 90),
+    "silent and stopped": ((SILENT, SILENT | {"stopped": True}), (ASLEEP, STOPPED), {}, 90, 90),
+    "quiet startup": ((STARTING, STARTING), (ASLEEP, ASLEEP), {}, 600, None),
+    "startup with a suspect": ((STARTING, STARTING), (WAITING, ASLEEP), {}, 600, 1800),
+    "step timeout in startup": ((STARTING, STARTING), (WAITING, ASLEEP), {"stepSeconds": 10}, 600, 600),
+    "init timeout": ((STARTING, STARTING), (WAITING, ASLEEP), {"initSeconds": 30, "evalSeconds": 99}, 30, 30),
+    "exit while others wait": ((STEPPING, EXITED), (WAITING,), {}, 90, 90),
+    "exit while others work": ((STARTING, EXITED), (ASLEEP,), {}, 90, None),
+}
+
+
+@pytest.mark.parametrize("name", STALLS)
+def test_time_until_stall_and_restart(name: str) -> None:
+    ranks, stacks, timeouts, stalled_seconds, restart_seconds = STALLS[name]
+
+    def decide(seconds: int) -> Reason:
+        return stall(seconds, *ranks, stacks=stacks, timeouts=timeouts).reason
+
+    assert decide(stalled_seconds - 1) is Reason.TRAINING
+    if restart_seconds != stalled_seconds:
+        assert decide(stalled_seconds) is decide((restart_seconds or 10**6) - 1) is Reason.STALLED
+    if restart_seconds is not None:
+        assert decide(restart_seconds) is Reason.HANG
+
+
+def test_second_wait_in_the_same_function_gets_the_full_timeout() -> None:
+    first = stall(90, STEPPING, STEPPING, stacks=(WAITING, ASLEEP))
+    assert first.status.failure_history[-1].rank == 1
+    second = stall(599, STEPPING, STEPPING, stacks=(WAITING, ASLEEP), before=restart(first))
+    assert second.reason is Reason.STALLED and "Rank 1 may be blocking" in second.message
+
+
+@pytest.mark.parametrize(
+    ("rank", "text"),
+    [(EXITED, "node1) has exited with code 0"), (SILENT | {"main_thread_ended": True}, "The main thread of rank 1")],
+)
+def test_stalled_condition_names_an_ended_rank(rank: Fields, text: str) -> None:
+    (condition,) = (item for item in stall(90, SILENT, rank).status.conditions if item.type == "Stalled")
+    assert condition.status == "True" and text in condition.message
+
+
+def test_exited_rank_is_not_described_as_training() -> None:
+    assert stall(1, SILENT, EXITED).message.startswith("Rank 1 has exited with code 0. Waiting for 1 of 2 ranks")
+
+
+@pytest.mark.parametrize(
+    ("rank", "seconds", "commits", "is_loop"),
+    [
+        pytest.param(SILENT, 640, False, False, id="long attempts"),
+        pytest.param(SILENT, 500, False, True, id="short attempts"),
+        pytest.param(SILENT, 30, True, False, id="new checkpoints"),
+        pytest.param(STEPPING | {"relative_step": True}, 640, False, False, id="counted steps"),
+        pytest.param(STEPPING | {"relative_step": True, "stalled_seconds": 600}, 640, False, True, id="mostly hung"),
+        pytest.param(STEPPING, 640, False, True, id="always the same step"),
+    ],
+)
+def test_crash_loop_recognizes_progress(rank: Fields, seconds: int, commits: bool, is_loop: bool) -> None:
+    current = status(state_since="2026-11-30T12:00:00Z")
+    for index in range(3):
+        current = reconcile(current, SILENT, SILENT, at=1000 * index).status
+        if commits:
+            current = update_status(current, last_committed=committed(index + 1, current.attempt))
+        crashed, at = rank | {"exit_code": 1}, 1000 * index + seconds
+        result = reconcile(current, rank, crashed, at=at)
+        if result.status.backoff is not None:
+            result = reconcile(result.status, rank, crashed, at=at + 60)
+        current = restart(result)
+    assert result.reason is (Reason.CRASH_LOOP if is_loop else Reason.RANK_FAILED)
+
+
+@pytest.mark.parametrize(
+    ("fields", "first_step", "ettr", "lost"),
+    [
+        pytest.param({"first_step": 6}, 6, "0.500", 4, id="framework"),
+        pytest.param({}, 6, "0.500", 4, id="progress API"),
+        pytest.param({"first_step": 0}, 0, "0.250", 10, id="starts over"),
+        pytest.param({"relative_step": True}, 0, "0.700", None, id="counted steps"),
+    ],
+)
+def test_ettr_across_a_restart(fields: Fields, first_step: int, ettr: str, lost: int | None) -> None:
+    def train(before: JobStatus, at: int, step: int, **extra: Any) -> JobStatus:
+        rank = STEPPING | {"step": step} | extra
+        return reconcile(before, rank, rank, at=at).status
+
+    current = train(train(train(status(), 0, 0), 10, 1), 100, 10)
+    assert current.ettr == "0.900"
+    current = update_status(train(current, 100, 10, exit_code=1), ranks_started=True)
+    current = train(train(current, 120, 0), 150, first_step + 1, **fields)
+    current = train(current, 200, first_step + 6, **fields)
+    assert (current.ettr, current.lost_steps, current.failure_history[-1].lost_steps) == (ettr, lost or 0, lost)
