@@ -1,11 +1,12 @@
 """Vendor-specific accelerator settings for building pods and starting ranks."""
 
-from dataclasses import dataclass
+from __future__ import annotations
 
-import msgspec
+import json
+from dataclasses import asdict, dataclass
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Vendor:
     """The Kubernetes and PyTorch settings for one type of accelerator."""
 
@@ -63,9 +64,13 @@ CUSTOM = "custom"
 def parse_vendor(text: str) -> Vendor:
     """Return the accelerator settings for a built-in vendor name or a JSON definition. Raises KeyError for an unknown
     name."""
-    return msgspec.json.decode(text, type=Vendor) if text.startswith("{") else VENDORS[text]
+    if not text.startswith("{"):
+        return VENDORS[text]
+    fields = json.loads(text)
+    fields["interface_env"] = tuple(tuple(pair) for pair in fields["interface_env"])
+    return Vendor(**fields)
 
 
 def serialize_vendor(vendor: Vendor) -> str:
     """Serialize custom accelerator settings to JSON, to pass them to agents and ranks."""
-    return msgspec.json.encode(vendor).decode()
+    return json.dumps(asdict(vendor), separators=(",", ":"))

@@ -14,6 +14,8 @@ You can pass a DeepSpeed ZeRO-3 engine, which can be restored at any world size,
 `load_state_dict` and are identical on all ranks. The state of the random number generators is saved too.
 """
 
+from __future__ import annotations
+
 import functools
 import io
 import os
@@ -25,10 +27,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
-import msgspec
 import torch
 
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE
+from ciuic_api.wire.records import STOPPED_EXIT_CODE
 from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX, PARTITIONED
 from ciuic_trainer.checkpointing.shard_format import Shard
 from ciuic_trainer.ipc.messages import RankWarning, Sender
@@ -36,14 +37,14 @@ from ciuic_trainer.ipc.rank_env import ATTEMPT, RankEnv
 from ciuic_trainer.train.base.device import Device, find_vendor
 from ciuic_trainer.train.base.errors import RestoreError, TrainerError
 from ciuic_trainer.train.checkpoints.async_writer import SnapshotWriter
-from ciuic_trainer.train.checkpoints.state import (
+from ciuic_trainer.train.checkpoints.script_state import build_train_section
+from ciuic_trainer.train.checkpoints.snapshot import (
     Snapshot,
-    TrainState,
+    capture_engine,
     capture_rng_state,
     is_state_finite,
+    restore_engine,
     restore_rng_state,
-    restore_snapshot,
-    take_snapshot,
 )
 from ciuic_trainer.train.engine.adapter import Engine, is_engine
 
@@ -83,7 +84,7 @@ def save(step: int, *objects: Stateful, final: bool = False) -> None:
 class _Checkpointer:
     def __init__(self, env: RankEnv) -> None:
         vendor = find_vendor(env)
-        module = torch.get_device_module(vendor.device)
+        module = getattr(torch, vendor.device)
         device = vendor.device if vendor.device == "cpu" else f"{vendor.device}:{module.current_device()}"
         self._env = env
         self._device = Device(torch.device(device), module, vendor.backend)
@@ -125,15 +126,13 @@ class _Checkpointer:
             self._writer.write(reservation, step, self._build_snapshot(step, engine, others))
 
     def _build_snapshot(self, step: int, engine: Engine | None, others: Sequence[Stateful]) -> Snapshot:
-        train = TrainState(step=step)
+        train = build_train_section(step)
         if engine is not None:
-            base = take_snapshot(engine, train, self._device, run=None)
+            base = capture_engine(engine, self._device, run=None, train=train)
         else:
             generators, rng = capture_rng_state(self._device)
             digests = dict.fromkeys(PARTITIONED, 0)
-            base = Snapshot(
-                generators, {"train": msgspec.to_builtins(train), "layout": [], "rng": rng, "digests": digests}
-            )
+            base = Snapshot(generators, {"train": train, "layout": [], "rng": rng, "digests": digests})
         file = io.BytesIO()
         torch.save(
             {
@@ -149,6 +148,11 @@ class _Checkpointer:
     def _restore(self, shard: Shard, engine: Engine | None, others: Sequence[Stateful]) -> None:
         if USER_STATE_TENSOR not in shard.specs:
             raise RestoreError("the checkpoint was written by the built-in trainer; choose another checkpoint.run")
+        if shard.state.get("train") != build_train_section(shard.identity.checkpoint.step):
+            raise RestoreError(
+                f"the train state of checkpoint {shard.identity.checkpoint} has missing, unknown or invalid fields;"
+                " use the version that wrote it, or choose another checkpoint.run"
+            )
         saved = torch.load(io.BytesIO(shard.data(USER_STATE_TENSOR)), map_location="cpu", weights_only=True)
         if (bool(shard.state["layout"]), len(saved["state_dicts"])) != (engine is not None, len(others)):
             engine_description = "an engine" if shard.state["layout"] else "no engine"
@@ -157,14 +161,19 @@ class _Checkpointer:
                 " pass the same objects to `load` as to `save`, or choose another checkpoint.run"
             )
         if engine is not None:
+            if len(saved["param_groups"]) != len(engine.param_groups):
+                raise RestoreError(
+                    f"the checkpoint has {len(saved['param_groups'])} parameter groups and the optimizer has"
+                    f" {len(engine.param_groups)}; undo the change or choose another checkpoint.run"
+                )
             engine_specs = {name: spec for name, spec in shard.specs.items() if name != USER_STATE_TENSOR}
             with engine.release_persistent_parameters():
-                restore_snapshot(replace(shard, specs=engine_specs), engine, self._device, run=None)
-            for group, settings in zip(engine.param_groups, saved["param_groups"], strict=True):
+                restore_engine(replace(shard, specs=engine_specs), engine, self._device)
+            for group, settings in zip(engine.param_groups, saved["param_groups"]):
                 group.update(settings)
         elif shard.state["rng"]:  # Resharding discards the per-rank generator state.
             restore_rng_state(shard, self._device)
-        for stateful, state in zip(others, saved["state_dicts"], strict=True):
+        for stateful, state in zip(others, saved["state_dicts"]):
             stateful.load_state_dict(state)
 
     def _report_skipped(self, step: int, reason: str, message: str) -> None:
@@ -229,7 +238,7 @@ def _split_engine(objects: Sequence[Stateful]) -> tuple[Engine | None, list[Stat
 def _estimate_moment_bytes(others: Sequence[Stateful]) -> int:
     """Return the size in bytes of the moments that Adam optimizers will allocate in their first step."""
     return sum(
-        2 * parameter.nbytes
+        2 * parameter.numel() * parameter.element_size()
         for stateful in others
         if isinstance(stateful, torch.optim.Adam) and not stateful.state
         for group in stateful.param_groups

@@ -33,7 +33,7 @@ class Rank:
         import torch.distributed
 
         from ciuic_trainer.train.checkpoints.async_writer import SnapshotWriter
-        from ciuic_trainer.train.checkpoints.state import Snapshot
+        from ciuic_trainer.train.checkpoints.snapshot import Snapshot
 
         torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
         env = single_rank_env(directory)

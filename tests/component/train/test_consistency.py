@@ -69,7 +69,7 @@ def test_every_world_size_starts_with_the_same_model_and_samples(
 def read_deterministic_settings() -> dict[str, Any]:
     import torch
 
-    from ciuic_trainer.train.base.device import DETERMINISTIC_ENV, make_deterministic
+    from ciuic_trainer.train.base.rank_setup import DETERMINISTIC_ENV, make_deterministic
 
     os.environ["NCCL_ALGO"] = "Tree"
     make_deterministic()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.component
 def join_single_rank_group(env: RankEnv) -> int:
     import torch.distributed
 
-    from ciuic_trainer.train.base.device import join_process_group, open_device
+    from ciuic_trainer.train.base.rank_setup import join_process_group, open_device
 
     join_process_group(env, open_device(env, deterministic=False))
     return int(torch.distributed.get_world_size())
@@ -35,7 +35,7 @@ def plugin_is_imported(directory: Path) -> bool:
     """Open a device with a fake vendor plugin, and return whether the plugin was imported."""
     import sys
 
-    from ciuic_trainer.train.base.device import open_device
+    from ciuic_trainer.train.base.rank_setup import open_device
 
     (directory / "its_plugin.py").touch()
     sys.path.append(str(directory))

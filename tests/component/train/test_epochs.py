@@ -23,7 +23,8 @@ def get_epoch_rng_state(epoch: int, rank: int) -> bytes:
     """Return PyTorch's RNG state at the start of an epoch."""
     import torch
 
-    from ciuic_trainer.train.base.device import Device, seed_everything
+    from ciuic_trainer.train.base.device import Device
+    from ciuic_trainer.train.base.rank_setup import seed_everything
 
     seed_everything(Device(torch.device("cpu"), torch.cpu, "gloo"), SEED, epoch, rank)
     return bytes(torch.get_rng_state().numpy())

@@ -11,7 +11,8 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Owner
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, read_manifest
-from ciuic_trainer.checkpointing.shard_format import RunMetadata, convert_strictly, parse_shard
+from ciuic_trainer.checkpointing.shard_format import parse_shard
+from ciuic_trainer.checkpointing.stored_state import RunMetadata, convert_strictly
 from ciuic_trainer.train.data.dataset import read_manifest as read_data_manifest
 from ciuic_trainer.train.data.mixture import Mixture
 from ciuic_trainer.train.optim.dynamic_accumulation import AccumulationState

@@ -8,7 +8,8 @@ import msgspec
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 
-from .shard_format import ShardFormatError, convert_strictly, parse_header
+from .shard_format import ShardFormatError, parse_header
+from .stored_state import convert_strictly
 
 MANIFEST_VERSION = 1
 BLOCK_BYTES = 8 * 1024**2

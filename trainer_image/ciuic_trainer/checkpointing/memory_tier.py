@@ -9,6 +9,8 @@ A checkpoint is only usable if every rank has it, so all ranks must make the sam
 all-reduces the results of `reserve` and `upload_pending`, and takes or uploads a snapshot only if every rank can.
 """
 
+from __future__ import annotations
+
 import errno
 import fcntl
 import mmap
@@ -21,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.records import CheckpointId
 
 BUFFERS = 3
 HEADER_BYTES = 4096
@@ -57,7 +59,7 @@ class ShardCorrupt(MemoryTierError):
     """The payload does not match its checksum."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class SnapshotHeader:
     """Describes the snapshot in a complete buffer. The payload's checksum is only verified by `open_verified`."""
 
@@ -97,7 +99,7 @@ class Buffer:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def __enter__(self) -> "Buffer":
+    def __enter__(self) -> Buffer:
         return self
 
     def __exit__(

@@ -3,6 +3,8 @@
 Exporting a model is the special case of resharding its parameters to a world size of 1.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -61,7 +63,7 @@ def plan_reshard(saved: ShardHeader, rank: int, world_size: int, kinds: Sequence
         elif kind in kinds:
             group = int(number)
             specs.append(TensorSpec(name, spec.dtype, (sum(partition.size for partition in new_groups[group]),)))
-            for new_partition, saved_partition in zip(new_groups[group], saved_groups[group], strict=True):
+            for new_partition, saved_partition in zip(new_groups[group], saved_groups[group]):
                 pieces += _iter_source_ranges(new_partition, saved_partition, rank, start)
     first, end = (-(-bound * saved_world // world_size) for bound in (rank, rank + 1))
     return ReshardPlan(tuple(specs), tuple(pieces), range(first, end))

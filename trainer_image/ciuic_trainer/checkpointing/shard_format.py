@@ -4,15 +4,15 @@ A shard consists of an 8-byte little-endian header length, a JSON header padded 
 data. The shard's identity and all non-tensor state are stored as strings in the header's `__metadata__`.
 """
 
+from __future__ import annotations
+
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
-import msgspec
-
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.records import CheckpointId
 
 FORMAT = "ciuic-shard-1"
 _LENGTH_BYTES = 8
@@ -27,29 +27,15 @@ ITEM_BYTES = {
 """Maps each safetensors dtype name to its element size in bytes."""
 
 
-Stored = TypeVar("Stored", bound=msgspec.Struct)
-
-
 class ShardFormatError(ValueError):
     """The data is not a valid checkpoint shard."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class ShardIdentity:
     checkpoint: CheckpointId
     rank: int
     world_size: int
-
-
-class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes the run that wrote a shard. The built-in trainer stores it as `state["run"]`."""
-
-    compatibility_key: str
-    data_digest: str
-    sequence_length: int
-    """Tokens per sample, with `auto` resolved."""
-    data_paths: tuple[str, ...]
-    """An export looks for the tokenizer in these paths by default. They are never compared, so the data may move."""
 
 
 @dataclass(frozen=True)
@@ -179,27 +165,3 @@ def parse_shard(payload: memoryview) -> Shard:
     if header.total_bytes != payload.nbytes:
         raise ShardFormatError(f"the header describes {header.total_bytes} bytes, the shard has {payload.nbytes}")
     return Shard(header.identity, header.state, header.specs, header.offsets, payload)
-
-
-def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:
-    """Convert stored JSON values to `struct_type` without falling back to field defaults.
-
-    Raises msgspec.ValidationError if a field at any depth is missing, unknown or of the wrong type.
-    """
-    value = msgspec.convert(stored, struct_type)
-    _require_same_fields(stored, msgspec.to_builtins(value), "$")
-    return value
-
-
-def _require_same_fields(stored: Any, expected: Any, path: str) -> None:
-    if isinstance(expected, dict):
-        problems = [f"missing field `{path}.{name}`" for name in expected if name not in stored]
-        problems += [f"unknown field `{path}.{name}`" for name in stored if name not in expected]
-        if problems:
-            raise msgspec.ValidationError(", ".join(problems))
-        for name, value in expected.items():
-            _require_same_fields(stored[name], value, f"{path}.{name}")
-    elif isinstance(expected, list | tuple):
-        for index, item in enumerate(expected):
-            if isinstance(item, dict):
-                _require_same_fields(stored[index], item, f"{path}[{index}]")

@@ -26,12 +26,14 @@ from ciuic_trainer.checkpointing.layout import Layout, iter_partitions
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.resharding import PARTITIONED
-from ciuic_trainer.checkpointing.shard_format import RunMetadata, ShardIdentity, build_layout
+from ciuic_trainer.checkpointing.shard_format import ShardIdentity, build_layout
+from ciuic_trainer.checkpointing.stored_state import RunMetadata
 from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import StoreError
 from ciuic_trainer.train.base.errors import TrainerError
 from ciuic_trainer.train.checkpoints.digest import Segment, compute_digest
-from ciuic_trainer.train.checkpoints.state import Snapshot, TrainState
+from ciuic_trainer.train.checkpoints.snapshot import Snapshot
+from ciuic_trainer.train.checkpoints.state import TrainState
 from ciuic_trainer.train.data.dataset import read_manifest
 from ciuic_trainer.train.engine.adapter import get_scaler_state
 from ciuic_trainer.train.model.build import build_model, build_transformers_config

@@ -5,9 +5,10 @@ from collections.abc import Sequence
 from ciuic_api.training.memory_estimate import find_memory_error, resolve_auto_sizes
 from ciuic_api.training.spec import Training
 from ciuic_trainer.ipc.rank_env import RankEnv
-from ciuic_trainer.train.base.device import Device, measure_available_memory
+from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.checkpoints.async_writer import read_run_metadata
+from ciuic_trainer.train.base.rank_setup import measure_available_memory
+from ciuic_trainer.train.checkpoints.state import read_run_metadata
 from ciuic_trainer.train.data.dataset import Split, TokenFiles, max_sequence_length
 
 

@@ -21,16 +21,17 @@ from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
-from ciuic_trainer.checkpointing.shard_format import RunMetadata
+from ciuic_trainer.checkpointing.stored_state import RunMetadata
 from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
-from ciuic_trainer.train.base.device import join_process_group, open_device, seed_everything
 from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.base.rank_setup import join_process_group, open_device, seed_everything
 from ciuic_trainer.train.checkpoints.consistency import require_consistent_ranks
 from ciuic_trainer.train.checkpoints.digest import reduce_digests
 from ciuic_trainer.train.checkpoints.manager import CheckpointManager
-from ciuic_trainer.train.checkpoints.state import TrainState, compute_state_digests
+from ciuic_trainer.train.checkpoints.snapshot import compute_state_digests
+from ciuic_trainer.train.checkpoints.state import TrainState
 from ciuic_trainer.train.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.train.data.dataset import Split, TokenSplit
 from ciuic_trainer.train.data.sampler import build_sample_order

@@ -7,6 +7,9 @@ A snapshot is usable only if every rank has its shard, so the ranks vote before 
 which keeps their order the same on all ranks.
 """
 
+from __future__ import annotations
+
+import ctypes
 import time
 import zlib
 from collections.abc import Callable, Iterator
@@ -17,24 +20,16 @@ from typing import NamedTuple
 import torch
 import torch.distributed
 
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import RestoreFailure
+from ciuic_api.wire.records import CheckpointId, RestoreFailure
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, Reservation
-from ciuic_trainer.checkpointing.shard_format import (
-    RunMetadata,
-    Shard,
-    ShardIdentity,
-    ShardLayout,
-    build_layout,
-    parse_shard,
-)
+from ciuic_trainer.checkpointing.shard_format import Shard, ShardIdentity, ShardLayout, build_layout, parse_shard
 from ciuic_trainer.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.errors import DamagedError, RestoreError
 
 from .background import BackgroundTask
 from .mapped_buffers import MappedBuffers
-from .state import Snapshot, load_section
+from .snapshot import Snapshot
 
 _POLL_SECONDS = 0.05
 
@@ -47,13 +42,6 @@ class PendingSnapshot(NamedTuple):
     """Whether the snapshot will be uploaded to S3."""
     final: bool
     """Whether this is the last snapshot before exit, in which case `write` waits for the commit."""
-
-
-def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
-    """Read the run's metadata from the header of a checkpoint in the memory tier."""
-    pinned, _ = MemoryTier(env.memory_tier_dir, env.rank, env.world_size).pin(checkpoint)
-    with pinned:
-        return load_section(parse_shard(pinned.payload()), "run", RunMetadata)
 
 
 class SnapshotWriter:
@@ -181,9 +169,9 @@ class SnapshotWriter:
         The live tensors have changed by now, so the checksum covers the buffer. Tensor digests detect copy errors on restore.
         """
         with pending.reservation:
-            crc32 = zlib.crc32(payload.numpy().data)
+            crc32 = zlib.crc32((ctypes.c_char * payload.numel()).from_address(payload.data_ptr()))
             self._tier.commit(
-                pending.reservation, checkpoint, persist=pending.persist, size_bytes=payload.nbytes, crc32=crc32
+                pending.reservation, checkpoint, persist=pending.persist, size_bytes=payload.numel(), crc32=crc32
             )
         self._sender.send(CheckpointWritten(self._env.rank, checkpoint, pending.persist))
 

@@ -1,5 +1,7 @@
 """Runs a task on a background thread while training continues."""
 
+from __future__ import annotations
+
 import atexit
 import threading
 from collections.abc import Callable

@@ -17,7 +17,8 @@ from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import RankMismatchError
 from ciuic_trainer.train.engine.adapter import Engine
 
-from .state import TrainState, get_persistent_buffers
+from .snapshot import get_persistent_buffers
+from .state import TrainState
 
 _SIGN = 1 << 63
 

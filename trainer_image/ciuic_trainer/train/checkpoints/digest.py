@@ -4,6 +4,8 @@ The digest is the sum, modulo 2^64, of each element's bits weighted by its index
 up to the global digest, and swapping two elements or tensors changes it.
 """
 
+from __future__ import annotations
+
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -49,4 +51,4 @@ def reduce_digests(local_digests: Mapping[str, int], device: torch.device) -> di
         [part - (part >> 63 << 64) for part in local_digests.values()], dtype=torch.int64, device=device
     )
     torch.distributed.all_reduce(totals)  # Overflow is intended: the digest is modulo 2^64.
-    return {name: int(total) & _MASK64 for name, total in zip(local_digests, totals, strict=True)}
+    return {name: int(total) & _MASK64 for name, total in zip(local_digests, totals)}

@@ -5,7 +5,7 @@ from functools import partial
 
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.shard_format import RunMetadata
+from ciuic_trainer.checkpointing.stored_state import RunMetadata
 from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
@@ -18,7 +18,8 @@ from ciuic_trainer.train.optim.guards import build_rollback
 
 from .async_writer import SnapshotWriter
 from .consistency import require_consistent_ranks
-from .state import TrainState, is_state_finite, restore_snapshot, take_snapshot
+from .snapshot import is_state_finite
+from .state import TrainState, restore_snapshot, take_snapshot
 
 
 class CheckpointManager:

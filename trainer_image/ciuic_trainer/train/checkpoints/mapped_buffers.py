@@ -19,7 +19,7 @@ class MappedBuffers:
         """Return a buffer's whole payload area as a flat uint8 tensor. The reservation must have allocated its pages."""
         file = reservation.stat()
         area = self._areas.get(file.st_ino)
-        if area is None or area.nbytes < file.st_size:
+        if area is None or area.numel() < file.st_size:
             if area is not None:  # A stale CUDA registration would apply to the next mapping at this address.
                 self._lock_pages(area, locked=False)
             area = self._areas[file.st_ino] = torch.frombuffer(reservation.map_buffer(), dtype=torch.uint8)
@@ -31,7 +31,7 @@ class MappedBuffers:
         if self._device.type != "cuda":
             return
         runtime, address = torch.cuda.cudart(), area.data_ptr()  # type: ignore[no-untyped-call]
-        error = runtime.cudaHostRegister(address, area.nbytes, 0) if locked else runtime.cudaHostUnregister(address)
+        error = runtime.cudaHostRegister(address, area.numel(), 0) if locked else runtime.cudaHostUnregister(address)
         if int(error):
             with suppress(RuntimeError):
                 torch.ones(1, device=self._device)  # Clear the error, which CUDA reports again on the next kernel.

@@ -4,6 +4,8 @@ Review this module when upgrading DeepSpeed. It imports DeepSpeed lazily, becaus
 import it too.
 """
 
+from __future__ import annotations
+
 import importlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -44,14 +46,14 @@ class SubGroup(NamedTuple):
 class Engine:
     """Wraps a DeepSpeed engine that uses ZeRO stage 3 with a PyTorch Adam optimizer."""
 
-    def __init__(self, wrapped: "DeepSpeedEngine") -> None:
+    def __init__(self, wrapped: DeepSpeedEngine) -> None:
         self.wrapped = wrapped
         self.module: torch.nn.Module = wrapped.module
         self.device: torch.device = wrapped.device
         self._zero = wrapped.optimizer
 
     @property
-    def model_config(self) -> "PreTrainedConfig":
+    def model_config(self) -> PreTrainedConfig:
         return self.wrapped.module.config
 
     @property
@@ -69,7 +71,7 @@ class Engine:
 
     @property
     def lr_scheduler(self) -> torch.optim.lr_scheduler.LRScheduler | None:
-        return cast(torch.optim.lr_scheduler.LRScheduler | None, self.wrapped.lr_scheduler)
+        return cast("torch.optim.lr_scheduler.LRScheduler | None", self.wrapped.lr_scheduler)
 
     @property
     def loss_scale(self) -> float:
@@ -77,7 +79,7 @@ class Engine:
 
     # --- Training ---
 
-    def __call__(self, *, input_ids: torch.Tensor, use_cache: bool) -> "CausalLMOutput":
+    def __call__(self, *, input_ids: torch.Tensor, use_cache: bool) -> CausalLMOutput:
         """Run a forward pass over `input_ids`, of shape (samples, length)."""
         return self.wrapped(input_ids=input_ids, use_cache=use_cache)
 
@@ -158,7 +160,7 @@ class Engine:
         names = {_internals(parameter).ds_id: name for name, parameter in self.module.named_parameters()}
         return [
             SubGroup({names[parameter.ds_id]: parameter for parameter in group}, flat, self.base_optimizer.state[flat])
-            for group, flat in zip(self._zero.fp16_groups, self._zero.fp32_partitioned_groups_flat, strict=True)
+            for group, flat in zip(self._zero.fp16_groups, self._zero.fp32_partitioned_groups_flat)
         ]
 
     def counters(self) -> dict[str, int]:
@@ -202,12 +204,12 @@ def is_engine(candidate: object) -> bool:
     return hasattr(candidate, "zero_optimization_stage")
 
 
-def get_scaler_state(scaler: "LossScalerBase") -> dict[str, float]:
+def get_scaler_state(scaler: LossScalerBase) -> dict[str, float]:
     """Return the state of a loss scaler. It is empty for a static scale."""
     return {name: getattr(scaler, name) for name in _LOSS_SCALE_STATE} if scaler.dynamic else {}
 
 
-def set_scaler_state(scaler: "LossScalerBase", saved: Mapping[str, float]) -> None:
+def set_scaler_state(scaler: LossScalerBase, saved: Mapping[str, float]) -> None:
     """Restore a loss scaler if it was and still is dynamic. The precision may change while a job is suspended."""
     if scaler.dynamic and saved:
         for name in _LOSS_SCALE_STATE:
