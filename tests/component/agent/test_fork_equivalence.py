@@ -47,6 +47,24 @@ draws = [torch.initial_seed(), torch.rand(4).tolist()]
 torch.manual_seed(1)
 value = [torch.rand(4).tolist(), torch.ones(1 << 20).sum().item(), torch.__config__.parallel_info()]
 """
+DATASETS = {
+    "site/datasets/__init__.py": """
+import pathlib, threading
+thread = threading.Thread(target=threading.Event().wait, daemon=True)
+thread.start()
+pathlib.Path(f"/proc/self/task/{thread.native_id}/comm").write_text("jemalloc_bg_thd")
+""",
+    "site/datasets/fingerprint.py": "import random; fingerprint_rng = random.Random()",
+}
+"""A stub with the allocator thread and the random generator that importing datasets creates."""
+THREAD_THEN_SLOW_IMPORT = """
+import signal, threading
+value = threading.Thread(target=threading.Event().wait, daemon=True).start()
+import colorsys
+if "RANK" not in os.environ:
+    signal.pause()
+"""
+"""The import never finishes in the fork server, so the ranks only start if the server gives up early."""
 SETTINGS = {"app/settings.py": "import os; os.environ['HF_HOME'] = '/models'"}
 READS_SETTING = "value = os.getenv('HF_HOME')"
 OPTIONAL_IMPORT = "try:\n    from helper import __file__ as value\nexcept ImportError:\n    value = None"
@@ -107,6 +125,12 @@ CASES = {
     ),
     "output-directory": Case(files={"app/accelerate/log.txt": ""}),
     "working-directory": Case(files={"accelerate.py": "value = __file__", "socket.py": "raise SystemExit"}),
+    "annotations": Case(script="import accelerate\ndef f(x: int): ...\nvalue = repr(f.__annotations__)"),
+    "datasets": Case(
+        script="from datasets.fingerprint import fingerprint_rng\nvalue, draws = 0, [fingerprint_rng.random()]",
+        files=DATASETS,
+    ),
+    "thread-ends-preloading": Case(library=THREAD_THEN_SLOW_IMPORT, exec_reason="has 2 threads"),
     "safe-path": Case(environ={"PYTHONSAFEPATH": "1"}),
 }
 
@@ -123,7 +147,7 @@ async def run_ranks(root: Path, environ: dict[str, str], *, prefork: bool) -> li
         if server is not None:
             ready = asyncio.Event()
             server.watch(asyncio.get_running_loop(), ready.set)
-            await ready.wait()
+            await asyncio.wait_for(ready.wait(), 120)
         ranks = [
             start_rank(start.number, start.command, start.environ, server, None, lambda *_: None, lambda: None)
             for start in launcher.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:20000"))

@@ -31,7 +31,6 @@ SINGLE_THREAD_ENV = dict.fromkeys(
     ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1"
 )
 """Keeps the built-in trainer's imports from starting threads. A custom script's imports see the real values."""
-TRAINER_MODULES = ("ciuic_trainer.train.warm_imports",)
 SERVER_CODE = (
     "import sys; sys.version_info >= (3, 9) or sys.exit('the fork server needs Python 3.9 or later');"
     " getattr(sys.flags, 'safe_path', False) or sys.path.pop(0);"
@@ -106,6 +105,7 @@ class ForkServer:
         self._modules = tuple(modules)
         self._environ = dict(environ)
         self.was_ready = False
+        self._import_error = ""
         self.state = State.IMPORTING
         self._channel: socket.socket | None = agent_socket
         self._deadline = now + IMPORT_TIMEOUT_SECONDS
@@ -139,10 +139,13 @@ class ForkServer:
         except OSError as error:
             self._shut_down(str(error))
             return
-        if message:
-            self.state, self.was_ready = State.READY, True
-        else:
+        if not message:
             self._shut_down("its process exited")
+        elif reason := msgspec.json.decode(message, type=ForkReply).error:
+            self._import_error = reason
+            self._shut_down(reason)
+        else:
+            self.state, self.was_ready = State.READY, True
 
     def fork(
         self, name: str, command: Sequence[str], environ: Mapping[str, str], output_fd: int, listener_fd: int | None
@@ -155,7 +158,7 @@ class ForkServer:
         if target is None:
             raise CannotForkError(f"{command[0]} does not run a module or script with Python")
         if self.state is not State.READY or self._channel is None:
-            raise CannotForkError(f"the fork server is not ready (state: {self.state})")
+            raise CannotForkError(self._import_error or f"the fork server is not ready (state: {self.state})")
         if target.script and find_preload(Path(target.script), environ).names != self._modules:
             self._shut_down("the script's imports have changed")
             raise CannotForkError("the script's imports have changed")
@@ -190,6 +193,8 @@ class ForkServer:
 
     def mark_reaped(self) -> None:
         """Record that the fork server has been reaped. Its PID may be reused and must not be signaled again."""
+        if self.state is State.IMPORTING:
+            self._read()  # It may have sent the reason for its exit.
         if self.state is not State.ENDED:
             self._shut_down("its process exited")
         self.pid = None

@@ -17,8 +17,10 @@ import pkgutil
 import runpy
 import socket
 import sys
+import time
 import types
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import TracebackType
@@ -31,6 +33,10 @@ from ciuic_trainer.system import ptrace
 from .script_imports import ImportInputs
 
 MAX_MESSAGE_BYTES = 1 << 20
+TRAINER_MODULES = ("ciuic_trainer.train.warm_imports",)
+FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
+"""PyArrow, which datasets imports, starts this allocator thread. jemalloc's fork handlers make the child work without it."""
+THREAD_EXIT_TIMEOUT_SECONDS = 0.5
 SERVER_FRAME_FILES = (__file__, runpy.__file__, "<frozen runpy>", "<frozen importlib._bootstrap>")
 
 
@@ -50,7 +56,7 @@ class ForkRequest(NamedTuple):
 
 
 class ForkReply(NamedTuple):
-    """The fork server's reply to a request. An empty reply is also sent once to signal that the imports have finished."""
+    """The fork server's reply to a request. One without a PID is also sent when the imports finish or are abandoned."""
 
     pid: int = 0
     error: str = ""
@@ -61,10 +67,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
     channel = socket.socket(fileno=int(arguments[0]))
     _set_process_name("fork-server")
     gc.disable()  # imports create little garbage, but collection would take a fifth of their time
-    inputs = ImportInputs()
-    with inputs.record():
-        import_error = _preload(arguments[1:])
-    _stop_thread_pools()
+    inputs = _preload(channel, arguments[1:])
     gc.freeze()  # the collector never touches frozen objects, so their pages stay shared with the ranks
     gc.enable()
     channel.send(json.dumps(ForkReply()).encode())
@@ -73,7 +76,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
         if not message:
             os._exit(0)  # the agent has exited; skip the slow and noisy interpreter shutdown
         request = ForkRequest(*json.loads(message))
-        error = import_error or _check_fork_safety()
+        error = _check_fork_safety()
         if request.script and not error:
             error = inputs.find_conflict(_find_import_directory(request), request.environ_changes)
         reply = ForkReply(error=error)
@@ -88,16 +91,53 @@ def main(arguments: Sequence[str]) -> NoReturn:
         channel.send(json.dumps(reply).encode())
 
 
-def _preload(names: Sequence[str]) -> str:
-    """Import the names in order. Return the first error, or an empty string."""
-    for name in names:
-        try:
-            pkgutil.resolve_name(name)
-        except Exception as error:  # noqa: BLE001 - the rank repeats the import and reports the traceback
-            return f"{name} could not be preloaded: {error!r:.500}"
+def _preload(channel: socket.socket, names: Sequence[str]) -> ImportInputs:
+    """Import the names in order. As soon as forking is ruled out, tell the agent and exit, so that the ranks do not wait."""
+    is_script = names[0] not in TRAINER_MODULES
+
+    def exit_on(error: str) -> None:
+        if error:
+            channel.send(json.dumps(ForkReply(error=error)).encode())
+            os._exit(0)
+
+    def check_script_imports() -> None:
+        if is_script:
+            exit_on(inputs.find_scan_conflict() or _check_threads())
+
+    inputs = ImportInputs(check_script_imports)
+    with inputs.record():
+        for name in names:
+            try:
+                pkgutil.resolve_name(name)
+            except Exception as error:  # noqa: BLE001, PERF203 - the rank repeats the import and reports the traceback
+                exit_on(f"{name} could not be preloaded: {error!r:.500}")
+    check_script_imports()
+    exit_on(_check_fork_safety())
     # Every rank would inherit buffered output and print it again.
     sys.stdout.flush()
+    return inputs
+
+
+def _check_threads() -> str:
+    """Return a description of the threads that make forking unsafe, or an empty string if there are none."""
+    if len(_list_threads()) == 1:
+        return ""
+    _stop_thread_pools()
+    deadline = time.monotonic() + THREAD_EXIT_TIMEOUT_SECONDS
+    while len(threads := _list_threads()) > 1:
+        if time.monotonic() > deadline:
+            return f"the fork server has {len(threads)} threads ({', '.join(sorted(set(threads)))})"
+        time.sleep(0.01)
     return ""
+
+
+def _list_threads() -> list[str]:
+    """Return the names of this process's threads, except those that a forked child can do without."""
+    names = []
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # The thread has just exited.
+            names.append((task / "comm").read_bytes().decode(errors="replace").strip())
+    return [name for name in names if name not in FORK_SAFE_THREADS]
 
 
 def _stop_thread_pools() -> None:
@@ -118,9 +158,8 @@ def _find_import_directory(request: ForkRequest) -> str:
 
 def _check_fork_safety() -> str:
     """Return why forking this process is unsafe, or an empty string if it is safe."""
-    tasks = len(os.listdir("/proc/self/task"))  # noqa: PTH208 - only the names are needed
-    if tasks != 1:
-        return f"the fork server has {tasks} threads"
+    if error := _check_threads():
+        return error
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_initialized():
         return "the fork server has an accelerator context"
@@ -219,6 +258,8 @@ def _reseed_generators() -> None:
     """Seed the global generators from system entropy, as in a new process. Python reseeds `random` by itself."""
     if (numpy_random := sys.modules.get("numpy.random")) is not None:
         numpy_random.seed()
+    if generator := getattr(sys.modules.get("datasets.fingerprint"), "fingerprint_rng", None):
+        generator.seed()  # It names cache files, so ranks would otherwise load each other's results.
     if (torch := sys.modules.get("torch")) is not None:
         # Device generators do not exist yet. torch.seed() would give all of them the same seed.
         torch.default_generator.seed()

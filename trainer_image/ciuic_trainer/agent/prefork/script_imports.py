@@ -6,16 +6,16 @@ import ast
 import importlib
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Any
 
-PRELOADABLE_PACKAGES = ("torch", "deepspeed", "transformers", "accelerate", "numpy")
+PRELOADABLE_PACKAGES = ("torch", "deepspeed", "transformers", "accelerate", "datasets", "numpy")
 """Packages that are slow to import and known to survive a fork. Any other package may hold per-process state."""
-ENVIRONMENT_SCANNERS = frozenset({"tqdm", "ctypes", "platform", "subprocess"})
+ENVIRONMENT_SCANNERS = frozenset({"tqdm", "fsspec", "ctypes", "platform", "subprocess"})
 """Packages that iterate over the environment only to find their own prefix or to start a helper program."""
 
 
@@ -73,7 +73,9 @@ def _has_code(spec: ModuleSpec | None) -> bool:
 class ImportInputs:
     """The environment variables and module names that the preloaded imports depended on."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_lookup: Callable[[], None]) -> None:
+        """`on_lookup` is called during the recording, before each top-level module is imported."""
+        self._on_lookup = on_lookup
         self._variables: set[str] = set()
         self._modules: set[str] = set()
         self._environment_scanner = ""
@@ -108,14 +110,20 @@ class ImportInputs:
     def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> None:
         """Record a lookup as a meta path finder. Failed lookups matter too: the script's directory may satisfy them."""
         self._modules.add(name.partition(".")[0])
+        if "." not in name:
+            self._on_lookup()
+
+    def find_scan_conflict(self) -> str:
+        """Return which package has read the whole environment, which differs in every rank, or an empty string."""
+        if self._environment_scanner:
+            return f"{self._environment_scanner} reads the whole environment at import time"
+        return ""
 
     def find_conflict(self, directory: str, changed_variables: Iterable[str]) -> str:
         """Return why the imports could turn out differently in a rank, or an empty string if they cannot.
 
         `directory` contains the script. `changed_variables` differ between this process and the rank.
         """
-        if self._environment_scanner:
-            return f"{self._environment_scanner} reads the whole environment at import time"
         if used := sorted(self._variables.intersection(changed_variables)):
             return f"a preloaded module uses {', '.join(used)} at import time"
         importlib.invalidate_caches()

@@ -17,7 +17,8 @@ from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.agent.prefork.fork_client import SINGLE_THREAD_ENV, TRAINER_MODULES, ForkServer, plan_preload
+from ciuic_trainer.agent.prefork.fork_client import SINGLE_THREAD_ENV, ForkServer, plan_preload
+from ciuic_trainer.agent.prefork.fork_server import TRAINER_MODULES
 from ciuic_trainer.agent.prefork.interpreter import build_python_path, find_trainer_python
 from ciuic_trainer.agent.prefork.script_imports import Preload
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
