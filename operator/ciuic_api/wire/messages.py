@@ -75,7 +75,7 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     instrumented: bool = False
     """Whether the startup hook observes the rank's collectives and forward passes."""
     stopped: bool = False
-    """Whether the process of a custom script is stopped by a signal."""
+    """Whether a process of a custom script is stopped by a signal."""
     printing: bool = False
     """Whether a custom script keeps writing output although it makes no progress."""
     main_thread_ended: bool = False

@@ -38,6 +38,7 @@ class _ForwardProbe:
 
     def attach_torch(self, torch: Any) -> None:
         self._hooks = torch.nn.modules.module._global_forward_pre_hooks
+        self._has_fired = True  # A nonzero counter tells the agent that this worker uses PyTorch.
 
     def attach_dynamo(self, eval_frame: Any) -> None:
         if not hasattr(eval_frame, _COMPILED_CALL_PROLOGUE):

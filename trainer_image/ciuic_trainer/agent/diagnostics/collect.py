@@ -73,7 +73,7 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
 
     The process that writes the progress record is preferred, because `root_pid` may be a wrapper shell.
     """
-    reporting_pid = target.progress.get("pid", 0)  # this is the agent's PID until the rank first writes its record
+    reporting_pid = target.progress.get("pid", target.worker_pid)  # initially the agent's PID for the built-in trainer
     descendant_pids = list_descendants(root_pid)
     pid = reporting_pid if reporting_pid in descendant_pids else root_pid
     started_at, initial_cpu_seconds = time.monotonic(), _read_cpu_seconds(pid)

@@ -8,18 +8,28 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from ciuic_api.wire.messages import AgentFailure, Directive, Metrics, PhaseTime, RankState, RankWarning, Rollback
 from ciuic_trainer.agent.prefork import fork_client
 from ciuic_trainer.agent.prefork.fork_client import ForkServer
-from ciuic_trainer.ipc import fault_injection, messages
+from ciuic_trainer.ipc import fault_injection, messages, workers
 from ciuic_trainer.ipc.progress import Progress, ProgressReader
 from ciuic_trainer.system import cgroup_memory
 
+from .activity import ActivityTracker
 from .launch import Launcher
 from .log_watch import LogWatcher
 from .phase_times import summarize_phase_times
 from .processes import RankProcesses
-from .reporting import MetricsTracker, StartupStage, find_first_failure, find_startup_stage, read_rank_states
+from .reporting import (
+    MetricsTracker,
+    StartupStage,
+    add_step_origin,
+    find_first_failure,
+    find_startup_stage,
+    read_rank_states,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +41,8 @@ class RankInfo:
     rank: int
     pid: int | None
     """The process ID, or None if the process has exited."""
+    worker_pid: int = 0
+    """The ID of the process that the startup hook has registered, or 0. It differs from `pid` below a wrapper."""
     exit_code: int | None
     collectives_file: Path
     progress: Mapping[str, Any]
@@ -58,6 +70,8 @@ class RankGroup:
         self._attempt = 0
         self._fork_server = fork_server
         self._readers: dict[int, ProgressReader] = {}
+        self._activity: dict[int, ActivityTracker] = {}
+        """The activity of each rank. It is empty for the built-in trainer, which reports all of its work."""
         self._metrics_tracker = MetricsTracker(0)
         self._startup_stage = StartupStage.LOADING
         self._memory_at_start = cgroup_memory.MemoryStats()
@@ -71,7 +85,7 @@ class RankGroup:
     def begin_attempt(self) -> None:
         """Reset the rank state for a new attempt. All processes of the previous attempt must have exited."""
         self.processes = RankProcesses()
-        self._readers = {}
+        self._readers, self._activity = {}, {}
         self.warnings, self.rollback = {}, None
         self.log.begin_attempt()
         self.ensure_fork_server()
@@ -92,6 +106,8 @@ class RankGroup:
         """Start the local ranks and return their number. Raises OSError before starting any if their files are unwritable."""
         specs = self._launcher.prepare_ranks(directive)
         self._attempt = directive.attempt
+        if self._launcher.is_custom_script:
+            self._activity = {rank.number: ActivityTracker() for rank in specs}
         self._memory_at_start = cgroup_memory.read_memory_stats()
         self._metrics_tracker = MetricsTracker(directive.restore.checkpoint.step if directive.restore else 0)
         self._startup_stage = StartupStage.LOADING
@@ -123,7 +139,25 @@ class RankGroup:
         self.warnings[message.reason] = warning
 
     def read_states(self, now: float) -> tuple[RankState, ...]:
-        return read_rank_states(self.processes.members, self._readers, now)
+        states = read_rank_states(self.processes.members, self._readers, now)
+        if not self._activity:
+            return states
+        running = self._read_running_workers()
+        return tuple(self._observe_script(state, running.get(state.rank), now) for state in states)
+
+    def _read_running_workers(self) -> dict[int, workers.Worker]:
+        """Return the live processes that the startup hook has registered, keyed by global rank."""
+        registered = workers.read_workers(self._launcher.get_attempt_dir(self._attempt))
+        first_rank = min(self._readers, default=0)
+        return {first_rank + index: worker for index, worker in registered.items() if workers.is_running(worker.pid)}
+
+    def _observe_script(self, state: RankState, worker: workers.Worker | None, now: float) -> RankState:
+        rank, reader = self.processes.members[state.rank], self._readers[state.rank]
+        state = add_step_origin(state, reader.read())
+        if (pid := rank.running_pid) is None:
+            return state
+        state = replace(state, main_thread_ended=worker is not None and worker.ended_at is not None)
+        return self._activity[state.rank].update(state, pid, reader.read_activity(), rank.last_output_at, now)
 
     def read_startup_stage(self) -> StartupStage:
         """Return the furthest startup stage that all local ranks have reached. Loading later batches does not reset it."""
@@ -152,10 +186,14 @@ class RankGroup:
 
     def describe_ranks(self) -> list[RankInfo]:
         """Return the current state of each local rank for diagnostics."""
+        for tracker in self._activity.values():
+            tracker.begin_inspection(time.monotonic())
+        running = self._read_running_workers()
         return [
             RankInfo(
                 rank=rank.rank,
                 pid=rank.running_pid,
+                worker_pid=running[rank.rank].pid if rank.rank in running else 0,
                 exit_code=rank.exit_code,
                 collectives_file=self._launcher.get_collectives_file(self._attempt, rank.rank),
                 progress=asdict(progress) if (progress := self._read_progress(rank.rank)) else {},

@@ -197,6 +197,10 @@ class Launcher:
     def get_data_dir(self, attempt: int) -> Path:
         return self.get_attempt_dir(attempt) / "data"
 
+    @property
+    def is_custom_script(self) -> bool:
+        return bool(self._config.command)
+
     def get_attempt_dir(self, attempt: int) -> Path:
         return self._scratch_dir / f"attempt-{attempt}"
 

@@ -5,8 +5,10 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from ciuic_api.wire.messages import LOADING_PHASES, STOPPED_EXIT_CODE, AgentFailure, Loss, Metrics, RankState
-from ciuic_trainer.ipc.progress import Phase, Progress, ProgressReader
+from ciuic_trainer.ipc.progress import Phase, Progress, ProgressReader, Source
 from ciuic_trainer.system.cgroup_memory import OomKill
 
 from . import exit_cause
@@ -39,6 +41,22 @@ def read_rank_states(
     return tuple(states)
 
 
+def add_step_origin(state: RankState, progress: Progress | None) -> RankState:
+    """Return the state of a custom script's rank with the information needed to compare steps between attempts."""
+    if progress is None:
+        return state
+    # A script that uses the progress API may have resumed without reporting it.
+    is_known = progress.source is Source.FRAMEWORK or progress.first_step > 0
+    return replace(
+        state, first_step=progress.first_step if is_known else None, relative_step=progress.source is Source.COUNTED
+    )
+
+
+def _has_stepped(progress: Progress, restored_step: int) -> bool:
+    """Return whether a rank has completed a step. An unmodified script need not count from the restored checkpoint."""
+    return progress.step > (restored_step if progress.source is Source.EXPLICIT else progress.first_step)
+
+
 class StartupStage(enum.IntEnum):
     """The stages that ranks pass through between process start and their first completed training step."""
 
@@ -53,7 +71,7 @@ def find_startup_stage(readers: Iterable[ProgressReader], restored_step: int) ->
     records = [
         progress for reader in readers if (progress := reader.read()) is not None and progress.phase is not Phase.SCRIPT
     ]
-    if all(record.step > restored_step for record in records):
+    if all(_has_stepped(record, restored_step) for record in records):
         return StartupStage.TRAINING
     return (
         StartupStage.LOADING if any(record.phase in LOADING_PHASES for record in records) else StartupStage.FIRST_STEP
@@ -80,7 +98,7 @@ class MetricsTracker:
     """The (monotonic time, step) pairs at which recent steps were first observed."""
 
     def update(self, progress: Progress | None, now: float) -> Metrics | None:
-        if progress is None or progress.step <= self.restored_step:
+        if progress is None or not _has_stepped(progress, self.restored_step):
             return None
         if not self._samples or self._samples[-1][1] != progress.step:
             self._samples = [*self._samples[-RATE_WINDOW_STEPS:], (now, progress.step)]

@@ -1,0 +1,50 @@
+"""Tests which activity of a custom script resets its stall timer."""
+
+import pytest
+
+from ciuic_api.wire.messages import RankState
+from ciuic_trainer.agent.ranks import activity
+from ciuic_trainer.agent.ranks.activity import ActivityTracker, ProcessSample
+from ciuic_trainer.agent.ranks.reporting import MetricsTracker, add_step_origin
+from ciuic_trainer.ipc.progress import Activity, Progress, Source
+
+
+@pytest.mark.parametrize(
+    ("counters", "io_bytes", "inspected", "stalled_seconds"),
+    [
+        pytest.param(Activity(collectives=1), 0, False, 0, id="collective"),
+        pytest.param(Activity(forward_passes=1), 0, False, 0, id="forward pass"),
+        pytest.param(Activity(), 10**6, False, 0, id="save"),
+        pytest.param(Activity(), 10**4, False, 102, id="background logging"),
+        pytest.param(Activity(), 10**6, True, 102, id="flight recorder dump"),
+    ],
+)
+def test_activity_resets_the_stall_timer(
+    monkeypatch: pytest.MonkeyPatch, counters: Activity, io_bytes: int, inspected: bool, stalled_seconds: int
+) -> None:
+    samples = iter((0, io_bytes, io_bytes))
+    monkeypatch.setattr(activity, "sample_process", lambda pid: ProcessSample(next(samples)))
+    tracker = ActivityTracker()
+    tracker.update(RankState(rank=0, stalled_seconds=100), 1, Activity(), 0, 100)
+    if inspected:
+        tracker.begin_inspection(101)
+    states = [tracker.update(RankState(rank=0, stalled_seconds=now), 1, counters, 0, now) for now in (102, 112)]
+    assert [state.stalled_seconds for state in states] == [stalled_seconds, stalled_seconds + 10]
+    assert states[-1].instrumented == (counters != Activity())
+
+
+@pytest.mark.parametrize(("printed_at", "now", "printing"), [(1, 100, False), (60, 100, True), (60, 700, False)])
+def test_printing_means_recent_output_during_the_stall(
+    monkeypatch: pytest.MonkeyPatch, printed_at: int, now: int, printing: bool
+) -> None:
+    monkeypatch.setattr(activity, "sample_process", lambda pid: ProcessSample())
+    state = ActivityTracker().update(RankState(rank=0, stalled_seconds=now), 1, Activity(), printed_at, now)
+    assert (state.printing, state.stalled_seconds) == (printing, now)
+
+
+@pytest.mark.parametrize(("source", "origin"), [(Source.COUNTED, (None, True)), (Source.FRAMEWORK, (0, False))])
+def test_automatic_steps_below_the_restored_step_are_reported(source: Source, origin: tuple[int | None, bool]) -> None:
+    progress = Progress(attempt=2, step=3, source=source)
+    assert MetricsTracker(restored_step=100).update(progress, 0.0) is not None
+    state = add_step_origin(RankState(rank=0), progress)
+    assert (state.first_step, state.relative_step) == origin
