@@ -24,7 +24,7 @@ CPU_GROUP_PREFIX = "gloo:"
 """Process groups with this name prefix run collectives on the CPU, so a blocked call is visible in the stack trace."""
 DOWNLOAD_MODULE = "ciuic_trainer/train/data/remote_files.py"
 """A stack frame in this module means that the rank is waiting for its agent to download a file from S3."""
-RENDEZVOUS_FRAME = "ciuic_trainer/train/base/device.py", "join_process_group"
+RENDEZVOUS_FRAME = "ciuic_trainer/train/base/rank_setup.py", "join_process_group"
 """Ranks of the built-in trainer wait for the rendezvous in this file and function."""
 WAITING_FUNCTIONS = frozenset({"wait", "synchronize", "wait_all", "barrier", "monitored_barrier"})
 

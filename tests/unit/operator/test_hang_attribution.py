@@ -88,7 +88,10 @@ def test_rank_missing_from_the_rendezvous_is_the_suspect() -> None:
         1,
         Stack(
             rank=1,
-            frames=("ciuic_trainer/train/base/device.py:110 open_device", "ciuic_trainer/train/trainer.py:80 train"),
+            frames=(
+                "ciuic_trainer/train/base/rank_setup.py:110 open_device",
+                "ciuic_trainer/train/trainer.py:80 train",
+            ),
         ),
     )
     suspect = find_suspect(stacks, dict.fromkeys(range(3), (0, 0)))
