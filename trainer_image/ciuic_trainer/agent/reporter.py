@@ -48,6 +48,7 @@ class Reporter:
             state=pod.local.state,
             ranks=ranks.read_states(now),
             failure=runner.find_failure(now),
+            launch=ranks.launch,
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),
             run=checkpoints.scanner.run_state,
@@ -78,6 +79,7 @@ class Reporter:
         self._urgent_state = (
             self._pod.local,
             ranks.get_exit_codes(),
+            ranks.launch,
             ranks.read_startup_stage(),
             self._checkpoints.restorer.checkpoint_failure,
             runner.setup_failure,

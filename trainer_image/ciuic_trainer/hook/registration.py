@@ -21,6 +21,7 @@ from ciuic_trainer.ipc.workers import Stage, Worker
 from ciuic_trainer.system import ptrace
 
 from .activity import ActivitySampler
+from .launcher_support import redirect_output
 from .patching import guarded, log
 
 SAMPLE_SECONDS = 1.0
@@ -111,6 +112,7 @@ class Registration:
             is_new, self._worker = self._worker is None, worker
         if is_new and local_rank < len(environs):
             self._open_rank_files(environs[local_rank])
+            redirect_output(self._directory, local_rank)
         if self._group is not None:
             flight_recorder.start_dump_server(os.environ, take_over=True)
         if self._monitor is None:

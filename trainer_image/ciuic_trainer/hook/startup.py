@@ -11,7 +11,7 @@ from typing import Any
 
 from ciuic_trainer.ipc import workers
 
-from . import activity, frameworks, registration
+from . import activity, frameworks, launcher_support, registration
 from .patching import after_import, before_call, guarded
 
 LAUNCHERS = {
@@ -77,6 +77,7 @@ def _install(directory: Path) -> None:
         process.register_launcher(launcher)
     elif os.environ.get("LOCAL_RANK", "").isdecimal() and not is_multiprocessing_child:
         process.advance(workers.Stage.STARTED)
+    launcher_support.install(directory)
     _watch_launcher("torch.distributed.launcher.api", "launch_agent", "torchrun")
     _watch_launcher("accelerate.commands.launch", "_validate_launch_command", "accelerate launch")
     after_import("torch.distributed.distributed_c10d", _watch_process_group)

@@ -10,7 +10,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ciuic_api.wire.messages import AgentFailure, Directive, Metrics, PhaseTime, RankState, RankWarning, Rollback
+from ciuic_api.wire.messages import (
+    AgentFailure,
+    Directive,
+    Launch,
+    Metrics,
+    PhaseTime,
+    RankState,
+    RankWarning,
+    Rollback,
+)
 from ciuic_trainer.agent.prefork import fork_client
 from ciuic_trainer.agent.prefork.fork_client import ForkServer
 from ciuic_trainer.ipc import fault_injection, messages, workers
@@ -18,10 +27,12 @@ from ciuic_trainer.ipc.progress import Progress, ProgressReader
 from ciuic_trainer.system import cgroup_memory
 
 from .activity import ActivityTracker
+from .discovery import WorkerDiscovery
 from .launch import Launcher
 from .log_watch import LogWatcher
+from .per_node import LauncherProcesses
 from .phase_times import summarize_phase_times
-from .processes import RankProcesses
+from .processes import RankProcess, RankProcesses
 from .reporting import (
     MetricsTracker,
     StartupStage,
@@ -69,6 +80,8 @@ class RankGroup:
         self._wake = wake
         self._attempt = 0
         self._fork_server = fork_server
+        self._discovery: WorkerDiscovery | None = None
+        self.launch: Launch | None = None
         self._readers: dict[int, ProgressReader] = {}
         self._activity: dict[int, ActivityTracker] = {}
         """The activity of each rank. It is empty for the built-in trainer, which reports all of its work."""
@@ -86,6 +99,7 @@ class RankGroup:
         """Reset the rank state for a new attempt. All processes of the previous attempt must have exited."""
         self.processes = RankProcesses()
         self._readers, self._activity = {}, {}
+        self._discovery = self.launch = None
         self.warnings, self.rollback = {}, None
         self.log.begin_attempt()
         self.ensure_fork_server()
@@ -112,13 +126,29 @@ class RankGroup:
         self._metrics_tracker = MetricsTracker(directive.restore.checkpoint.step if directive.restore else 0)
         self._startup_stage = StartupStage.LOADING
         self.log.begin_attempt()
+        self._readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
+        if self._launcher.has_custom_command:
+            directory = self._launcher.get_attempt_dir(directive.attempt)
+            self._discovery = WorkerDiscovery(directory, directive.per_node, time.monotonic())
+            if directive.per_node:
+                self.processes = LauncherProcesses(self._discovery, self._fork_server, self._wake)
+                self.processes.start_launcher(
+                    self._launcher.build_node_spec(specs[0]), [*self._readers], self.log.match_line
+                )
+                return len(specs)
         for rank in specs:
-            self._readers[rank.number] = ProgressReader(rank.progress_file)
             listener = self._launcher.get_listener_fd(directive.rendezvous) if rank.number == 0 else None
             self.processes.start(rank.number, rank.command, rank.environ, listener, self.log.match_line, self._wake)
             fault_injection.write_pid_file(rank.environ, self.processes.members[rank.number].pid)
         self._launcher.close_listener()
         return len(specs)
+
+    def reap(self, now: float) -> list[RankProcess]:
+        """Return the ranks that have just exited. `launch` is updated afterward, so that no exit is reported without it."""
+        exited = self.processes.reap(now)
+        if self._discovery is not None:
+            self.launch = self._discovery.describe_launch(now)
+        return exited
 
     def handle_message(self, message: messages.RankWarning | messages.RollbackRequested) -> None:
         """Log a rank's warning or rollback request and store it for the next report."""

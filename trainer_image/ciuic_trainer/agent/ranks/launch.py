@@ -23,8 +23,11 @@ from ciuic_trainer.agent.prefork.interpreter import build_python_path, find_trai
 from ciuic_trainer.agent.prefork.script_imports import Preload
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.ipc import fault_injection, flight_recorder, progress, workers
+from ciuic_trainer.ipc.launchers import Topology
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
+
+from .variables import RANK_VARIABLES, expand_command, prepare_launcher_variables
 
 logger = logging.getLogger(__name__)
 
@@ -71,8 +74,12 @@ class Launcher:
         return self._config.nodes * self._config.ranks_per_node
 
     @property
+    def has_custom_command(self) -> bool:
+        return bool(self._config.command)
+
+    @property
     def _uses_startup_hook(self) -> bool:
-        return self._config.startup_hook and bool(self._config.command)
+        return self._config.startup_hook and self.has_custom_command
 
     def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
@@ -144,6 +151,9 @@ class Launcher:
         base = self.build_environ()
         if self._uses_startup_hook:
             base[workers.ATTEMPT_DIR] = str(directory)
+        if self.has_custom_command:
+            topology = Topology(self._config.nodes, self._config.ranks_per_node, directive.slot, address, int(port))
+            base = prepare_launcher_variables(topology, self.address, directory) | base
         specs = []
         for local_rank in range(self._config.ranks_per_node):
             number = directive.slot * self._config.ranks_per_node + local_rank
@@ -185,10 +195,16 @@ class Launcher:
             )
             if self._config.chaos:
                 environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, number))
-            specs.append(RankSpec(number, self._get_command(), environ, progress_file))
+            specs.append(RankSpec(number, self._build_command(environ), environ, progress_file))
         if self._uses_startup_hook:
             workers.write_rank_environs(directory, [spec.environ for spec in specs])
         return specs
+
+    def build_node_spec(self, first: RankSpec) -> RankSpec:
+        """Derive the command that runs once per pod from the pod's first rank. In it, `$(RANK)` is the node rank."""
+        environ = {name: value for name, value in first.environ.items() if name not in RANK_VARIABLES}
+        command = self._build_command({**first.environ, "RANK": environ["NODE_RANK"]})
+        return RankSpec(first.number, command, environ, first.progress_file)
 
     def get_collectives_file(self, attempt: int, rank: int) -> Path:
         """Return the path to which a rank dumps its recent collective operations on request."""
@@ -204,8 +220,10 @@ class Launcher:
     def get_attempt_dir(self, attempt: int) -> Path:
         return self._scratch_dir / f"attempt-{attempt}"
 
-    def _get_command(self) -> tuple[str, ...]:
-        return self._config.command or (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer.train")
+    def _build_command(self, environ: Mapping[str, str]) -> tuple[str, ...]:
+        if self.has_custom_command:
+            return expand_command(self._config.command, environ)
+        return (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer.train")
 
     def start_fork_server(self) -> ForkServer | None:
         """Start a fork server, or return None if ranks must be started by exec."""
@@ -220,14 +238,14 @@ class Launcher:
 
     def _spawn_fork_server(self, modules: Sequence[str], environ: Mapping[str, str]) -> ForkServer | None:
         try:
-            return ForkServer(self._get_command()[0], modules, environ, time.monotonic())
+            return ForkServer(self._build_command(environ)[0], modules, environ, time.monotonic())
         except OSError as error:
             logger.warning("ranks are started by exec because the fork server cannot be started: %s", error)
             return None
 
     def _start_script_fork_server(self) -> ForkServer | None:
         environ = self.build_environ()
-        preload = plan_preload(self._config.command, environ)
+        preload = plan_preload(self._build_command(environ), environ)
         if preload.names:
             logger.info("preloading only %s: %s", ", ".join(preload.names), preload.stop_reason)
             return self._spawn_fork_server(preload.names, environ)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ciuic_api.launchers import SHELLS
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_trainer.agent.prefork.fork_client import CannotForkError, ForkServer
 from ciuic_trainer.agent.util.log import write_line
@@ -38,7 +39,6 @@ STATE, PARENT, THREADS = 0, 1, 17
 """Indexes into the fields that follow the process name in /proc/PID/stat."""
 LineCallback = Callable[[int, str, bool], None]
 """A callback that receives a rank, its output text, and whether that is a complete line or progress bar update."""
-SHELLS = frozenset({"sh", "bash", "dash", "busybox", "zsh"})
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -64,7 +64,7 @@ class RankProcess:
 
     rank: int
     pid: int | None
-    """The process ID, or None if the rank could not be started."""
+    """The process ID, or None if the rank could not be started or its launcher has no worker for it."""
     lines: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_RECENT_LINES))
     started_at: float = field(default_factory=time.monotonic)
     reaped_code: int | None = None
@@ -77,11 +77,18 @@ class RankProcess:
     output: RankOutput | None = None
     output_bytes_at_exit: int = 0
     """The number of bytes that the rank had written when it exited. Later output comes from orphaned children."""
+    launcher: "RankProcess | None" = None
+    """The command that starts this rank, if it runs once per pod. The rank's output pipe then outlives the process."""
+
+    def record_exit(self, exit_code: int, now: float) -> None:
+        self.reaped_code, self.exited_at = exit_code, now
+        self.output_bytes_at_exit = self.output.count_written_bytes() if self.output is not None else 0
 
     @property
     def last_output_at(self) -> float:
         """The monotonic time of the rank's last output, or of its start if it has printed nothing."""
-        return self.output.read_at if self.output is not None else self.started_at
+        read_at = self.output.read_at if self.output is not None else self.started_at
+        return read_at if self.launcher is None else max(read_at, self.launcher.last_output_at)
 
     @property
     def running_pid(self) -> int | None:
@@ -97,13 +104,15 @@ def start_rank(
     listener_fd: int | None,
     on_line: LineCallback,
     on_eof: Callable[[], None],
+    *,
+    pipe: tuple[int, int] | None = None,
 ) -> RankProcess:
     """Start a rank and forward its output to the pod's log, with the rank as a prefix on each line.
 
     `on_line` and `on_eof` are called from another thread. A command that cannot be started is returned as a rank that has
-    already exited with code 126 or 127.
+    already exited with code 126 or 127. The output uses `pipe` if one is given.
     """
-    reader, writer = os.pipe()
+    reader, writer = pipe or os.pipe()
     process = RankProcess(rank=rank, pid=None)
     try:
         process.pid = _fork_or_exec(rank, command, environ, fork_server, writer, listener_fd)
@@ -116,10 +125,15 @@ def start_rank(
         return process
     finally:
         os.close(writer)
+    start_forwarding(process, reader, on_line, on_eof)
+    return process
+
+
+def start_forwarding(process: RankProcess, reader: int, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
+    """Start a thread that copies a rank's output from the pipe `reader` to the pod's log."""
     process.output = RankOutput(reader)
     arguments = (process.output, process, on_line, on_eof)
-    threading.Thread(target=_forward_output, args=arguments, name=f"rank {rank}", daemon=True).start()
-    return process
+    threading.Thread(target=_forward_output, args=arguments, name=f"rank {process.rank}", daemon=True).start()
 
 
 def _fork_or_exec(
@@ -181,16 +195,20 @@ class RankProcesses:
         """Start one rank. It inherits the rendezvous socket `listener_fd`, if one is given."""
         self.members[rank] = start_rank(rank, command, environ, self.fork_server, listener_fd, on_line, on_eof)
 
+    def list_tracked(self) -> list[RankProcess]:
+        """Return the processes that must exit before the attempt is over in this pod."""
+        return list(self.members.values())
+
     def count_alive(self) -> int:
-        return sum(rank.exit_code is None for rank in self.members.values())
+        return sum(rank.exit_code is None for rank in self.list_tracked())
 
     def is_reading_final_output(self) -> bool:
         """Return whether the output of an exited rank is still being read."""
-        return any(rank.exit_code is None and rank.reaped_code is not None for rank in self.members.values())
+        return any(rank.exit_code is None and rank.reaped_code is not None for rank in self.list_tracked())
 
     def reap(self, now: float) -> list[RankProcess]:
         """Reap all exited children, and return the ranks whose exit has just become ready to report."""
-        by_pid = {pid: rank for rank in self.members.values() if (pid := rank.running_pid) is not None}
+        by_pid = {pid: rank for rank in self.list_tracked() if (pid := rank.running_pid) is not None}
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -200,22 +218,21 @@ class RankProcesses:
                 break
             rank = by_pid.get(pid)
             if rank is not None:
-                rank.reaped_code, rank.exited_at = os.waitstatus_to_exitcode(status), now
-                rank.output_bytes_at_exit = rank.output.count_written_bytes() if rank.output is not None else 0
+                rank.record_exit(os.waitstatus_to_exitcode(status), now)
             elif self.fork_server is not None and pid == self.fork_server.pid:
                 self.fork_server.mark_reaped()
         exited = []
-        reaped = [rank for rank in self.members.values() if rank.exit_code is None and rank.reaped_code is not None]
+        reaped = [rank for rank in self.list_tracked() if rank.exit_code is None and rank.reaped_code is not None]
         for rank in reaped:
             if rank.exited_at is None:  # the rank could not be started
                 rank.exited_at = now
         for rank in sorted(reaped, key=lambda rank: rank.exited_at or 0.0):
             assert rank.exited_at is not None
-            eof_timed_out = now - rank.exited_at > EOF_TIMEOUT_SECONDS
+            skips_eof = rank.launcher is not None or now - rank.exited_at > EOF_TIMEOUT_SECONDS
             if not (
                 rank.output is None
                 or rank.output.at_eof
-                or (eof_timed_out and rank.output.has_processed(rank.output_bytes_at_exit))
+                or (skips_eof and rank.output.has_processed(rank.output_bytes_at_exit))
             ):
                 break  # report exits in order, or a rank that failed because of this one would be blamed
             rank.exit_code = rank.reaped_code
@@ -224,31 +241,31 @@ class RankProcesses:
 
     def list_leftovers(self) -> list[int]:
         """Return the PIDs of the agent's descendants, except running ranks and the fork server."""
-        known = {rank.running_pid for rank in self.members.values()}
+        known = {rank.running_pid for rank in self.list_tracked()}
         if self.fork_server is not None:
             known.add(self.fork_server.pid)
         return [pid for pid in list_descendants(os.getpid()) if pid not in known]
 
     def list_pids(self) -> list[int]:
         """Return the PIDs of the running ranks and of all processes that ranks have started."""
-        ranks = [pid for rank in self.members.values() if (pid := rank.running_pid) is not None]
+        ranks = [pid for rank in self.list_tracked() if (pid := rank.running_pid) is not None]
         return [*ranks, *self.list_leftovers()]
 
     def terminate(self) -> None:
         """Send SIGTERM to each running rank only once, because many programs abort on a second signal."""
-        for rank in self.members.values():
+        for rank in self.list_tracked():
             if rank.running_pid is not None and not rank.terminated:
                 rank.terminated = True
                 for pid in find_sigterm_targets(rank.running_pid):
-                    _signal(pid, signal.SIGTERM)
+                    send_signal(pid, signal.SIGTERM)
 
     def kill(self) -> None:
         """Send SIGKILL to all ranks and their descendants, including those in other sessions."""
-        for rank in self.members.values():
+        for rank in self.list_tracked():
             if rank.running_pid is not None:
                 _signal_group(rank.running_pid, signal.SIGKILL)
         for pid in self.list_leftovers():
-            _signal(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
 
 
 def find_sigterm_targets(leader: int) -> list[int]:
@@ -262,7 +279,7 @@ def find_sigterm_targets(leader: int) -> list[int]:
     parents, alive = _scan_processes()
     group = [pid for pid in alive if _get_process_group(pid) == leader]
     parent_pids = {parents[pid] for pid in group}
-    shells = {pid for pid in parent_pids & {*group} if _read_executable_name(pid) in SHELLS}
+    shells = {pid for pid in parent_pids & {*group} if read_executable_name(pid) in SHELLS}
     reached: list[int] = []
     frontier = [pid for pid in group if parents[pid] not in group]
     while frontier:
@@ -275,7 +292,7 @@ def find_sigterm_targets(leader: int) -> list[int]:
     return targets + [pid for pid in shells & {*reached} if _has_trap(pid)]
 
 
-def _read_executable_name(pid: int) -> str:
+def read_executable_name(pid: int) -> str:
     """Return the file name of a process's executable. For a script this is the interpreter, unlike in /proc/PID/comm."""
     try:
         return Path("/proc", str(pid), "exe").readlink().name
@@ -290,7 +307,7 @@ def _has_trap(shell: int) -> bool:
 
 def _catches_signal(pid: int, number: int) -> bool:
     caught = next(
-        (line for line in _read_proc_file(pid, "status").splitlines() if line.startswith(b"SigCgt:")), b"SigCgt: 0"
+        (line for line in read_proc_file(pid, "status").splitlines() if line.startswith(b"SigCgt:")), b"SigCgt: 0"
     )
     return bool(int(caught.split()[1], 16) >> (number - 1) & 1)
 
@@ -309,7 +326,7 @@ def _get_process_group(pid: int) -> int:
         return 0
 
 
-def _read_proc_file(pid: int, name: str) -> bytes:
+def read_proc_file(pid: int, name: str) -> bytes:
     try:
         return Path("/proc", str(pid), name).read_bytes()
     except OSError:
@@ -320,7 +337,7 @@ def _signal_group(leader: int, number: int) -> None:
     _ignore_signal_errors(lambda: os.killpg(leader, number))
 
 
-def _signal(pid: int, number: int) -> None:
+def send_signal(pid: int, number: int) -> None:
     _ignore_signal_errors(lambda: os.kill(pid, number))
 
 

@@ -1,0 +1,127 @@
+"""Tests that the agent supervises the workers below a launcher as its ranks."""
+
+import os
+import re
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api.wire.messages import AgentState, Launch, Report
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import has_exited, quiesce
+from tests.support import WORKLOADS
+from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.processes.agents import AgentProcess, start_directive
+
+WORKER = """
+import os, pathlib, signal, sys, time
+from ciuic_trainer import progress
+
+rank, signals = int(os.environ["RANK"]), []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+progress.step(10 + rank)
+print(f"attempt {os.environ['CIUIC_ATTEMPT']} pid {os.getpid()}")
+order = pathlib.Path(f"order-{os.environ['CIUIC_ATTEMPT']}-{rank}")
+while not (order.exists() and order.read_text()):
+    time.sleep(0.01)
+exec(order.read_text())
+"""
+EXIT_AFTER_SIGTERM = "while not signals: time.sleep(0.01)\nsys.exit(40 + len(signals))"
+TORCHRUN = f"{sys.executable} torchrun"
+
+
+@dataclass
+class Pod:
+    """The second pod of a job, with ranks 2 and 3. Each attempt can run another shell script."""
+
+    server: FakeAgentServer
+    agent: AgentProcess
+    attempt: int = 0
+
+    async def start(self, script: str, per_node: bool = True) -> None:
+        self.attempt += 1
+        await quiesce(self.server, self.agent, self.attempt, slot=1)
+        assert not self.agent.children(), "the workers of the last attempt are gone"
+        (self.agent.directory / "run.sh").write_text(script)
+        await self.direct(per_node=per_node)
+
+    async def direct(self, **fields: Any) -> None:
+        await self.server.send_directive(0, start_directive(self.attempt, "127.0.0.1:1", slot=1, **fields))
+
+    async def wait_for(self, condition: Callable[[Report], object]) -> Report:
+        return await self.server.wait_for_report(0, f"the expected report of attempt {self.attempt}", condition)
+
+    async def find_pid(self, rank: int) -> int:
+        prefix = f"[rank {rank}] attempt {self.attempt} pid "
+        await self.agent.wait_for_log(prefix)
+        return int(re.findall(re.escape(prefix) + r"(\d+)", self.agent.log)[0])
+
+    def run_in_worker(self, rank: int, code: str) -> None:
+        (self.agent.directory / f"order-{self.attempt}-{rank}").write_text(code)
+
+
+@pytest.fixture
+def pod(agent_server: FakeAgentServer, new_agent: NewAgent) -> Pod:
+    agent = new_agent(command=("bash", "run.sh"), nodes=2, ranks_per_node=2)
+    Path(agent.directory, "torchrun").write_text((WORKLOADS / "launcher.py").read_text())
+    Path(agent.directory, "worker.py").write_text(WORKER)
+    return Pod(agent_server, agent)
+
+
+def list_exit_codes(report: Report) -> list[int | None]:
+    return [rank.exit_code for rank in report.ranks]
+
+
+def has_both_steps(report: Report) -> bool:
+    return [rank.step for rank in report.ranks] == [12, 13]
+
+
+async def test_worker_failures_are_reported_while_the_launcher_still_waits(pod: Pod) -> None:
+    await pod.start(f"{TORCHRUN} worker.py")
+    await pod.wait_for(lambda r: has_both_steps(r) and r.launch == Launch(launcher="torchrun", world_size=4))
+    os.kill(await pod.find_pid(3), signal.SIGKILL)
+    assert list_exit_codes(await pod.wait_for(lambda r: r.failure)) == [None, -signal.SIGKILL]
+
+    await pod.start(f"{TORCHRUN} worker.py > train.log 2>&1")
+    await pod.wait_for(has_both_steps)
+    pod.run_in_worker(3, "raise ValueError('column text is missing')")
+    failure = (await pod.wait_for(lambda r: r.failure)).failure
+    assert failure is not None and (failure.rank, failure.cause) == (3, "ValueError: column text is missing")
+
+
+async def test_graceful_stop_sends_each_worker_one_sigterm(pod: Pod) -> None:
+    await pod.start(f"{TORCHRUN} worker.py")
+    await pod.wait_for(has_both_steps)
+    pod.run_in_worker(2, EXIT_AFTER_SIGTERM)
+    await pod.direct(stop=True, grace_seconds=3600)
+    first = await pod.wait_for(lambda r: list_exit_codes(r) == [41, None])
+    await pod.wait_for(lambda r: r.sequence > first.sequence)
+    pod.run_in_worker(3, EXIT_AFTER_SIGTERM)
+    assert list_exit_codes(await pod.wait_for(has_exited)) == [41, 41]
+
+
+async def test_attempt_succeeds_only_if_the_command_and_all_workers_do(pod: Pod) -> None:
+    await pod.start(f"{TORCHRUN} -c pass; {TORCHRUN} -c pass")
+    assert list_exit_codes(await pod.wait_for(has_exited)) == [0, 0]
+
+    await pod.start(f"{TORCHRUN} -c 'exit(3)'; echo done")
+    assert 3 in list_exit_codes(await pod.wait_for(has_exited))
+
+    await pod.start(f"{TORCHRUN} -c pass; until [ -e merge ]; do sleep 0.05; done; echo merge failed; exit 4")
+    assert (await pod.wait_for(lambda r: list_exit_codes(r) == [0, 0])).state is AgentState.RUNNING
+    (pod.agent.directory / "merge").touch()
+    failure = (await pod.wait_for(has_exited)).failure
+    assert failure is not None and (failure.exit_code, failure.cause) == (4, "merge failed")
+
+
+async def test_launcher_and_world_size_are_detected_with_and_without_the_hook(pod: Pod) -> None:
+    await pod.start(f"{TORCHRUN} worker.py", per_node=False)
+    assert (await pod.wait_for(has_exited)).launch == Launch(launcher="torchrun")
+
+    await pod.start(f"PYTHONPATH=. PET_NNODES=1 {TORCHRUN} -c 'import time; time.sleep(3600)'")
+    await pod.wait_for(lambda r: r.launch == Launch(launcher="torchrun", world_size=2))

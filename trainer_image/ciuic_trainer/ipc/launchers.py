@@ -1,0 +1,70 @@
+"""The variables and files that the agent shares with a launcher, such as torchrun, and with its workers."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+TOPOLOGY = "CIUIC_TOPOLOGY"
+"""This variable holds a `Topology` as a JSON list. Shell scripts often overwrite the standard ones, such as NNODES."""
+OUTPUT_INODE = "CIUIC_OUTPUT_INODE"
+"""This variable identifies the pipe from which the agent reads the output of a command that runs once per pod."""
+
+
+class Topology(NamedTuple):
+    """The size of the job, this pod's position in it and its rendezvous address."""
+
+    nodes: int
+    ranks_per_node: int
+    node_rank: int
+    master_addr: str
+    master_port: int
+
+    @property
+    def world_size(self) -> int:
+        return self.nodes * self.ranks_per_node
+
+
+def get_hostfile(attempt_dir: Path) -> Path:
+    return attempt_dir / "hostfile"
+
+
+def get_stop_marker(attempt_dir: Path) -> Path:
+    """Return the file that exists while the agent waits for the workers to stop gracefully."""
+    return attempt_dir / "stopping"
+
+
+def get_output_pipe(attempt_dir: Path, local_rank: int) -> Path:
+    """Return the named pipe that keeps a worker's output apart from that of the other workers."""
+    return attempt_dir / f"output-{local_rank}"
+
+
+def write_world_size(attempt_dir: Path, world_size: int) -> None:
+    """Record the world size that the first launcher of the attempt is about to use."""
+    with suppress(OSError), (attempt_dir / "world-size").open("x") as file:
+        file.write(str(world_size))
+
+
+def read_world_size(attempt_dir: Path) -> int:
+    """Return the world size that a launcher has recorded, or 0."""
+    try:
+        return int((attempt_dir / "world-size").read_text()[:9])
+    except (OSError, ValueError):
+        return 0
+
+
+def write_exit(attempt_dir: Path, pid: int, exit_code: int, now: float) -> None:
+    """Record the exit code of a worker, which only its parent can read reliably. The first record is kept."""
+    with suppress(OSError), (attempt_dir / f"exit-{pid}").open("x") as file:
+        json.dump([exit_code, now], file)
+
+
+def read_exit(attempt_dir: Path, pid: int) -> tuple[int, float] | None:
+    """Return a worker's exit code and the monotonic time at which its launcher saw it, or None if there is no record."""
+    try:
+        exit_code, seen_at = json.loads((attempt_dir / f"exit-{pid}").read_text())
+        return int(exit_code), float(seen_at)
+    except (OSError, ValueError, TypeError, OverflowError):
+        return None
