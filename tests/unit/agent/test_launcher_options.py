@@ -1,6 +1,7 @@
 """Tests the variables and options that describe the job to a custom command and its launcher."""
 
 import os
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -62,3 +63,13 @@ def test_deepspeed_gets_missing_options(given: str, used: str) -> None:
     options = SimpleNamespace(hostfile=given, node_rank=-1, master_addr="")
     launcher_support.configure_deepspeed(TOPOLOGY, Path("/attempt"), options)
     assert (options.hostfile, options.node_rank, options.master_addr, options.no_ssh) == (used, 1, "10.0.0.1", True)
+
+
+def test_only_trl_training_scripts_are_moved_below_torchrun() -> None:
+    script = "/lib/trl/scripts/sft.py"
+    assert launcher_support.run_trl_script(list, [sys.executable, script])[1:] == [
+        "-m",
+        "torch.distributed.run",
+        script,
+    ]
+    assert launcher_support.run_trl_script(list, [sys.executable, "other.py"])[1:] == ["other.py"]

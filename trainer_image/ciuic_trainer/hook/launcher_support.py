@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -49,6 +50,7 @@ def install(directory: Path) -> None:
         "accelerate.commands.launch", lambda module: wrap(module, "_validate_launch_command", validate_accelerate)
     )
     after_import("deepspeed.launcher.runner", lambda module: wrap(module, "parse_args", parse_deepspeed))
+    after_import("trl.cli.commands.training", lambda _: wrap(sys.modules.get("subprocess"), "run", run_trl_script))
     if launchers.OUTPUT_INODE in os.environ and "LOCAL_RANK" not in os.environ:
         after_import("subprocess", lambda module: wrap(module.Popen, "poll", partial(_poll_child, directory)))
 
@@ -108,6 +110,13 @@ def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> No
         options.master_addr, options.master_port = topology.master_addr, topology.master_port
     if getattr(options, "node_rank", -1) < 0:
         options.node_rank = topology.node_rank
+
+
+def run_trl_script(run: Callable[..., Any], /, args: Any, *positional: Any, **options: Any) -> Any:
+    """Wrap `subprocess.run` in TRL's front end, which skips torchrun in a pod with one device even if there are more pods."""
+    if isinstance(args, list) and len(args) > 1 and args[0] == sys.executable and "/trl/scripts/" in str(args[1]):
+        args = [args[0], "-m", "torch.distributed.run", *args[1:]]
+    return run(args, *positional, **options)
 
 
 def redirect_output(directory: Path, local_rank: int) -> None:

@@ -203,6 +203,7 @@ class Launcher:
     def build_node_spec(self, first: RankSpec) -> RankSpec:
         """Derive the command that runs once per pod from the pod's first rank. In it, `$(RANK)` is the node rank."""
         environ = {name: value for name, value in first.environ.items() if name not in RANK_VARIABLES}
+        environ.setdefault("FORCE_TORCHRUN", "1")  # LLaMA-Factory otherwise trains alone in a pod with one device.
         command = self._build_command({**first.environ, "RANK": environ["NODE_RANK"]})
         return RankSpec(first.number, command, environ, first.progress_file)
 
