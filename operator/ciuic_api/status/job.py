@@ -349,6 +349,23 @@ class CheckpointStatus(Schema):
     """Checkpoints that could not be restored and are not used again."""
 
 
+class Drain(Schema):
+    """The pod termination for which all ranks of a custom script are stopping. The pod may be gone before they exit."""
+
+    since: str
+    """When the drain began, in RFC 3339 format."""
+    reason: str
+    """The reason that is recorded for the restart, such as PodEvicted."""
+    message: Annotated[str, Truncated(MESSAGE_MAX)]
+    """A human-readable explanation of the termination."""
+    slot: int
+    """The index of the terminating pod."""
+    node: str | None = None
+    """The node of the terminating pod."""
+    incarnation: int
+    """The serial number of the terminating pod."""
+
+
 class InternalState(Schema):
     """Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend on them."""
 
@@ -359,6 +376,7 @@ class InternalState(Schema):
     lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
     """The most recent attempts that led to the current one. Older ones are recorded in S3."""
     rollback: PendingRollback | None = None
+    drain: Drain | None = None
     next_incarnation: int = 0
     """The serial number of the next pod. It is persisted before the pod is created."""
     min_uptime_reached: bool = False

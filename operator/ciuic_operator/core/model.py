@@ -94,6 +94,8 @@ class Pod:
     """The pod phase is Pending, Running, Succeeded, Failed or Unknown."""
     node: str | None = None
     deleting: bool = False
+    force_deleted: bool = False
+    """True if the pod is being deleted with a grace period of 0."""
     created_at: datetime | None = None
     running_since: datetime | None = None
     """The trainer container started at this time. It is None while the container is not running."""

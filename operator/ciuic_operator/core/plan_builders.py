@@ -109,7 +109,12 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
     """Advance the job status to the next attempt. Its parent is the most recent attempt whose ranks actually started."""
     parent = status.attempt if status.ranks_started else status.parent
     return update_status(
-        clear_stall(world, status), attempt=status.attempt + 1, ranks_started=False, parent=parent, restored=None
+        clear_stall(world, status),
+        attempt=status.attempt + 1,
+        ranks_started=False,
+        drain=None,
+        parent=parent,
+        restored=None,
     )
 
 

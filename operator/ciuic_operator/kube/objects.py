@@ -32,6 +32,7 @@ class _Meta(_Json, frozen=True):
     owner_references: tuple[_Owner, ...] = ()
     creation_timestamp: datetime | None = None
     deletion_timestamp: datetime | None = None
+    deletion_grace_period_seconds: int | None = None
 
 
 class _Waiting(_Json, frozen=True):
@@ -200,6 +201,7 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             phase=pod.status.phase,
             node=pod.spec.node_name or None,
             deleting=meta.deletion_timestamp is not None,
+            force_deleted=meta.deletion_grace_period_seconds == 0,
             created_at=meta.creation_timestamp,
             running_since=container.state.running.started_at if container.state.running else None,
             waiting_reason=waiting.reason if waiting else "",

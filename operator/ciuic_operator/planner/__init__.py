@@ -17,7 +17,7 @@ from ciuic_operator.planner.reporting.conditions import update_warnings
 from .checkpoints import flush
 from .lifecycle import completion, running, startup, suspend, validation
 from .placement import pods, spares
-from .recovery import drain, failure_policy, hang, late_eviction_cause, launch_mode, log_rules, lost_pod, rollback
+from .recovery import drain, failure_policy, hang, late_eviction_cause, launch_mode, log_rules, lost_pod, rollback, script_drain
 from .reporting import progress, recovery_times
 
 Rule = Callable[[World], Plan | None]
@@ -65,12 +65,15 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # Each step relies on the one before: all agents are connected, all old ranks have exited, new ranks start.
         pods.wait_for_agents,
         startup.wait_for_quiescence,
+        script_drain.wait_for_terminating_ranks,
         startup.start_ranks,
     ),
     JobPhase.ACTIVE: (
         # These come first because the rules below can wait indefinitely.
         completion.enforce_deadlines,
         pods.delete_duplicate_pods,
+        # The exit codes of a script that was asked to stop mean neither success nor failure.
+        script_drain.drain_script,
         # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
         launch_mode.check_launch,
         # Once the final checkpoint is committed, a fault must not cause a restart.

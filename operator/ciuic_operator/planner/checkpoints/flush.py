@@ -67,6 +67,8 @@ def select_snapshot_to_flush(world: World, status: JobStatus) -> CheckpointId | 
         return find_uploadable_snapshot(world) if not has_running_ranks(world) else None
     # During backoff, the failed attempt is still marked as started.
     is_idle = not status.ranks_started or status.backoff is not None
+    if status.drain is not None:  # No final snapshot will follow if a rank in the terminating pod has failed.
+        is_idle |= any(agent.report.failure is not None for agent in find_terminating_agents(world).values())
     return find_uploadable_snapshot(world) if is_idle and status.attempt > 0 and _may_lose_pod(world) else None
 
 

@@ -95,6 +95,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
     run = leader.run if leader is not None else None
     is_finished = status.state in TERMINAL
     suspending = status.state in (State.SUSPENDING, State.SUSPENDED)
+    stopping = suspending or status.drain is not None
     finish = is_finished and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
     if suspending:
         grace_period_seconds = STOP_SECONDS
@@ -104,14 +105,14 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
         grace_period_seconds = grace_seconds(job)
     return Directive(
         attempt=status.attempt,
-        run=status.ranks_started and not is_finished and not suspending,
+        run=status.ranks_started and not is_finished and not stopping,
         slot=SPARE,
         parent=status.parent,
         rendezvous=rendezvous,
         per_node=status.launch_mode is LaunchMode.PER_NODE,
         lineage=merge_attempts(status, run)[-32:],
         take_over=get_takeover_uid(world, run.owner if run is not None else None),
-        stop=status.ranks_started and (suspending or (is_finished and not finish)),
+        stop=status.ranks_started and (stopping or (is_finished and not finish)),
         grace_seconds=grace_period_seconds,
         keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)
         if checkpoint

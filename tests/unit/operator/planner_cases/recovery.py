@@ -3,7 +3,7 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire.messages import RANKS_REMAIN
-from ciuic_operator.core.model import DeletePod, EmitEvent
+from ciuic_operator.core.model import DeletePod, EmitEvent, World
 from tests.support.builders import (
     PODS,
     AgentFailure,
@@ -20,6 +20,7 @@ from tests.support.builders import (
     job,
     pod,
     quiesced_report,
+    replace,
     report,
     restarting,
     run_state,
@@ -63,10 +64,29 @@ def failed_checks(until: str) -> JobStatus:
     )
 
 
+def restart_beside_old_ranks() -> World:
+    """Build a world in which a script is ready to restart, but the replaced pod of slot 1 still runs its rank."""
+    script = job(restarting(state_since="2026-11-30T11:59:50Z"), command=["x"])
+    ready = world(script, (pod(0), pod(1, deleting=True), pod(1, 2)), second_attempt_reports())
+    return replace(ready, agents={**ready.agents, **world(script, PODS, {1: training_report(1)}).agents})
+
+
 JUST_FAILED = failed_checks("2026-12-01T11:59:30Z")
 
 CASES: tuple[Case, ...] = (
     # Recovery
+    Case(
+        "a script's ranks are all stopped when one pod terminates",
+        drain_pod(world(job(status(), command=["x"]), PODS, {0: training_report(0), 1: training_report(1)}), 1),
+        Reason.DRAINING,
+        lambda plan: plan.directives["pod-0-0"].stop,
+    ),
+    Case(
+        "a script's new ranks wait for those of a replaced pod",
+        restart_beside_old_ranks(),
+        Reason.QUIESCING,
+        all_of(runs(), message_contains("tiny-1-1")),
+    ),
     Case(
         "a restart waits for old ranks to exit",
         world(job(restarting()), PODS, {0: quiesced_report(0, 2), 1: report(1, 1, AgentState.KILLING)}),
