@@ -5,7 +5,7 @@ from io import TextIOWrapper
 
 import typer
 
-from .commands import chaos, diagnostics, lifecycle, logs, lr, status, submit
+from .commands import chaos, convert, diagnostics, lifecycle, logs, lr, status, submit
 from .common.console import print_error
 from .common.errors import CliError
 
@@ -21,6 +21,7 @@ app.command("history")(status.show_history)
 app.command("logs")(logs.show_logs)
 app.command("diagnostics")(diagnostics.show_diagnostics)
 app.command("submit")(submit.submit_file)
+app.command("convert")(convert.convert_file)
 app.command("suspend")(lifecycle.suspend_job)
 app.command("resume")(lifecycle.resume_job)
 app.command("restart")(lifecycle.restart_job)

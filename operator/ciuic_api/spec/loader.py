@@ -1,4 +1,4 @@
-"""Parses YAML manifests in the same way as kubectl."""
+"""Parses and writes YAML manifests in the same way as kubectl."""
 
 import re
 from typing import Any
@@ -42,6 +42,26 @@ _KubectlLoader.add_implicit_resolver(
     f"{_TAG}float", re.compile(r"[-+]?(\.\d+|\d+(\.\d*)?)[eE][-+]?\d+$"), list("-+.0123456789")
 )
 _KubectlLoader.add_constructor(f"{_TAG}float", _KubectlLoader.construct_number)
+
+
+class _KubectlDumper(yaml.SafeDumper):
+    """A YAML dumper that quotes the strings that kubectl would read as numbers or booleans, such as 3e-5 and y."""
+
+    def represent_text(self, text: str) -> yaml.ScalarNode:
+        style = None
+        if "\n" in text:
+            style = "|"
+        elif re.fullmatch(r"[yYnN]|[-+.]*[0-9][-+._0-9a-fA-FoOxX]*", text):
+            style = '"'
+        return self.represent_scalar(f"{_TAG}str", text, style)
+
+
+_KubectlDumper.add_representer(str, _KubectlDumper.represent_text)
+
+
+def dump_document(document: Any) -> str:
+    """Serialize one YAML document, keeping the order of its keys."""
+    return yaml.dump(document, Dumper=_KubectlDumper, sort_keys=False, allow_unicode=True, width=120)
 
 
 def load_documents(text: str) -> list[Any]:

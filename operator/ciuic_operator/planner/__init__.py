@@ -17,7 +17,17 @@ from ciuic_operator.planner.reporting.conditions import update_warnings
 from .checkpoints import flush
 from .lifecycle import completion, running, startup, suspend, validation
 from .placement import pods, spares
-from .recovery import drain, failure_policy, hang, late_eviction_cause, launch_mode, log_rules, lost_pod, rollback, script_drain
+from .recovery import (
+    drain,
+    failure_policy,
+    hang,
+    late_eviction_cause,
+    launch_mode,
+    log_rules,
+    lost_pod,
+    rollback,
+    script_drain,
+)
 from .reporting import progress, recovery_times
 
 Rule = Callable[[World], Plan | None]

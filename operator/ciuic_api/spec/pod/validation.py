@@ -40,11 +40,11 @@ _JOB_METADATA = (
 )
 
 
-def find_template_errors(template: dict[str, Any]) -> Iterator[str]:
+def find_template_errors(template: dict[str, Any], path: str = _ROOT) -> Iterator[str]:
     """Yield a message for each unknown field, wrong type, duplicate list entry and reserved name."""
     template = without_nulls(template)
     well_formed = True
-    for error in _check_value(template, "Template", _ROOT):
+    for error in _check_value(template, "Template", path):
         well_formed = False
         yield error
     if well_formed:

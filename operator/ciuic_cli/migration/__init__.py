@@ -1,0 +1,1 @@
+"""Conversion of Kubeflow PyTorchJob manifests to DeepSeekJobs."""

@@ -1,0 +1,76 @@
+"""The fields of a PyTorchJob that the conversion understands. All other fields are kept so that they can be reported."""
+
+from collections.abc import Iterator
+from typing import Annotated, Any, Literal
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic.alias_generators import to_camel
+
+from ciuic_api.schema import without_nulls
+from ciuic_cli.common.errors import CliError
+
+Json = dict[str, Any]
+
+
+class Section(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel, extra="allow")
+
+    def list_other_fields(self, path: str) -> Iterator[str]:
+        """Yield the paths of the fields that the model does not declare."""
+        return (f"{path}.{name}" for name in self.model_extra or ())
+
+
+class Metadata(Section):
+    name: str = ""
+    generate_name: str = ""
+    namespace: str | None = None
+    labels: dict[str, str] = {}
+    annotations: dict[str, str] = {}
+
+
+class Template(Section):
+    metadata: Metadata = Metadata()
+    spec: Json
+
+
+class ReplicaSpec(Section):
+    replicas: Annotated[int, Field(ge=0)] = 1
+    restart_policy: str = "OnFailure"
+    template: Template
+
+
+class ElasticPolicy(Section):
+    n_proc_per_node: int | None = None
+    max_restarts: int | None = None
+
+
+class RunPolicy(Section):
+    suspend: bool | None = None
+    active_deadline_seconds: int | None = None
+    ttl_seconds_after_finished: int | None = None
+    clean_pod_policy: Literal["None", "Running", "All"] | None = None
+    backoff_limit: int | None = None
+
+
+class Spec(Section):
+    pytorch_replica_specs: dict[str, ReplicaSpec]
+    nproc_per_node: int | str = "auto"
+    elastic_policy: ElasticPolicy = ElasticPolicy()
+    run_policy: RunPolicy = RunPolicy()
+
+
+class PyTorchJob(Section):
+    metadata: Metadata
+    spec: Spec
+
+
+def parse_pytorch_job(document: Json) -> PyTorchJob:
+    """Parse a PyTorchJob manifest. Raises CliError with the path of the first invalid field."""
+    try:
+        return PyTorchJob.model_validate(without_nulls(document))
+    except ValidationError as error:
+        problem = error.errors()[0]
+        path = ".".join(map(str, problem["loc"]))
+        if problem["type"] == "missing":
+            raise CliError(f"{path} of the PyTorchJob is missing; add it") from error
+        raise CliError(f"{path} of the PyTorchJob is {problem['input']!r:.80}: {problem['msg']}") from error
