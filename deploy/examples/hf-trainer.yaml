@@ -1,5 +1,5 @@
-# A custom script that uses the Hugging Face Trainer with DeepSpeed ZeRO-3. One callback reports progress, saves
-# checkpoints and restores them after a failure. It does nothing outside a DeepSeekJob. This example targets the local
+# An ordinary Hugging Face Trainer script with DeepSpeed ZeRO-3. It needs no shared volume and no code for DeepSeekJob:
+# its checkpoints are uploaded from output_dir, and it resumes after a failure. This example targets the local
 # cluster. On other clusters, set spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
 #
 #   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/hf-trainer.yaml
@@ -17,44 +17,13 @@ data:
 
     import torch
     from accelerate import PartialState
-    from transformers import AutoModelForCausalLM, DeepseekV3Config, Trainer, TrainerCallback, TrainingArguments
+    from transformers import AutoModelForCausalLM, DeepseekV3Config, Trainer, TrainingArguments
 
-    from ciuic_trainer import checkpoint, progress
+    STEPS, SAVE_STEPS = int(sys.argv[1]), int(sys.argv[2])
+    SAMPLES, LENGTH = 4, 128
 
-    STEPS, SAMPLES, LENGTH = int(sys.argv[1]), 4, 128
-
-
-    class PythonDocs(torch.utils.data.IterableDataset):
-        """An infinite dataset that is seeded by the step number, so it resumes at the same step as the model."""
-
-        completed = 0
-        text = torch.tensor(list("\n".join(pydoc_data.topics.topics.values()).encode()))
-
-        def __iter__(self):
-            step = self.completed
-            while step := step + 1:
-                generator = torch.Generator().manual_seed(step)
-                for start in torch.randint(len(self.text) - LENGTH, (SAMPLES * arguments.world_size,), generator=generator):
-                    tokens = self.text[start : start + LENGTH]
-                    yield {"input_ids": tokens, "labels": tokens}
-
-
-    class DeepSeekJobCallback(TrainerCallback):
-        def on_train_begin(self, args, state, control, lr_scheduler, **_):
-            completed = checkpoint.load(trainer.model_wrapped, lr_scheduler)
-            data.completed = state.global_step = trainer._globalstep_last_logged = completed
-            parameters, stage = list(trainer.model.parameters()), trainer.model_wrapped.zero_optimization_stage()
-            local, total = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
-            print(f"ZeRO stage {stage}: this rank holds {local} of {total} parameters", flush=True)
-
-        def on_step_end(self, args, state, control, lr_scheduler, **_):
-            progress.step(state.global_step)
-            final = state.global_step == state.max_steps
-            checkpoint.save(state.global_step, trainer.model_wrapped, lr_scheduler, final=final)
-
-        def on_log(self, args, state, control, logs, **_):
-            progress.step(state.global_step, loss=float(logs["loss"]) if "loss" in logs else None)
-
+    text = torch.tensor(list("\n".join(pydoc_data.topics.topics.values()).encode()))
+    data = [{"input_ids": tokens, "labels": tokens} for tokens in text.split(LENGTH)[:-1]]
 
     # A model that is created before the TrainingArguments is fully initialized on each rank and then partitioned. If it
     # does not fit in one rank's memory, create it after them with from_pretrained.
@@ -70,6 +39,7 @@ data:
     os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
     PartialState(backend="gloo")
     arguments = TrainingArguments(
+        output_dir=sys.argv[3],
         max_steps=STEPS,
         per_device_train_batch_size=SAMPLES,
         learning_rate=3e-3,
@@ -77,11 +47,11 @@ data:
         deepspeed={"train_micro_batch_size_per_gpu": "auto", "zero_optimization": {"stage": 3}},
         accelerator_config={"use_configured_state": True},
         logging_steps=1,
-        save_strategy="no",
+        save_steps=SAVE_STEPS,
+        save_total_limit=2,
         report_to="none",
     )
-    data = PythonDocs()
-    trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[DeepSeekJobCallback()])
+    trainer = Trainer(model=model, args=arguments, train_dataset=data)
     trainer.train()
 ---
 apiVersion: ciuic.io/v1alpha1
@@ -93,7 +63,7 @@ metadata:
 spec:
   nodes: 2
   accelerator: cpu
-  command: [python, /scripts/train.py, "300"]
+  command: [python, /scripts/train.py, "300", "50", /tmp/output]
   checkpoint:
     path: s3://ckpt/demo
     secretName: tiny-s3
@@ -102,10 +72,6 @@ spec:
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true
-    memory:
-      everySteps: 10
-      sizeLimit: 64Mi # 3 times the checkpoint size per pod
-    everySteps: 50
   podTemplate:
     spec:
       volumes:

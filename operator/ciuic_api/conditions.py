@@ -27,6 +27,12 @@ class ConditionKind(enum.StrEnum):
         "Checkpoint uploads have been failing for a minute (UploadsFailing) or take longer than the checkpoint"
         " interval (UploadsSlow). Training continues. When the condition is False, the reason is UploadsHealthy.",
     )
+    CHECKPOINT_UNUSED = (
+        "CheckpointUnused",
+        "A custom script saves nothing to checkpoint.path. While the script may still be starting, the reason is"
+        " NotDetectedYet and no alert is sent.",
+    )
+    CHECKPOINT_IGNORED = "CheckpointIgnored", "A custom script started from step 0 although a checkpoint was restored."
     STALLED = (
         "Stalled",
         "No rank is making progress, but a hang is not confirmed yet. When the condition is False, the reason is"
@@ -69,10 +75,15 @@ class UploadHealth(enum.StrEnum):
     FAILING = "UploadsFailing"
 
 
+NOT_DETECTED_YET = "NotDetectedYet"
+"""The reason of the CheckpointUnused condition while it is too early for an alert."""
+
 WARNINGS = (
     ConditionKind.AGENT_UNREACHABLE,
     ConditionKind.OPERATOR_MISMATCH,
+    ConditionKind.CHECKPOINT_IGNORED,
     ConditionKind.CHECKPOINT_STALE,
+    ConditionKind.CHECKPOINT_UNUSED,
     ConditionKind.GPU_FAULT,
     ConditionKind.LOG_RULE_TRIGGERED,
     ConditionKind.NETWORK_PARTITION,

@@ -160,6 +160,8 @@ class Reason(enum.StrEnum):
         "PrecisionUnavailable",
         "The devices do not support the requested precision. The message names the precision used instead.",
     )
+    CHECKPOINT_UNUSED = "CheckpointUnused", "The script saves no checkpoints that the job can restore after a failure."
+    CHECKPOINT_IGNORED = "CheckpointIgnored", "The script did not load the restored checkpoint and started from step 0."
     CHECKPOINT_INCOMPLETE = (
         "CheckpointIncomplete",
         "All ranks exited successfully, but the final checkpoint was not fully uploaded. The last steps are repeated.",

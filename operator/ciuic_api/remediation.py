@@ -43,6 +43,8 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.AGENT_UNREACHABLE: Remediation(_ALL_LOGS),
     Reason.PREFLIGHT_FAILED: Remediation(_ALL_LOGS),
     Reason.WAITING_FOR_STORE: Remediation(_ALL_LOGS),
+    Reason.CHECKPOINT_UNUSED: Remediation(_ALL_LOGS),
+    Reason.CHECKPOINT_IGNORED: Remediation(_ALL_LOGS),
     Reason.WAITING_FOR_CHECKPOINT: Remediation(_ALL_LOGS),
     Reason.STORE_REFUSED: Remediation(_ALL_LOGS, "correct the Secret or the bucket's policy"),
     Reason.RUN_OWNED: Remediation("kubectl get dsj --all-namespaces"),

@@ -127,17 +127,13 @@ REFUSED: dict[str, tuple[Json, str]] = {
         job(checkpoint=None),
         "spec.checkpoint.path is missing and training needs it to survive a restart; for example, use s3://my-bucket/deepseek-ckpts",
     ),
-    "a command with checkpoints of unknown size": (
-        job(training=None, command=["python", "train.py"]),
-        "checkpoint.memory.sizeLimit is required with command, because the state size of a custom script is unknown; set it",
+    "a checkpoint interval for a script that saves to a directory": (
+        job(training=None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/tests", "everySteps": 50}),
+        "checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory",
     ),
-    "a command with the annotation": (
-        annotated("s3://ckpt/tests", job(**SCRIPT)),
-        'annotation ciuic.io/checkpoint-path is "s3://ckpt/tests" but a command needs checkpoint.memory.sizeLimit as well',
-    ),
-    "a command with the label": (
-        labeled("s3://ckpt/tests", job(**SCRIPT)),
-        "checkpoint.memory.sizeLimit is required with command",
+    "a checkpoint directory for the built-in trainer": (
+        job(checkpoint={"path": "s3://ckpt/tests", "directory": "/output"}),
+        "checkpoint.directory cannot be combined with training",
     ),
     "rdma without resource": (
         job(network={"rdma": {"mode": "SharedDevice"}}),
@@ -198,6 +194,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
 ACCEPTED: dict[str, Json] = {
     "the base job": job(),
     "a script": job(**SCRIPT),
+    "a script with only the checkpoint label": labeled("s3://ckpt/tests", job(**SCRIPT)),
     "the path as label": labeled("s3://my-bucket/deepseek-ckpts"),
     "the path as annotation": annotated("s3://my-bucket/deepseek-ckpts"),
     "annotation and path equal": annotated("s3://ckpt/tests", job()),

@@ -32,6 +32,7 @@ import torch
 from ciuic_api.wire.records import STOPPED_EXIT_CODE
 from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX, PARTITIONED
 from ciuic_trainer.checkpointing.shard_format import Shard
+from ciuic_trainer.ipc.checkpoint_directory import RESUME_ENV
 from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.rank_env import ATTEMPT, RankEnv
 from ciuic_trainer.train.base.device import Device, find_vendor
@@ -205,6 +206,11 @@ def _get_checkpointer() -> _Checkpointer | None:
     """Return this process's checkpointer, or None if there is no agent or checkpointing is disabled."""
     if ATTEMPT not in os.environ:
         return None
+    if RESUME_ENV in os.environ:
+        raise TrainerError(
+            "ciuic_trainer.checkpoint requires checkpoint.memory.sizeLimit in the job's spec; set it to 3 times the"
+            " checkpoint size per pod, for example 24Gi"
+        )
     env = RankEnv.from_environ(os.environ)
     return _Checkpointer(env) if env.checkpoint_every_steps or env.memory_every_steps else None
 

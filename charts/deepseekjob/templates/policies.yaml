@@ -50,10 +50,6 @@ spec:
       messageExpression: >-
         'annotation ciuic.io/checkpoint-path is "' + variables.annotation.orValue('')
         + '" but must name a bucket of 3 to 63 lowercase characters; for example, use s3://my-bucket/deepseek-ckpts'
-    - expression: "!variables.annotation.hasValue() || !has(object.spec.command) || has(object.spec.checkpoint)"
-      messageExpression: >-
-        'annotation ciuic.io/checkpoint-path is "' + variables.annotation.orValue('') + '" but a command needs'
-        + ' checkpoint.memory.sizeLimit as well; set it to 3 times the checkpoint size per pod, for example 24Gi'
     - expression: >-
         !has(object.spec.training) && !has(object.spec.checkpoint)
         || variables.path.hasValue() || variables.annotation.hasValue()

@@ -48,7 +48,7 @@ class MemoryTier(Schema):
     crash."""
     size_limit: Quantity | None = None
     """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. Required with `command`."""
+    with `peers`. With `command`, set it only if the script calls `ciuic_trainer.checkpoint`, which requires it."""
 
 
 class RetentionPolicy(Schema):
@@ -66,7 +66,7 @@ class RetentionPolicy(Schema):
 
 class Checkpoint(Schema):
     """Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies to the
-    checkpoints that the script saves with `ciuic_trainer.checkpoint`."""
+    checkpoints that the script saves in `directory` or with `ciuic_trainer.checkpoint`."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -110,6 +110,21 @@ class Checkpoint(Schema):
     ] = None
     """The name of the training run that owns the checkpoints. A run outlives the job, so a new job can resume it.
     Defaults to `<namespace>/<name>`."""
+    directory: Annotated[
+        str | None,
+        Field(
+            max_length=1024,
+            json_schema_extra=rules(
+                cel(
+                    "self.matches('^/[^/]')",
+                    "checkpoint.directory must be an absolute path other than /; for example, use /output",
+                )
+            ),
+        ),
+    ] = None
+    """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. Complete
+    checkpoints are uploaded to `path`, and the newest one is restored before the command starts. Defaults to the
+    `output_dir` of the Hugging Face Trainer."""
     resume: Resume = Resume.AUTO
     """`Auto` resumes from the run's latest checkpoint. `Never` rejects the job if the run already has checkpoints."""
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None

@@ -118,9 +118,18 @@ class JobSpec(Schema):
             ),
             cel(
                 "!has(self.command) || !has(self.checkpoint)"
-                " || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)",
-                "checkpoint.memory.sizeLimit is required with command, because the state size of a custom script is unknown;"
-                " set it to 3 times the checkpoint size per pod, for example 24Gi",
+                " || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)"
+                " || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100)"
+                " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
+                " && self.checkpoint.memory.peers == 0)",
+                "checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove"
+                " them, or set checkpoint.memory.sizeLimit if the script calls ciuic_trainer.checkpoint",
+            ),
+            cel(
+                "!has(self.checkpoint) || !has(self.checkpoint.directory)"
+                " || has(self.command) && !(has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit))",
+                "checkpoint.directory cannot be combined with training or checkpoint.memory.sizeLimit, which save"
+                " checkpoints to memory; remove one of the two",
             ),
             cel(
                 "!has(self.training) || !has(self.training.rankWeights)"
@@ -198,6 +207,11 @@ class JobSpec(Schema):
         if self.launch_mode is not LaunchMode.AUTO:
             return self.launch_mode
         return LaunchMode.PER_NODE if find_launcher(self.full_command) else LaunchMode.PER_RANK
+
+    @property
+    def uses_checkpoint_directory(self) -> bool:
+        """Whether the job's checkpoints are files that a custom script saves, as opposed to in-memory snapshots."""
+        return self.command is not None and self.checkpoint is not None and self.checkpoint.memory.size_limit is None
 
     @property
     def vendor(self) -> Vendor:

@@ -64,7 +64,7 @@ IMMUTABLE = (
     *("nodes", "ranksPerNode", "accelerator", "customAccelerator", "command", "prefork", "network", "memory", "cache"),
     *("args", "launchMode"),
     *(DATA_PATH_FIELD, *(f"training.{name}" for name in IMMUTABLE_FIELDS)),
-    *(f"checkpoint.{name}" for name in ("path", "run", "resume", "secretName", "s3", "memory")),
+    *(f"checkpoint.{name}" for name in ("path", "run", "directory", "resume", "secretName", "s3", "memory")),
 )
 """The fields that cannot change after a job is created."""
 

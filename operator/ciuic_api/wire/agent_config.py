@@ -56,6 +56,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     training: dict[str, Any] | None = None
     """The job's `spec.training` as camelCase JSON, with defaults filled in."""
     store: StoreConfig | None = None
+    checkpoint_directory: str | None = None
+    """The directory in which the script saves checkpoints. It is empty if it must be discovered, and None if unused."""
     checkpoint_every_steps: int = 0
     memory_every_steps: int = 0
     memory_tier_bytes: int = 0

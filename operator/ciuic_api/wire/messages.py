@@ -266,6 +266,18 @@ class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     message: str = ""
 
 
+class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """Whether a custom script saves and loads the checkpoints that the job manages."""
+
+    running_seconds: Seconds = 0.0
+    detected: bool = False
+    """Whether the script has started a Hugging Face Trainer, called `checkpoint.load` or saved a checkpoint."""
+    problem: str = ""
+    """Explains why checkpoints are not saved, if the cause is known."""
+    ignored: bool = False
+    """Whether the script repeats steps that the restored checkpoint already includes."""
+
+
 class AgentState(enum.StrEnum):
     QUIESCED = "quiesced"
     """No ranks are running in the pod, and the agent is ready to start new ones."""
@@ -395,6 +407,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     warnings: tuple[RankWarning, ...] = ()
     """The latest warning for each reason from the ranks of this attempt."""
     upload: UploadState = UploadState()
+    checkpoint_use: CheckpointUse | None = None
+    """This is reported once a custom script with a checkpoint path has been started."""
     terminating: bool = False
     """Whether the pod is terminating. The agent stops its ranks, finishes pending uploads and exits."""
     uploads_done: bool = False
@@ -405,6 +419,7 @@ class Tier(enum.StrEnum):
     """The storage tier that a checkpoint is restored from."""
 
     MEMORY = "memory"
+    """The pod's own copy: its memory tier, or the checkpoint directory of a custom script."""
     PEER = "peer"
     S3 = "s3"
     NONE = "none"

@@ -8,6 +8,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
+from ciuic_api.conditions import NOT_DETECTED_YET
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Condition, Failure, FailureRecord, JobStatus, State
@@ -40,6 +41,8 @@ NEEDS_INTERVENTION = frozenset(
 
 CONDITIONS = (
     AlertKind.CHECKPOINT_STALE,
+    AlertKind.CHECKPOINT_UNUSED,
+    AlertKind.CHECKPOINT_IGNORED,
     AlertKind.STALLED,
     AlertKind.LOG_RULE_TRIGGERED,
     AlertKind.GPU_FAULT,
@@ -52,7 +55,13 @@ CONDITIONS = (
     AlertKind.NETWORK_PARTITION,
 )
 """These alerts fire when the condition of the same name becomes True and resolve when it becomes False."""
-ONE_SHOT_KINDS = (AlertKind.LOG_RULE_TRIGGERED, AlertKind.GPU_FAULT, AlertKind.PRECISION_UNAVAILABLE)
+ONE_SHOT_KINDS = (
+    AlertKind.CHECKPOINT_UNUSED,
+    AlertKind.CHECKPOINT_IGNORED,
+    AlertKind.LOG_RULE_TRIGGERED,
+    AlertKind.GPU_FAULT,
+    AlertKind.PRECISION_UNAVAILABLE,
+)
 """These alerts fire for each new finding and are never resolved, because a cleared condition does not imply a fix."""
 PER_ATTEMPT_KINDS = (AlertKind.STALLED, AlertKind.AGENT_UNREACHABLE, AlertKind.SLOW_RANK, AlertKind.NETWORK_PARTITION)
 """These conditions are cleared when an attempt ends, which is not announced as a recovery."""
@@ -113,6 +122,8 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
         yield alert(kind=AlertKind.RESTARTING, resolved=True, quiet=True, message="")
     for kind in CONDITIONS:
         previous, current = find_active_condition(before, kind), find_active_condition(after, kind)
+        if current and current.reason == NOT_DETECTED_YET:
+            continue
         if current and (
             not previous
             or previous.reason != current.reason

@@ -150,12 +150,7 @@ def _resolve_checkpoint(
     checkpoint = spec.checkpoint
     problem: str | None = None
     if path is not None:
-        if spec.command is not None and checkpoint is None:
-            problem = (
-                f"annotation {key} is {path!r} but a custom script also needs checkpoint.memory.sizeLimit; set it to"
-                " 3 times the checkpoint size of one pod, for example 24Gi"
-            )
-        elif not re.fullmatch(S3_URI_PATTERN, path):
+        if not re.fullmatch(S3_URI_PATTERN, path):
             problem = f"annotation {key} is {path!r}; use an S3 URL such as s3://my-bucket/deepseek-ckpts"
         elif checkpoint is not None and checkpoint.path not in (None, path):
             problem = (

@@ -424,6 +424,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         command=spec.full_command,
         training=spec.training.to_json() if spec.training else None,
         store=store_config(job.namespace, job.name, checkpoint),
+        checkpoint_directory=(checkpoint.directory or "") if checkpoint and spec.uses_checkpoint_directory else None,
         checkpoint_every_steps=checkpoint.every_steps if checkpoint else 0,
         memory_every_steps=checkpoint.memory.every_steps if checkpoint else 0,
         memory_tier_bytes=memory_tier_bytes(job),

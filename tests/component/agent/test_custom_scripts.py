@@ -1,5 +1,6 @@
 """Tests that custom training scripts, including the ZeRO-3 examples, resume correctly from checkpoints."""
 
+import json
 import os
 import re
 import signal
@@ -100,12 +101,11 @@ def read_training_state(agent: AgentProcess, checkpoint: CheckpointId) -> list[b
     return parts
 
 
-@pytest.mark.parametrize("example", ["accelerate", "hf-trainer"])
 async def test_resumed_example_matches_an_uninterrupted_run(
-    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, example: str
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     script = tmp_path / "train.py"
-    script.write_text(next(yaml.safe_load_all((EXAMPLES / f"{example}.yaml").read_text()))["data"]["train.py"])
+    script.write_text(next(yaml.safe_load_all((EXAMPLES / "accelerate.yaml").read_text()))["data"]["train.py"])
     agent = start_pod(new_agent, s3, (sys.executable, str(WITH_PACKAGES), str(script), "6"), every_steps=3)
     await start(agent_server, agent, 1)
     report = await wait_for_exit(agent_server, agent, 1)
@@ -123,6 +123,29 @@ async def test_resumed_example_matches_an_uninterrupted_run(
     await start(agent_server, agent, 2, restore=CheckpointId(3, 1))
     assert get_exit_codes(await wait_for_exit(agent_server, agent, 2)) == [0, 0], agent.log
     assert read_training_state(agent, CheckpointId(6, 2)) == undisturbed
+
+
+async def test_trainer_example_resumes_from_its_output_dir(
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+) -> None:
+    script, output = tmp_path / "train.py", tmp_path / "output"
+    script.write_text(next(yaml.safe_load_all((EXAMPLES / "hf-trainer.yaml").read_text()))["data"]["train.py"])
+    agent = new_agent(
+        command=(sys.executable, str(WITH_PACKAGES), str(script), "6", "3", str(output)),
+        ranks_per_node=2,
+        store=s3.config(),
+        environment={**s3.environment(), "OMP_NUM_THREADS": "1"},
+        checkpoint_directory="",
+    )
+    results = []
+    for attempt, restore in ((1, None), (2, CheckpointId(3, 1))):
+        await start(agent_server, agent, attempt, restore)
+        assert get_exit_codes(await wait_for_exit(agent_server, agent, attempt)) == [0, 0], agent.log
+        assert f"manifests/6.a{attempt}.json" in s3.objects()
+        history = json.loads((output / "checkpoint-6/trainer_state.json").read_text())["log_history"]
+        results.append([entry["loss"] for entry in history])
+    assert f"resuming the Trainer from {output}/checkpoint-3" in agent.log
+    assert results[0] == results[1] and len(results[0]) == 6
 
 
 async def test_plain_pytorch_script_stops_on_sigterm_and_resumes_at_another_world_size(

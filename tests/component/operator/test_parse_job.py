@@ -94,13 +94,17 @@ def test_checkpoint_path_annotation_and_default_run_are_applied() -> None:
         ({ANNOTATION: "s3://b/x\n"}, {}, ["use an S3 URL"]),
         ({AVOID: "node7,Node 8"}, {}, [AVOID, "'Node 8'", "node7,node9"]),
         ({AVOID: ",".join(f"node{n}" for n in range(65))}, {}, [AVOID, "65 nodes", "at most 64"]),
-        ({ANNOTATION: "s3://my-bucket/x"}, {"command": ["python", "x.py"]}, [ANNOTATION, "sizeLimit"]),
     ],
 )
 def test_invalid_annotations_are_reported(meta: dict[str, str], spec: dict[str, Any], fragments: list[str]) -> None:
     job = parse(body({"annotations": meta}, **spec)).job
     ((reason, message),) = job.problems
     assert reason is Reason.INVALID_SPEC and all(fragment in message for fragment in fragments)
+
+
+def test_annotation_enables_directory_checkpoints_for_a_script() -> None:
+    job = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, command=["python", "x.py"])).job
+    assert job.spec.uses_checkpoint_directory and job.has_store and not job.problems
 
 
 def test_invalid_log_pattern_does_not_make_the_spec_unreadable() -> None:

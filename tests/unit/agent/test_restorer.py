@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.agent.checkpoints import pod_tier, restorer
+from ciuic_trainer.agent.checkpoints import restorer
 from ciuic_trainer.agent.checkpoints.restorer import Restorer
 from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.support.waiting import eventually
@@ -15,12 +15,11 @@ from tests.support.waiting import eventually
 
 async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes: list[Exception | None] = [StoreUnreachableError("bucket b does not answer")]
-    monkeypatch.setattr(pod_tier, "fetch_checkpoint", lambda *_: outcomes[0])
     monkeypatch.setattr(restorer, "RETRY_SECONDS", 0.0)
     with ThreadPoolExecutor(1) as threads:
-        restore = Restorer(None, threads, lambda: None)
+        restore = Restorer(threads, lambda: None)
         assert restore.get_delay(time.monotonic()) is None
-        restore.start(CheckpointId(10, 1), {}, lambda: True, None)
+        restore.start(CheckpointId(10, 1), lambda: outcomes[0], lambda: True)
         await eventually("the restore is delayed", lambda: restore.get_delay(time.monotonic()) is not None)
         delay = restore.get_delay(time.monotonic() + 90.0)
         assert delay is not None and delay.seconds >= 90.0 and restore.checkpoint_failure is None
@@ -28,20 +27,19 @@ async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.Monkey
         outcomes[0] = None
 
         def is_restored() -> bool:
-            restore.start(CheckpointId(10, 1), {}, lambda: True, None)
+            restore.start(CheckpointId(10, 1), lambda: outcomes[0], lambda: True)
             return restore.restored is not None
 
         await eventually("the restore finishes", is_restored)
         assert restore.get_delay(time.monotonic()) is None
 
 
-async def test_slow_restore_is_reported_as_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_restore_is_reported_as_a_delay() -> None:
     """Otherwise users could not tell which pod the others are waiting for."""
     arrived = threading.Event()
-    monkeypatch.setattr(pod_tier, "fetch_checkpoint", lambda *_: (arrived.wait(60), None)[1])
     with ThreadPoolExecutor(1) as threads:
-        restore = Restorer(None, threads, lambda: None)
-        restore.start(CheckpointId(10, 1), {}, lambda: True, None)
+        restore = Restorer(threads, lambda: None)
+        restore.start(CheckpointId(10, 1), lambda: (arrived.wait(60), None)[1], lambda: True)
         assert restore.get_delay(time.monotonic() + 590.0) is None
         delay = restore.get_delay(time.monotonic() + 610.0)
         assert delay is not None and delay.seconds >= 600.0 and "still being loaded" in delay.message

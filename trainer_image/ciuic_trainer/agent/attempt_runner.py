@@ -69,10 +69,14 @@ class AttemptRunner:
     def observe(self) -> Facts:
         """Collect the facts that the supervisor needs for its next step."""
         processes, restorer = self.ranks.processes, self._checkpoints.restorer
+        if self._pod.local.state is AgentState.EXITED:
+            succeeded = set(self.ranks.get_exit_codes()) == {0} and not self._is_stopping()
+            self._checkpoints.handle_ranks_exited(succeeded=succeeded)
         return Facts(
             ranks_alive=processes.count_alive(),
             leftovers=len(processes.list_leftovers()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
             restored=restorer.restored,
+            prepared=self._checkpoints.is_prepared(),
             restore_failed=restorer.checkpoint_failure is not None or self.setup_failure is not None,
             uploads_done=self.flush_artifacts() and self._checkpoints.are_uploads_done(),
             unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
@@ -170,12 +174,13 @@ class AttemptRunner:
         self._start_failure = None
         pod.interrupted_attempt = 0
         self.rendezvous = pod.launcher.open_rendezvous()
-        self.readiness.begin_attempt(pod.get_tiers(), is_waiting_to_start)
+        self.readiness.begin_attempt(self._checkpoints.verify_local, is_waiting_to_start)
 
     def _start_ranks(self, directive: Directive) -> None:
         try:
             # The marker comes first, so that a restarted agent never starts the same attempt twice.
             self._marker.write(directive.attempt)
+            self._checkpoints.handle_ranks_starting()
             count = self.ranks.start(directive)
             if self._prefetcher is not None:
                 self._prefetcher.serve_directory(self._pod.launcher.get_data_dir(directive.attempt))

@@ -6,17 +6,30 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 
-from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, AgentState, Directive, Tier, UploadState
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import (
+    DELETION_CONFIRMATION_SECONDS,
+    AgentState,
+    CheckpointUse,
+    Directive,
+    Tier,
+    UploadState,
+)
 from ciuic_trainer.agent.checkpoints.restorer import Restorer
 from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
 from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
-from ciuic_trainer.agent.checkpoints.uploader import Uploader
+from ciuic_trainer.agent.checkpoints.uploader import MAX_MESSAGE_CHARACTERS, Uploader
+from ciuic_trainer.agent.directories.uploader import DirectoryUploader
+from ciuic_trainer.agent.directories.watcher import DirectoryWatcher
 from ciuic_trainer.agent.peers.client import read_shard
 from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
 from ciuic_trainer.agent.peers.replicator import Replicator
 from ciuic_trainer.agent.util.threads import Wakeup, run_in_thread
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.ipc.checkpoint_directory import DIRECTORY_ENV, RESUME_ENV
+from ciuic_trainer.ipc.progress import Progress, Source
 from ciuic_trainer.storage.s3 import Store, StoreRejectedError
+from ciuic_trainer.system.redaction import redact
 
 from .checkpoints import pod_tier
 from .peers import tls
@@ -39,14 +52,21 @@ class CheckpointCoordinator:
         """The attempt whose lineage the memory tier and the uploader follow."""
         self.store, store_error = _open_store(pod)
         self.scanner = RunScanner(pod.config, pod.boot_id, self.store, store_error)
-        self.restorer = Restorer(self.store, threads, on_change)
+        self.restorer = Restorer(threads, on_change)
         self.replicator = Replicator(pod.config, pod.launcher)
         self.peers = PeerMonitor(tls.create_identity(), pod.launcher.address, self.replicator)
         self._uploader: Uploader | None = None
+        self._watcher: DirectoryWatcher | None = None
+        self._ranks_started_at: float | None = None
+        self._is_restore_ignored = False
         if self.store is not None:
-            self._uploader = Uploader(
+            create_uploader: Callable[..., Uploader] = Uploader
+            if pod.config.checkpoint_directory is not None:
+                self._watcher = DirectoryWatcher(pod.config, self.store)
+                create_uploader = functools.partial(DirectoryUploader, self._watcher)
+            self._uploader = create_uploader(
                 repository=self.store,
-                world_size=pod.launcher.world_size,
+                world_size=_count_shards(pod),
                 claim=self.scanner.claim,
                 owns=self.scanner.owns,
                 on_commit=self._invalidate_scan,
@@ -76,6 +96,7 @@ class CheckpointCoordinator:
     def begin_attempt(self) -> None:
         """Clear the restore result, stop replicating the previous attempt and request a new scan."""
         self.restorer.reset()
+        self._ranks_started_at, self._is_restore_ignored = None, False
         self.replicator.end_attempt()
         self.scanner.directive = self._pod.directive
         self._scan_requested.set()
@@ -91,18 +112,71 @@ class CheckpointCoordinator:
         self.replicator.begin_attempt(directive)
 
     def start_restore(self, directive: Directive) -> None:
-        """Start loading the directive's checkpoint into the memory tier in the background."""
-        assert directive.restore is not None
-        checkpoint = directive.restore.checkpoint
+        """Start loading the directive's checkpoint into the memory tier or the checkpoint directory in the background."""
+        checkpoint = directive.restore.checkpoint if directive.restore else None
 
         def is_needed() -> bool:
             return self._pod.local.attempt == directive.attempt and not self._pod.is_terminating
 
+        if self._watcher is not None:
+            self.restorer.start(checkpoint, functools.partial(self._watcher.prepare, directive, is_needed), is_needed)
+            return
+        assert directive.restore is not None and checkpoint is not None
         read_from_peer = None
         if directive.restore.tier == Tier.PEER and directive.token:  # there is no token if replication is disabled
             peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
             read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
-        self.restorer.start(checkpoint, self._pod.get_tiers(), is_needed, read_from_peer)
+        fetch = functools.partial(
+            pod_tier.fetch_checkpoint, self._pod.get_tiers(), checkpoint, self.store, is_needed, read_from_peer
+        )
+        self.restorer.start(checkpoint, fetch, is_needed)
+
+    def list_local(self) -> tuple[CheckpointId, ...]:
+        """Return the checkpoints of which this pod has its own part, without verifying them."""
+        return self._watcher.complete if self._watcher else pod_tier.list_snapshots(self._pod.get_tiers())
+
+    def verify_local(self) -> tuple[CheckpointId, ...]:
+        """Return the local checkpoints that the next attempt can restore. This blocks, so run it in a worker thread."""
+        if self._watcher is not None and self._pod.directive is not None:
+            return self._watcher.list_restorable(self._pod.directive)
+        return pod_tier.list_verified_snapshots(self._pod.get_tiers())
+
+    def is_prepared(self) -> bool:
+        """Return whether the script's checkpoint directory, if any, is ready for the current attempt."""
+        return self._watcher is None or self._watcher.prepared_attempt == self._pod.local.attempt
+
+    def handle_ranks_starting(self) -> None:
+        """Pass the restored path to the ranks, and start watching for their checkpoints."""
+        pod, self._ranks_started_at = self._pod, time.monotonic()
+        if self._watcher is not None:
+            self._watcher.attempt.directory = pod.launcher.get_attempt_dir(pod.local.attempt)
+            pod.launcher.checkpoint_environ = {
+                DIRECTORY_ENV: pod.config.checkpoint_directory or "",
+                RESUME_ENV: self._watcher.restored_path,
+            }
+
+    def handle_ranks_exited(self, *, succeeded: bool) -> None:
+        """Request a last scan of the checkpoint directory and, if the script has finished, the upload of its outputs."""
+        if self._watcher is not None and self._ranks_started_at is not None and self._watcher.attempt.succeeded is None:
+            self._watcher.attempt.succeeded = succeeded
+
+    def assess_use(self, progress: Progress | None, now: float) -> CheckpointUse | None:
+        """Report whether a custom script saves and loads checkpoints, given the progress of rank 0."""
+        pod, watcher, restored = self._pod, self._watcher, self.restorer.restored
+        if self._ranks_started_at is None or self.store is None or not pod.config.command:
+            return None
+        if restored is not None and progress is not None and progress.source is not Source.COUNTED:
+            self._is_restore_ignored |= progress.first_step == 0 and 0 < progress.step < restored.step
+        if watcher is None:  # `checkpoint.load` allocates the snapshot buffers.
+            detected = any(tier.has_buffers() for tier in pod.get_tiers().values())
+        else:
+            detected = watcher.attempt.trainer is not None or bool(watcher.complete)
+        return CheckpointUse(
+            running_seconds=now - self._ranks_started_at,
+            detected=detected,
+            problem=redact(watcher.problem)[:MAX_MESSAGE_CHARACTERS] if watcher else "",
+            ignored=self._is_restore_ignored or (watcher is not None and watcher.attempt.repeats_steps),
+        )
 
     def handle_checkpoint_written(self) -> None:
         """Wake replication and upload after a rank has written a checkpoint."""
@@ -159,6 +233,11 @@ class CheckpointCoordinator:
         self._uploader.set_context(context)
 
 
+def _count_shards(pod: PodState) -> int:
+    """Return the number of shards in a checkpoint: one per pod for a directory, and otherwise one per rank."""
+    return pod.launcher.world_size if pod.config.checkpoint_directory is None else pod.config.nodes
+
+
 def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
     """Return the job's checkpoint store, if any, and an error message if its configuration is unusable."""
     config = pod.config.store
@@ -169,5 +248,5 @@ def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
     except StoreRejectedError as error:
         return None, str(error)
     return CheckpointRepository(
-        store, config.prefix, world_size=pod.launcher.world_size, compatibility_key=pod.config.compatibility_key
+        store, config.prefix, world_size=_count_shards(pod), compatibility_key=pod.config.compatibility_key
     ), ""

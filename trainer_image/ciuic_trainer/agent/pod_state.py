@@ -34,6 +34,8 @@ class PodState:
 
     def get_tiers(self) -> Tiers:
         """Return the memory tier of each local rank. A pod without a slot or without checkpoints has none."""
+        if self.config.checkpoint_directory is not None:
+            return {}
         has_checkpoints = self.config.training is not None or self.config.store is not None
         if self.directive is None or self.directive.slot == SPARE or not has_checkpoints:
             return {}

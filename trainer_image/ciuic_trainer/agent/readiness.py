@@ -9,7 +9,6 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Preflight, PreflightProblem
 from ciuic_trainer.agent.util.threads import run_in_thread
 
-from .checkpoints import pod_tier
 from .health import preflight
 
 logger = logging.getLogger(__name__)
@@ -32,15 +31,15 @@ class Readiness:
         self.preflight_result: Preflight | None = None
         """The preflight result, or None until both snapshot verification and the preflight checks have finished."""
 
-    def begin_attempt(self, tiers: pod_tier.Tiers, is_needed: Callable[[], bool]) -> None:
-        """Discard the previous results and start the readiness checks for a new attempt."""
+    def begin_attempt(self, verify: Callable[[], tuple[CheckpointId, ...]], is_needed: Callable[[], bool]) -> None:
+        """Discard the previous results and start the checks for a new attempt. `verify` lists the local checkpoints."""
         self.verified_snapshots, self.preflight_result = (), None
         if self._task is not None:
             self._task.cancel()
-        self._task = asyncio.create_task(self._check(tiers, is_needed))
+        self._task = asyncio.create_task(self._check(verify, is_needed))
 
-    async def _check(self, tiers: pod_tier.Tiers, is_needed: Callable[[], bool]) -> None:
-        verified = await run_in_thread(self._threads, lambda: pod_tier.list_verified_snapshots(tiers))
+    async def _check(self, verify: Callable[[], tuple[CheckpointId, ...]], is_needed: Callable[[], bool]) -> None:
+        verified = await run_in_thread(self._threads, verify)
         if isinstance(verified, Exception):
             logger.error("verifying the in-memory checkpoints failed with an unexpected error", exc_info=verified)
             verified = ()

@@ -9,7 +9,6 @@ from ciuic_trainer.agent.health.resource_pressure import ResourceMonitor
 
 from .attempt_runner import AttemptRunner
 from .checkpoint_coordinator import CheckpointCoordinator
-from .checkpoints import pod_tier
 from .pod_state import PodState
 
 
@@ -68,6 +67,7 @@ class Reporter:
             rollback=ranks.rollback,
             warnings=tuple(ranks.warnings.values()),
             upload=upload,
+            checkpoint_use=checkpoints.assess_use(ranks.read_leader_progress(), now),
             terminating=pod.is_terminating,
             uploads_done=uploads_done,
         )
@@ -101,7 +101,7 @@ class Reporter:
         if self._pod.local.state is AgentState.QUIESCED and readiness.preflight_result is not None:
             return readiness.verified_snapshots
         # An empty list while verification is still running would make the checkpoints look lost.
-        return pod_tier.list_snapshots(self._pod.get_tiers())
+        return self._checkpoints.list_local()
 
     def _are_uploads_done(self) -> bool:
         if self._runner.ranks.processes.count_alive():

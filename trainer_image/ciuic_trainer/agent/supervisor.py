@@ -29,6 +29,8 @@ class Facts:
     """The number of live processes that ranks have started, including orphans."""
     restored: CheckpointId | None = None
     """The requested checkpoint, once it has been loaded into this pod's memory tier and verified."""
+    prepared: bool = True
+    """Whether the script's checkpoint directory, if any, is ready. It needs preparation even without a checkpoint."""
     restore_failed: bool = False
     """Whether the requested restore has failed, in which case no rank is started."""
     uploads_done: bool = True
@@ -180,7 +182,7 @@ def _run_attempt(
         return _detect_exit(local, facts, now), ()
     if facts.restore_failed:
         return _enter_state(local, AgentState.QUIESCED, now), ()
-    if directive.restore is not None and facts.restored != directive.restore.checkpoint:
+    if not facts.prepared or (directive.restore is not None and facts.restored != directive.restore.checkpoint):
         return _enter_state(local, AgentState.RESTORING, now), (Restore(directive),)
     if not directive.rendezvous:
         return local, ()  # a restarted operator has no report from slot 0 yet

@@ -176,6 +176,9 @@ class MemoryTier:
         self._paths = tuple(directory / f"buffer-{number}" for number in range(BUFFERS))
         """The buffer paths are built once, because building them at every step makes CPython's interned string table grow."""
 
+    def has_buffers(self) -> bool:
+        return self._paths[0].exists()
+
     def prepare(self, payload_bytes: int, ranks: int) -> int:
         """Allocate the snapshot buffers and return their number. Raises MemoryTierFull if fewer than two fit.
 

@@ -5,6 +5,8 @@ attempts/<n>.json                         the attempt's parent and restored chec
 steps/<step>.a<attempt>/rank-%05d         a shard
 steps/<step>.a<attempt>/rank-%05d.json    the shard's size and checksums; written after the shard
 manifests/<step>.a<attempt>.json          commits the checkpoint; written once, after all shard records
+directories/<attempt>.json                the checkpoints that slot 0 has found in a script's checkpoint directory
+outputs/                                  the other files in that directory when the script finished
 """
 
 import io
@@ -208,6 +210,18 @@ class CheckpointRepository:
         key = self._key("diagnostics", "profiles", name)
         self._store.upload(key, file)
         return f"s3://{self._store.bucket}/{key}"
+
+    def put_output(self, name: str, file: io.IOBase) -> str:
+        """Upload a final output of a custom script and return its S3 URI."""
+        key = self._key("outputs", name)
+        self._store.upload(key, file)
+        return f"s3://{self._store.bucket}/{key}"
+
+    def put_announcement(self, attempt: int, data: bytes) -> None:
+        self._store.put(self._key("directories", f"{attempt}.json"), data)
+
+    def get_announcement(self, attempt: int) -> bytes:
+        return self._store.get(self._key("directories", f"{attempt}.json"))[0]
 
     def record_lineage(self, attempt: int, lineage: Sequence[Attempt]) -> None:
         """Write the records of an attempt and all its ancestors to S3."""

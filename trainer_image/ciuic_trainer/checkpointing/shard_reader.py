@@ -48,6 +48,15 @@ class ShardReader:
         blocks = [_Block(rank, number) for number in range(len(record.crc32s))]
         return ShardStream(record.size_bytes, (data for _, data in self._read(blocks)))
 
+    def read_range(self, rank: int, start: int, end: int) -> Iterator[memoryview]:
+        """Stream the bytes of a shard from offset `start` up to `end` or the end of the shard."""
+        record = self.manifest.shards[rank]
+        end, block_bytes = min(end, record.size_bytes), record.block_size_bytes
+        numbers = range(start // block_bytes, -(-end // block_bytes)) if start < end else ()
+        for block, data in self._read([_Block(rank, number) for number in numbers]):
+            offset = block.number * block_bytes
+            yield data[max(start - offset, 0) : end - offset]
+
     def read_resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ShardStream:
         """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""
         any_source = find_nearest_rank(rank, world_size, self.manifest.world_size)

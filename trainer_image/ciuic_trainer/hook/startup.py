@@ -11,7 +11,7 @@ from typing import Any
 
 from ciuic_trainer.ipc import workers
 
-from . import activity, frameworks, launcher_support, registration
+from . import activity, frameworks, launcher_support, registration, trainer_resume
 from .patching import after_import, before_call, guarded
 
 LAUNCHERS = {
@@ -83,3 +83,4 @@ def _install(directory: Path) -> None:
     after_import("torch.distributed.distributed_c10d", _watch_process_group)
     activity.install()
     frameworks.install()
+    trainer_resume.install()

@@ -23,6 +23,8 @@ from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import spares
 from ciuic_operator.pods.builder import pod_template_hash
 
+from .checkpoint_use import update_checkpoint_warnings
+
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
 PRECISION_WARNINGS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
 RECENT_STEPS = 128
@@ -35,6 +37,7 @@ def update_warnings(world: World, plan: Plan) -> Plan:
     plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_describe_ignored_spec(world)))
     plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _check_log_rules(world))
     plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _check_resource_pressure(world))
+    plan = update_checkpoint_warnings(world, plan)
     plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _check_gpus(world))
     plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.check_spares(world, plan.status))
     plan = with_warning(

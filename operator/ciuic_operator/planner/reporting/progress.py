@@ -78,6 +78,11 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
             scope = f" in {len(failing)} of {len(uploads)} pods ({world.current_pods[slot].location})"
         message = f"Uploads to S3 have been failing{scope} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
         return UploadHealth.FAILING, join_sentences(message)
+    if world.job.spec.uses_checkpoint_directory:  # Only the script knows its checkpoint interval.
+        was_slow = any(entry.reason == UploadHealth.SLOW for entry in status.conditions)
+        if any(upload.pending > 1 and (was_slow or upload.waiting_seconds > STALE_SECONDS) for upload in uploads):
+            return UploadHealth.SLOW, "The script saves checkpoints faster than they are uploaded to S3."
+        return UploadHealth.HEALTHY, ""
     checkpoint, committed = world.job.spec.checkpoint, status.last_committed
     steps_behind = (status.step or 0) - (committed.step if committed is not None else 0)
     # One late upload does not clear the warning. S3 must have the newest checkpoint or be less than a minute behind.

@@ -12,7 +12,6 @@ from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_trainer.agent.util.threads import run_in_thread
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTierError
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import StoreError, StoreRejectedError, StoreUnreachableError
 
 from . import pod_tier
@@ -24,12 +23,15 @@ SLOW_RESTORE_SECONDS = 600.0
 """A restore that takes longer than this is reported, because all other pods are waiting for it."""
 
 
-class Restorer:
-    """Loads a checkpoint into the memory tier and records the outcome."""
+class UploadPendingError(Exception):
+    """The checkpoint can be restored as soon as its upload has finished."""
 
-    def __init__(self, store: CheckpointRepository | None, threads: Executor, on_change: Callable[[], None]) -> None:
+
+class Restorer:
+    """Loads a checkpoint into the memory tier or the checkpoint directory and records the outcome."""
+
+    def __init__(self, threads: Executor, on_change: Callable[[], None]) -> None:
         """Create an idle restorer. `on_change` is called on the event loop after each try."""
-        self._store = store
         self._threads = threads
         self._on_change = on_change
         self._task: asyncio.Task[None] | None = None
@@ -52,7 +54,7 @@ class Restorer:
             return RestoreWait(seconds=now - self._delay[0], message=self._delay[1])
         is_finished = (self.restored, self.checkpoint_failure, self.pod_failure) != (None, None, None)
         if not is_finished and now - self._started_at > SLOW_RESTORE_SECONDS:
-            message = f"the checkpoint is still being loaded into memory after {SLOW_RESTORE_SECONDS / 60:.0f} minutes"
+            message = f"the checkpoint is still being loaded after {SLOW_RESTORE_SECONDS / 60:.0f} minutes"
             return RestoreWait(seconds=now - self._started_at, message=message)
         return None
 
@@ -62,33 +64,27 @@ class Restorer:
         self.checkpoint_failure = failure
 
     def start(
-        self,
-        checkpoint: CheckpointId,
-        tiers: pod_tier.Tiers,
-        is_needed: Callable[[], bool],
-        read_from_peer: pod_tier.PeerReader | None,
+        self, checkpoint: CheckpointId | None, fetch: Callable[[], object], is_needed: Callable[[], bool]
     ) -> None:
-        """Start or retry loading the checkpoint in the background, unless a restore is already running."""
+        """Start or retry `fetch` in the background, unless a restore is already running.
+
+        `checkpoint` is None if `fetch` only prepares a checkpoint directory for a start at step 0.
+        """
         if self._task is None or self._task.done():
             self._started_at = min(self._started_at, time.monotonic())
-            self._task = asyncio.create_task(self._restore(checkpoint, tiers, is_needed, read_from_peer))
+            self._task = asyncio.create_task(self._restore(checkpoint, fetch, is_needed))
 
     async def _restore(
-        self,
-        checkpoint: CheckpointId,
-        tiers: pod_tier.Tiers,
-        is_needed: Callable[[], bool],
-        read_from_peer: pod_tier.PeerReader | None,
+        self, checkpoint: CheckpointId | None, fetch: Callable[[], object], is_needed: Callable[[], bool]
     ) -> None:
-        store = self._store
-        outcome = await run_in_thread(
-            self._threads, lambda: pod_tier.fetch_checkpoint(tiers, checkpoint, store, is_needed, read_from_peer)
-        )
+        outcome = await run_in_thread(self._threads, fetch)
         if not is_needed():
             return
         if outcome is None:
-            self.restored, self._delay = checkpoint, None
-        elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.BufferBusyError)):
+            self.restored, self._delay, self._started_at = checkpoint, None, math.inf
+        elif isinstance(
+            outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.BufferBusyError, UploadPendingError)
+        ):
             # A transient error must not disqualify a valid checkpoint.
             message = f"waiting for checkpoint {checkpoint}; last error: {outcome}"
             if self._delay is None or self._delay[1] != message:
@@ -96,13 +92,14 @@ class Restorer:
             since = self._delay[0] if self._delay is not None else time.monotonic()
             self._delay = since, message
             await asyncio.sleep(RETRY_SECONDS)
-        elif isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
+        elif checkpoint is not None and isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
             self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
         elif isinstance(outcome, pod_tier.InsufficientMemoryError):
             logger.error("%s", outcome)
             self.pod_failure = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
-        else:
+        elif isinstance(outcome, Exception):
             logger.error("restoring the checkpoint failed with an unexpected error", exc_info=outcome)
-            message = f"checkpoint {checkpoint} could not be loaded into memory: {outcome!r}"
+            action = f"load checkpoint {checkpoint}" if checkpoint else "prepare checkpoint.directory"
+            message = f"the agent could not {action}: {type(outcome).__name__}: {outcome}"
             self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
         self._on_change()

@@ -129,11 +129,7 @@ class Uploader:
         canceled too, because they would only occupy buffers. Slot 0 commits its newest uploaded checkpoint again, since
         a restarted agent does not know whether the manifest was written.
         """
-        newest = (
-            max((snapshot.checkpoint for snapshot in context.list_uploaded()), default=None)
-            if context.slot == 0
-            else None
-        )
+        newest = max(self._list_uploaded(context), default=None) if context.slot == 0 else None
         with self._lock:
             if context.attempt != self._context.attempt:
                 self._committed, self._abandoned = None, set()
@@ -179,7 +175,7 @@ class Uploader:
     def get_state(self) -> UploadState:
         """Return the last committed checkpoint, the upload backlog and any current upload error."""
         with self._lock:
-            waiting = set(self._uncommitted) | {snapshot.checkpoint for _, snapshot in self._context.list_pending()}
+            waiting = set(self._uncommitted) | self._list_pending()
             since, now = self._failing_since, self._clock()
             if not waiting:
                 self._waiting_since = None
@@ -197,7 +193,7 @@ class Uploader:
     def is_done(self) -> bool:
         """Return whether no checkpoint is waiting to be uploaded or committed by this pod."""
         with self._lock:
-            return not self._uncommitted and not self._context.list_pending()
+            return not self._uncommitted and not self._list_pending()
 
     def has_unsaved_snapshot(self) -> bool:
         """Return whether any rank's newest snapshot is not marked for upload to S3."""
@@ -205,6 +201,12 @@ class Uploader:
             snapshots and not snapshots[0].persist
             for snapshots in (tier.list_snapshots() for tier in self._context.tiers.values())
         )
+
+    def _list_pending(self) -> set[CheckpointId]:
+        return {snapshot.checkpoint for _, snapshot in self._context.list_pending()}
+
+    def _list_uploaded(self, context: UploadContext) -> set[CheckpointId]:
+        return {snapshot.checkpoint for snapshot in context.list_uploaded()}
 
     # --- Methods for the upload thread ---
 

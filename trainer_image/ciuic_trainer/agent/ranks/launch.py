@@ -60,6 +60,8 @@ class Launcher:
         self.log_dir = scratch_dir / "logs"
         self.diagnostics_dir = scratch_dir / "diagnostics"
         self.trackers: list[str] = (config.training or {}).get("trackers", [])
+        self.checkpoint_environ: dict[str, str] = {}
+        """The variables that name the checkpoint directory and the checkpoint restored in it."""
         self._listener: socket.socket | None = None
         self._logged_preload: Preload | None = None
         scratch_dir.mkdir(parents=True, exist_ok=True)
@@ -148,7 +150,7 @@ class Launcher:
         skips = next((link.skips for link in directive.lineage if link.attempt == directive.attempt), ())
         address, _, port = directive.rendezvous.rpartition(":")
         self.get_data_dir(directive.attempt).mkdir(exist_ok=True)
-        base = self.build_environ()
+        base = self.build_environ() | self.checkpoint_environ
         if self._uses_startup_hook:
             base[workers.ATTEMPT_DIR] = str(directory)
         if self.has_custom_command:

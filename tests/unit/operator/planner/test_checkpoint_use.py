@@ -1,0 +1,55 @@
+"""Tests of the conditions and alerts for scripts that do not save or load checkpoints."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from ciuic_api.status.job import CheckpointRef
+from ciuic_api.wire.messages import CheckpointUse, RankState
+from ciuic_operator import planner
+from ciuic_operator.alerts.triggers import detect_alerts
+from ciuic_operator.core.status import find_active_condition
+from tests.support.builders import NOW, PODS, JobStatus, job, status, training_report, world
+
+
+def observe(before: JobStatus, step: int = 0, directory: str | None = None, **use: Any) -> tuple[JobStatus, list[str]]:
+    """Return the next status and the kinds of its alerts."""
+    fields: dict[str, Any] = {
+        "training": None,
+        "command": ["python", "train.py"],
+        "checkpoint": {"path": "s3://ckpt/a", "directory": directory},
+    }
+    reports = {
+        slot: replace(
+            training_report(slot),
+            ranks=(RankState(rank=slot, step=step),),
+            local_checkpoints=(),
+            run=None,
+            checkpoint_use=CheckpointUse(**use),
+        )
+        for slot in (0, 1)
+    }
+    after = planner.plan(world(job(before, **fields), PODS, reports)).status
+    return after, [alert.kind for alert in detect_alerts(job(after, **fields), before, NOW)]
+
+
+@pytest.mark.parametrize(
+    "evidence", [{"step": 1}, {"running_seconds": 1800}, {"detected": True, "problem": "Disabled."}]
+)
+def test_unused_path_is_shown_early_and_alerts_once(evidence: dict[str, Any]) -> None:
+    early, alerts = observe(status(), running_seconds=10)
+    assert find_active_condition(early, "CheckpointUnused") and alerts == []
+    confirmed, alerts = observe(early, **evidence)
+    assert alerts == ["CheckpointUnused"] and observe(confirmed, **evidence)[1] == []
+    assert not find_active_condition(observe(confirmed, detected=True)[0], "CheckpointUnused")
+
+
+def test_steps_before_the_first_save_to_a_directory_cause_no_alert() -> None:
+    assert observe(status(), step=50, directory="/output", running_seconds=600)[1] == []
+
+
+def test_ignored_checkpoint_alerts_with_the_remedy() -> None:
+    after, alerts = observe(status(restored=CheckpointRef(step=20, attempt=1)), step=1, ignored=True)
+    condition = find_active_condition(after, "CheckpointIgnored")
+    assert alerts == ["CheckpointIgnored"] and condition and "CIUIC_RESUME_FROM" in condition.message
