@@ -1293,6 +1293,15 @@ spec:
                 enum:
                 - Auto
                 - Never
+              startupHook:
+                type: string
+                description: '`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions
+                  without changes to the script, finds the workers below a launcher, and resumes the Hugging Face Trainer.
+                  `Disabled` turns all of this off. The built-in trainer never uses the hook.'
+                default: Enabled
+                enum:
+                - Enabled
+                - Disabled
               checkpoint:
                 type: object
                 description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
@@ -1457,7 +1466,9 @@ spec:
                     description: The time that all ranks can spend in one training phase without progress before the job counts
                       as stalled. By default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10
                       minutes for the data phase and for a custom `command`). Until a rank has completed a phase 20 times,
-                      the default is 10 minutes for init and step, and 30 minutes for the other phases.
+                      the default is 10 minutes for init and step, and 30 minutes for the other phases. For a custom `command`,
+                      collectives, forward passes and file I/O count as progress. If log output is its only signal, the longest
+                      timeout that is set applies.
                     default: {}
                     properties:
                       initSeconds:
@@ -2040,6 +2051,10 @@ spec:
                     step:
                       type: integer
                       description: The last step that the job completed before the failure.
+                    madeProgress:
+                      type: boolean
+                      description: Whether a custom script without comparable step numbers ran for 10 minutes or committed
+                        a checkpoint in this attempt. Such a failure does not continue a crash loop.
                     slot:
                       type: integer
                       description: The index of the pod in which the failure occurred, if known.
@@ -2497,6 +2512,9 @@ spec:
                       attempt:
                         type: integer
                         description: The attempt that completed the latest step. The time between its steps counts as productive.
+                      stepOffset:
+                        type: integer
+                        description: The number added to the steps of a custom script that are counted from zero in each attempt.
                       marks:
                         type: array
                         description: 'Progress samples: the first two, two per 10 minutes of the last hour, and the latest
@@ -2698,6 +2716,12 @@ spec:
             == oldSelf.spec.podTemplate)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state ==
             'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'podTemplate may change only while the job is suspended; set runPolicy.suspend: true and wait for the state
+            Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+          fieldPath: .spec
+        - rule: (has(self.spec.startupHook) == has(oldSelf.spec.startupHook) && (!has(self.spec.startupHook) || self.spec.startupHook
+            == oldSelf.spec.startupHook)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state ==
+            'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
+          message: 'startupHook may change only while the job is suspended; set runPolicy.suspend: true and wait for the state
             Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.everySteps))

@@ -43,7 +43,9 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
     if any(is_phase_unknown(rank) and not rank.instrumented for rank in on_defaults):
         return Verdict(None, math.inf)  # The script may be training quietly, in which case its stacks are arbitrary.
     if (exited := _find_awaited_exit(world, stacks)) is not None:
-        return Verdict(exited, 0.0 if all(rank.instrumented for rank in running) else stall.limit_seconds)
+        # Outside of the training loop, a shell script may be about to start that rank again for its next stage.
+        is_training = all(rank.instrumented and not is_phase_unknown(rank) for rank in running)
+        return Verdict(exited, 0.0 if is_training else stall.limit_seconds)
 
     candidates = [rank for rank in on_defaults if suspect is None or suspect.rank in (None, rank.rank)]
     if any(rank.instrumented and rank.printing for rank in candidates):

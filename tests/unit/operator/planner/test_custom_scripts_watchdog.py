@@ -80,6 +80,7 @@ STALLS: dict[str, tuple[tuple[Fields, ...], tuple[Fields, ...], Fields, int, int
     "step timeout in startup": ((STARTING, STARTING), (WAITING, ASLEEP), {"stepSeconds": 10}, 600, 600),
     "init timeout": ((STARTING, STARTING), (WAITING, ASLEEP), {"initSeconds": 30, "evalSeconds": 99}, 30, 30),
     "exit while others wait": ((STEPPING, EXITED), (WAITING,), {}, 90, 90),
+    "exit between stages": ((STARTING, EXITED), (WAITING,), {}, 90, 600),
     "exit while others work": ((STARTING, EXITED), (ASLEEP,), {}, 90, None),
 }
 

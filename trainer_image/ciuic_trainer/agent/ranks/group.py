@@ -184,7 +184,9 @@ class RankGroup:
     def _observe_script(self, state: RankState, worker: workers.Worker | None, now: float) -> RankState:
         rank, reader = self.processes.members[state.rank], self._readers[state.rank]
         state = add_step_origin(state, reader.read())
-        if (pid := rank.running_pid) is None:
+        # Until a worker starts, the pod's command does the work, such as downloading a model.
+        pid = rank.running_pid or (rank.launcher or rank).running_pid
+        if pid is None or rank.exit_code is not None:
             return state
         state = replace(state, main_thread_ended=worker is not None and worker.ended_at is not None)
         return self._activity[state.rank].update(state, pid, reader.read_activity(), rank.last_output_at, now)
