@@ -83,9 +83,15 @@ spec:
             - message: 'args and launchMode: PerNode require command; set command (the image''s ENTRYPOINT is not used), or
                 remove them'
               rule: has(self.command) || !has(self.args) && self.launchMode != 'PerNode'
-            - message: checkpoint.memory.sizeLimit is required with command, because the state size of a custom script is
-                unknown; set it to 3 times the checkpoint size per pod, for example 24Gi
-              rule: '!has(self.command) || !has(self.checkpoint) || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)'
+            - message: checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove
+                them, or set checkpoint.memory.sizeLimit if the script calls ciuic_trainer.checkpoint
+              rule: '!has(self.command) || !has(self.checkpoint) || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)
+                || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100) && (!has(self.checkpoint.memory)
+                || self.checkpoint.memory.everySteps == 10 && self.checkpoint.memory.peers == 0)'
+            - message: checkpoint.directory cannot be combined with training or checkpoint.memory.sizeLimit, which save checkpoints
+                to memory; remove one of the two
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.directory) || has(self.command) && !(has(self.checkpoint.memory)
+                && has(self.checkpoint.memory.sizeLimit))'
             - message: training.rankWeights must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || size(self.training.rankWeights) == self.nodes
                 * self.ranksPerNode'
@@ -1305,7 +1311,7 @@ spec:
               checkpoint:
                 type: object
                 description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
-                  to the checkpoints that the script saves with `ciuic_trainer.checkpoint`.
+                  to the checkpoints that the script saves in `directory` or with `ciuic_trainer.checkpoint`.
                 x-kubernetes-validations:
                 - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;
                     change one of the two'
@@ -1332,6 +1338,15 @@ spec:
                     - message: checkpoint.run may contain only letters, digits, dots, dashes, underscores and slashes, and
                         must not end with a slash; for example, use team-a/moe-16b
                       rule: self.matches('^[A-Za-z0-9][A-Za-z0-9._/-]*$') && !self.endsWith('/')
+                  directory:
+                    type: string
+                    description: The directory in which a `command` saves its checkpoints, on each pod's own disk or on a
+                      shared volume. Complete checkpoints are uploaded to `path`, and the newest one is restored before the
+                      command starts. Defaults to the `output_dir` of the Hugging Face Trainer.
+                    maxLength: 1024
+                    x-kubernetes-validations:
+                    - message: checkpoint.directory must be an absolute path other than /; for example, use /output
+                      rule: self.matches('^/[^/]')
                   resume:
                     type: string
                     description: '`Auto` resumes from the run''s latest checkpoint. `Never` rejects the job if the run already
@@ -1399,7 +1414,8 @@ spec:
                       sizeLimit:
                         type: string
                         description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
-                          of 3 snapshots per rank, or 5 with `peers`. Required with `command`.
+                          of 3 snapshots per rank, or 5 with `peers`. With `command`, set it only if the script calls `ciuic_trainer.checkpoint`,
+                          which requires it.
                         pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                   keep:
@@ -1781,7 +1797,7 @@ spec:
                       type: array
                       description: The kinds of alerts to send to this receiver. Defaults to all kinds.
                       minItems: 1
-                      maxItems: 17
+                      maxItems: 19
                       items:
                         type: string
                         enum:
@@ -1790,6 +1806,8 @@ spec:
                         - NoCheckpointYet
                         - Waiting
                         - CheckpointStale
+                        - CheckpointUnused
+                        - CheckpointIgnored
                         - Stalled
                         - LogRuleTriggered
                         - GpuFault
@@ -2480,6 +2498,36 @@ spec:
                           rateFactor:
                             type: number
                             description: The learning rate is multiplied by this factor from the restored step onward.
+                  drain:
+                    type: object
+                    description: The pod termination for which all ranks of a custom script are stopping. The pod may be gone
+                      before they exit.
+                    required:
+                    - since
+                    - reason
+                    - message
+                    - slot
+                    - incarnation
+                    properties:
+                      since:
+                        type: string
+                        description: When the drain began, in RFC 3339 format.
+                      reason:
+                        type: string
+                        description: The reason that is recorded for the restart, such as PodEvicted.
+                      message:
+                        type: string
+                        description: A human-readable explanation of the termination.
+                        maxLength: 2048
+                      slot:
+                        type: integer
+                        description: The index of the terminating pod.
+                      node:
+                        type: string
+                        description: The node of the terminating pod.
+                      incarnation:
+                        type: integer
+                        description: The serial number of the terminating pod.
                   nextIncarnation:
                     type: integer
                     description: The serial number of the next pod. It is persisted before the pod is created.
@@ -2688,6 +2736,10 @@ spec:
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) || self.spec.checkpoint.run == oldSelf.spec.checkpoint.run)
           message: checkpoint.run cannot be changed; delete the job and apply it again (it resumes from checkpoints at the
             new location, or starts at step 0)
+          fieldPath: .spec
+        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.directory))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) || self.spec.checkpoint.directory == oldSelf.spec.checkpoint.directory)
+          message: checkpoint.directory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.resume))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) || self.spec.checkpoint.resume == oldSelf.spec.checkpoint.resume)
