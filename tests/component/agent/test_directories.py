@@ -19,7 +19,12 @@ from tests.support.processes.runs import corrupt_file, file
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
-TRAINER = "import sys\nfrom transformers.trainer import Trainer\nTrainer(sys.argv[1]).train('pretrained')\n"
+TRAINER = """
+import subprocess, sys
+from transformers.trainer import Trainer
+Trainer(sys.argv[1]).train("pretrained")
+subprocess.Popen(["sleep", "0.3"])  # This keeps the output open, which delays the exit code.
+"""
 PLAIN = "import os, time\nprint(f\"training from {os.environ['CIUIC_RESUME_FROM']};\")\ntime.sleep(600)\n"
 
 
@@ -149,6 +154,23 @@ async def test_local_checkpoint_on_a_shared_volume_is_restored_without_s3(job: J
 
     save_deepspeed(job.roots[0], 5, 0)
     await job.server.wait_for_report(0, "repeated steps", lambda r: bool(r.checkpoint_use and r.checkpoint_use.ignored))
+
+
+async def test_uncommitted_checkpoint_on_local_disks_is_exchanged_through_s3(job: Job) -> None:
+    for slot in (0, 1):
+        job.create_pod(slot, PLAIN, shared=False)
+    await job.stop_ranks()
+    await job.start()
+    await job.wait_for_training("")
+    job.s3.stop()
+    for rank, root in job.roots.items():
+        save_trainer(root, 10, rank)
+    assert await job.stop_ranks() == {CheckpointId(10, 1)}
+    await job.start(CheckpointId(10, 1))
+    await job.pods[1].wait_for_log("waiting for checkpoint 10.a1")
+    job.s3.start()
+    await job.wait_for_training("{root}/checkpoint-10")
+    assert (job.roots[1] / "checkpoint-10/trainer_state.json").exists()
 
 
 async def test_marker_checkpoint_of_rank_zero_is_distributed_and_verified(job: Job) -> None:

@@ -265,3 +265,19 @@ def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Js
     assert (
         json.loads(result.stdout)["spec"]["training"] == Training.model_validate({"steps": 100, **training}).to_json()
     )
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "message"),
+    [
+        ({}, ""),
+        ({"directory": "/output"}, ""),
+        ({"everySteps": 50, "memory": {"sizeLimit": "1Gi"}}, ""),
+        ({"directory": "output"}, "must be an absolute path"),
+        ({"memory": {"peers": 1}}, "have no effect on a script that saves to a directory"),
+        ({"directory": "/output", "memory": {"sizeLimit": "1Gi"}}, "cannot be combined"),
+    ],
+)
+def test_script_uses_either_a_directory_or_the_memory_tier(api: ApiServer, checkpoint: Json, message: str) -> None:
+    result = applied(api, None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/x", **checkpoint})
+    assert bool(result.returncode) == bool(message) and message in result.stderr, result.stderr

@@ -69,9 +69,9 @@ class AttemptRunner:
     def observe(self) -> Facts:
         """Collect the facts that the supervisor needs for its next step."""
         processes, restorer = self.ranks.processes, self._checkpoints.restorer
-        if self._pod.local.state is AgentState.EXITED:
-            succeeded = set(self.ranks.get_exit_codes()) == {0} and not self._is_stopping()
-            self._checkpoints.handle_ranks_exited(succeeded=succeeded)
+        exit_codes = set(self.ranks.get_exit_codes())  # A code is unknown until the rank's last output has been read.
+        if not processes.count_alive() and (None not in exit_codes or self._is_stopping()):
+            self._checkpoints.handle_ranks_exited(succeeded=exit_codes == {0} and not self._is_stopping())
         return Facts(
             ranks_alive=processes.count_alive(),
             leftovers=len(processes.list_leftovers()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
