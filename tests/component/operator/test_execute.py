@@ -404,7 +404,7 @@ async def test_creation_stops_at_the_first_refusal() -> None:
 
 
 def test_only_one_pod_is_tried_after_a_refusal() -> None:
-    world = replace(Cluster(body=job_body(nodes=4096)).world, pod_rejection="exceeded quota")
+    world = replace(Cluster(body=job_body(nodes=4096, image="trainer")).world, pod_rejection="exceeded quota")
     decided = planner.plan(world)
     assert [action for action in decided.actions if isinstance(action, CreatePod)] == [CreatePod(slot=0, incarnation=0)]
     assert decided.status.next_incarnation == 1
