@@ -160,18 +160,18 @@ def install_api_server(layout: Layout, version: str | None = None) -> dict[str, 
     paths = {}
     for source in KUBERNETES[select_kubernetes_version(version)]:
         for name in {"etcd", "kube-apiserver", "kubectl", "helm"}.intersection(source.executables):
-            paths[name] = _install(layout, source) / name
+            paths[name] = install(layout, source) / name
     return paths
 
 
 def ensure(layout: Layout, sources: Iterable[Source]) -> None:
     """Download or build the missing binaries and link them into `layout.bin`."""
     for source in sources:
-        _install(layout, source)
+        install(layout, source)
         _link(layout, source)
 
 
-def _install(layout: Layout, source: Source) -> Path:
+def install(layout: Layout, source: Source) -> Path:
     """Install a package or build target into the cache atomically and return its directory."""
     installed = layout.store / source.key
     with locking.exclusive(layout, f"bin/store/.{source.key}.lock", waiting_for=f"{source.key} to be installed"):

@@ -40,6 +40,8 @@ class Package:
     filename: str
     sha256: str
     executables: tuple[str, ...]
+    directories: tuple[str, ...] = ()
+    """The top-level directories to keep, for a program that is not self-contained."""
 
     @property
     def key(self) -> str:
@@ -48,7 +50,7 @@ class Package:
 
 
 def download(layout: Layout, package: Package, destination: Path) -> None:
-    """Download and verify a package, then move its executables into `destination`."""
+    """Download and verify a package, then move its executables and directories into `destination`."""
     python = python_packages.install_tool(layout, RATTLER) / "python"
     channel = os.environ.get(CHANNEL_VARIABLE) or "conda-forge"
     command = [str(python), "-I", "-c", _DOWNLOAD_SCRIPT, channel, package.filename, package.sha256]
@@ -62,3 +64,5 @@ def download(layout: Layout, package: Package, destination: Path) -> None:
             )
         for name in package.executables:
             Path(extracted, "bin", name).rename(destination / name)
+        for name in package.directories:
+            Path(extracted, name).rename(destination / name)

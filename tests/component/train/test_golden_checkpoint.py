@@ -7,12 +7,14 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.train.checkpoints.script_state import build_train_section
 from tests.component.train.test_training import install_shards
 from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
 from tests.support.processes.ranks import call, job
@@ -60,6 +62,16 @@ def test_missing_data_cursor_fails_the_restore(context: ForkServerContext, tmp_p
         attempt = running.start(3, restore=CHECKPOINT)
         assert attempt.wait() == (1, 1), attempt.outputs()
     assert "missing field `$.consumed_samples`" in attempt.output(0)
+
+
+def encode_train_state(step: int) -> str:
+    from ciuic_trainer.train.checkpoints.state import TrainState
+
+    return json.dumps(msgspec.to_builtins(TrainState(step=step)))
+
+
+def test_custom_scripts_store_the_same_train_section_as_the_trainer(context: ForkServerContext) -> None:
+    assert json.dumps(build_train_section(5)) == call(context, encode_train_state, 5)
 
 
 def run_export(environment: dict[str, str], arguments: list[str]) -> None:

@@ -54,4 +54,4 @@ def test_restored_rank_equals_an_uninterrupted_rank(context: ForkServerContext, 
             path for path in sorted({*uninterrupted, *restored}) if uninterrupted.get(path) != restored.get(path)
         ]
         lines = "\n".join(f"{path}: {uninterrupted.get(path)}, restored {restored.get(path)}" for path in mismatches)
-        assert not mismatches, f"add this state to the checkpoint (state.py), or justify it in MAY_DIFFER:\n{lines}"
+        assert not mismatches, f"add this state to the checkpoint (snapshot.py), or justify it in MAY_DIFFER:\n{lines}"
