@@ -9,8 +9,8 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
-from ciuic_operator.planner.recovery.hang import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.invariants import Violation, identity
 from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Ranks, SimulatedPod

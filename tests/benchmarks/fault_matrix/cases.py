@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ciuic_api.chaos import Chaos
 from ciuic_api.conditions import ConditionKind
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
-from ciuic_operator.planner.recovery.hang import UNATTRIBUTED_TIMEOUT_FACTOR
+from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.benchmarks.bench import KILL, WIPE, kubectl
 from tests.benchmarks.fault_matrix.environments import (
     IMAGE,
