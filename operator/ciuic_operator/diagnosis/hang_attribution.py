@@ -19,6 +19,8 @@ INNERMOST_FRAMES = 4
 """This many innermost stack frames are searched for a wait on other ranks."""
 CALLER_FRAMES = 6
 COLLECTIVE_PATHS = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo")
+MODULE_CALL_PATH = "nn/modules/module.py:"
+"""These frames differ between ranks at the same location when the startup hook samples a forward pass."""
 FRAMEWORK_PATHS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")
 CPU_GROUP_PREFIX = "gloo:"
 """Process groups with this name prefix run collectives on the CPU, so a blocked call is visible in the stack trace."""
@@ -238,7 +240,8 @@ def waits_for_others(stack: Stack) -> bool:
 
 def get_caller_frames(stack: Stack) -> tuple[str, ...]:
     """Return the stack frames that called the collective, excluding frames of communication libraries."""
-    return tuple(frame for frame in stack.frames if not _is_wait(frame))[:CALLER_FRAMES]
+    callers = (frame for frame in stack.frames if not _is_wait(frame) and not frame.startswith(MODULE_CALL_PATH))
+    return tuple(callers)[:CALLER_FRAMES]
 
 
 def _is_wait(frame: str) -> bool:

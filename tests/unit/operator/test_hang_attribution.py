@@ -290,5 +290,14 @@ def test_unreadable_rank_is_a_suspect_only_if_blocked_in_the_kernel() -> None:
     assert find_suspect((wait_frame, Stack(rank=1, process_state="S")), {}) is None
 
 
+def test_sampled_forward_pass_does_not_make_a_rank_suspect() -> None:
+    wait = "torch/distributed/distributed_c10d.py:7 wait"
+    stacks = tuple(
+        Stack(rank=rank, frames=(wait, "model.py:9 forward", f"nn/modules/module.py:{call}", "train.py:3 main"))
+        for rank, call in enumerate(["10 _call_impl", "10 _call_impl", "10 _call_impl", "50 inner"])
+    )
+    assert find_suspect(stacks, {}) is None
+
+
 def test_download_module_exists_in_the_trainer() -> None:
     assert "def wait_for_download(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()
