@@ -118,6 +118,18 @@ def test_process_without_rank_variables_registers_when_it_joins(attempt: HookedA
     assert record is not None and (record.step, record.source, record.phase) == (1, Source.COUNTED, Phase.SCRIPT)
 
 
+def test_cuda_graph_replay_is_activity(attempt: HookedAttempt) -> None:
+    attempt.run("""
+        from unittest.mock import MagicMock
+        from ciuic_trainer.hook.activity import _ForwardProbe
+        probe, torch = _ForwardProbe(), MagicMock()
+        probe.attach_torch(torch)
+        probe.poll()
+        torch.cuda.CUDAGraph.replay(None)
+        assert [probe.poll(), probe.poll()] == [True, False]
+    """)
+
+
 def test_explicit_steps_turn_automatic_steps_off(attempt: HookedAttempt) -> None:
     attempt.run(PRELUDE + "step(); progress.step(100); step()", LOCAL_RANK="0")
     record = attempt.readers[0].read()

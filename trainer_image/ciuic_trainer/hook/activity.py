@@ -39,6 +39,8 @@ class _ForwardProbe:
     def attach_torch(self, torch: Any) -> None:
         self._hooks = torch.nn.modules.module._global_forward_pre_hooks
         self._has_fired = True  # A nonzero counter tells the agent that this worker uses PyTorch.
+        # A CUDA graph replays forward passes and optimizer steps without calling their hooks.
+        before_call(torch.cuda.CUDAGraph, "replay", self._on_replay)
 
     def attach_dynamo(self, eval_frame: Any) -> None:
         if not hasattr(eval_frame, _COMPILED_CALL_PROLOGUE):
@@ -57,6 +59,9 @@ class _ForwardProbe:
 
     def _on_forward(self, _module: object, _inputs: object) -> None:
         self._hooks.pop(_HOOK_ID, None)
+        self._has_fired = True
+
+    def _on_replay(self, _graph: object) -> None:
         self._has_fired = True
 
     def _on_compiled_call(self) -> None:
