@@ -26,8 +26,8 @@ test-newest: setup ## apply the chart and the examples on the newest Kubernetes 
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen
 
-images:     ## build both images into the local cluster
-	python3 deploy/localcluster build-image operator && python3 deploy/localcluster build-image trainer
+images:     ## build all images into the local cluster
+	set -e; for name in operator agent trainer; do python3 deploy/localcluster build-image $$name; done
 
 demo:       ## start a cluster, train a small model, kill a rank and watch the job recover
 	@python3 -m tools.demo

@@ -66,7 +66,7 @@ def is_local() -> bool:
 
 
 def start_cluster() -> None:
-    """Start the local cluster with both images, and point kubectl and helm at it."""
+    """Start the local cluster with all images, and point kubectl and helm at it."""
     print_heading("Starting a local Kubernetes cluster and building the images (slow on the first run only)")
     run(*LOCALCLUSTER, "up", "--build-images")
     layout = Layout.from_environment()

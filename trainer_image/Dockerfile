@@ -1,4 +1,4 @@
-# The agent and the trainer, with torch, DeepSpeed and transformers. Build it from the repository root:
+# The trainer and its offline commands, with torch, DeepSpeed and transformers. Build it from the repository root:
 #   docker build -f trainer_image/Dockerfile -t ciuic/deepseek-train:latest .
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for uv and pip) and
 # --build-context wheels=DIR (local packages); none of them ends up in a layer.
@@ -10,7 +10,7 @@ FROM scratch AS wheels
 
 FROM ${BASE} AS dependencies
 # DeepSpeed and Triton need g++ and python3-dev for JIT compilation. NCCL loads libibverbs for InfiniBand and RoCE.
-# bible-kjv is public-domain sample text. ca-certificates installs openssl, which agents use to create certificates.
+# bible-kjv is public-domain sample text.
 ARG PACKAGES="bible-kjv ca-certificates g++ ibverbs-providers iproute2 libibverbs1 python3 python3-dev python3-venv"
 RUN dpkg -s ${PACKAGES} >/dev/null 2>&1 || { \
       apt-get update && apt-get install -y --no-install-recommends ${PACKAGES} && rm -rf /var/lib/apt/lists/*; }
@@ -74,11 +74,12 @@ FROM dependencies
 ARG MARCH_X86_64
 ARG MARCH_AARCH64
 LABEL org.opencontainers.image.title="deepseek-train" \
-      org.opencontainers.image.description="Agent and ZeRO-3 trainer of a DeepSeekJob's rank pods" \
+      org.opencontainers.image.description="ZeRO-3 trainer of a DeepSeekJob's rank pods" \
       io.ciuic.march.x86_64="${MARCH_X86_64}" \
       io.ciuic.march.aarch64="${MARCH_AARCH64}"
 
-# The project code is copied last, so that code changes rebuild in seconds.
+# The project code is copied last, so that code changes rebuild in seconds. This copy serves the offline commands; in
+# training pods, the copy from the agent image takes precedence.
 COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
 RUN python -m compileall -q /opt/ciuic/lib \
@@ -87,5 +88,3 @@ RUN python -m compileall -q /opt/ciuic/lib \
     && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.import_checkpoint "$@"\n' > /opt/ciuic/venv/bin/ciuic-import \
     && chmod 755 /opt/ciuic/venv/bin/ciuic-* \
     && ciuic-tokenize /opt/ciuic/data/kjv.txt /opt/ciuic/data/kjv
-
-ENTRYPOINT ["python", "-m", "ciuic_trainer.agent"]

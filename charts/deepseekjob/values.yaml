@@ -13,6 +13,10 @@ imagePullSecrets: []
 # credentials of those jobs, so use a registry that you control. If it is empty, every job must set spec.image.
 trainerImage: ""
 
+# The image from which the agent is copied into every training pod. It defaults to deepseekjob-agent next to image.repository,
+# with the operator's tag. It is pulled with the job's pull secrets. A job keeps its agent image until it is suspended and resumed.
+agentImage: ""
+
 # The CRD and the admission policies are cluster-wide. They are kept on uninstall, so that existing jobs are not deleted.
 crds:
   install: true

@@ -24,7 +24,7 @@ def build_parser() -> argparse.ArgumentParser:
     up.add_argument(
         "--nodes", type=int, metavar="N", help="number of nodes (default: unchanged, or 1 for a new cluster)"
     )
-    up.add_argument("--build-images", action="store_true", help="also build the operator and trainer images")
+    up.add_argument("--build-images", action="store_true", help="also build the operator, agent and trainer images")
     commands.add_parser("check", help="check that this host can run the cluster, without changing anything")
     down = commands.add_parser("down", help="remove the cluster but keep cached binaries and images")
     down.add_argument("--purge", action="store_true", help="delete cached images too")
@@ -63,6 +63,8 @@ def build_image(layout: Layout, arguments: argparse.Namespace) -> None:
             builds.build_project_image(layout, arguments.name, extra)
         else:
             raise Failure(f"Unknown image {arguments.name!r}. Use {' or '.join(builds.IMAGES)}, or pass --file.")
+        if arguments.name == "agent":
+            builds.distribute_agent_image(layout)
         if arguments.node is not None:
             _copy_image(layout, arguments.name, arguments.node)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from localcluster import background, registries
-from localcluster.images import ctr, ensure_base
+from localcluster.images import copy, ctr, ensure_base, exists
 from localcluster.layout import HERE, Layout
 from localcluster.output import Failure, print_message, progress, run_logged
 
@@ -28,6 +28,7 @@ class Image:
 # The demo and the tests install the chart with these image names.
 IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
+    "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent_image/Dockerfile"),
     "trainer": Image("ciuic/deepseek-train:latest", "trainer_image/Dockerfile"),
 }
 
@@ -77,12 +78,25 @@ def build_project_image(layout: Layout, short_name: str, arguments: dict[str, st
 
 
 def build_project_images(layout: Layout) -> None:
-    """Build the operator and trainer images concurrently."""
+    """Build the project's images. The small ones are built while the trainer image is building."""
     ensure_base(layout)
-    operator = IMAGES["operator"]
-    with background.prefetch(lambda: build(layout, operator.name, ROOT / operator.dockerfile, ROOT, {})):
+
+    def build_small_images() -> None:
+        for image in (IMAGES["operator"], IMAGES["agent"]):
+            build(layout, image.name, ROOT / image.dockerfile, ROOT, {})
+
+    with background.prefetch(build_small_images):
         build_project_image(layout, "trainer", {})
     build_project_image(layout, "operator", {})
+    build_project_image(layout, "agent", {})
+
+
+def distribute_agent_image(layout: Layout) -> None:
+    """Copy the agent image, if it has been built, to all other nodes. Every training pod needs it."""
+    name = qualify_name(IMAGES["agent"].name)
+    if exists(layout, name):
+        for node in layout.nodes()[1:]:
+            copy(layout, name, node)
 
 
 def find_dangling_images(listing: str) -> list[str]:

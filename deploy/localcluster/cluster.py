@@ -59,6 +59,7 @@ def up(layout: Layout, node_count: int | None, build_images: bool = False) -> No
                 builds.build_project_images(layout)
         binaries.ensure(layout, compiled)
     _start_components(layout, components.list_all(layout))
+    builds.distribute_agent_image(layout)
     s3.ensure_bucket()
     nodes.delete_stale_objects(layout)
     _prepare_for_pods(layout)  # Always run this step, because a previous `up` may have been killed before it.

@@ -26,6 +26,12 @@ JSON_RECORD_PREFIX = re.compile(r'\{"kind": "[a-z-]+", "time": ')
 
 CONTAINER = "trainer"
 """The name of the container that runs the agent and its ranks. A podTemplate uses this name to customize it."""
+AGENT_INIT_CONTAINER = "ciuic-agent"
+"""The name of the init container that copies the agent into the pod, and of the volume that it fills."""
+AGENT_PATH = "/ciuic"
+"""The mount path of the agent's volume in the trainer container."""
+AGENT_PYTHON = f"{AGENT_PATH}/bin/python"
+"""The agent's isolated interpreter, which works in any image."""
 
 SPARE = -1
 """The slot (pod index) value of a spare pod, which has no slot yet. Its slot label is `spare`."""

@@ -52,7 +52,10 @@ class Reason(enum.StrEnum):
         "A pod of a deleted job with the same name is still terminating and blocks the pod name.",
     )
     UNSCHEDULABLE = "Unschedulable", "A rank pod cannot be scheduled on any node. The message quotes the scheduler."
-    IMAGE_UNAVAILABLE = "ImageUnavailable", "The image of a rank pod cannot be pulled. Check spec.image."
+    IMAGE_UNAVAILABLE = (
+        "ImageUnavailable",
+        "The image of a rank pod cannot be pulled. Check spec.image and the chart value agentImage.",
+    )
     POD_CONFIG_ERROR = (
         "PodConfigError",
         "A rank pod was rejected by a quota or admission policy, or refers to a missing object such as a Secret.",

@@ -87,7 +87,7 @@ def build_components(
         cluster=cluster,
         chaos=config.chaos_allowed,
     )
-    jobs = JobCache(default_image=config.trainer_image)
+    jobs = JobCache(default_image=config.trainer_image, agent_image=config.agent_image)
     creation_errors = CreationErrors(time.monotonic)
     pods: Store[PodRecord] = Store(POD_INDEXES, pod_changed)
     nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)

@@ -94,6 +94,9 @@ def test_chaos_is_disabled_by_default() -> None:
     def render_env(*values: str) -> dict[str, str]:
         return {item["name"]: item.get("value", "") for item in operator_container(render(*values))["env"]}
 
+    mirrored = render_env("image.repository=corp:5000/ml/operator,image.tag=dev")
+    assert mirrored["CIUIC_AGENT_IMAGE"] == "corp:5000/ml/deepseekjob-agent:dev"
+    assert render_env("agentImage=mine:2")["CIUIC_AGENT_IMAGE"] == "mine:2"
     assert render_env()["CIUIC_TRAINER_IMAGE"] == ""
     assert render_env("trainerImage=mine:1")["CIUIC_TRAINER_IMAGE"] == "mine:1"
     assert "CIUIC_CHAOS_ALLOWED" not in render_env()

@@ -1,19 +1,17 @@
 """Test that pods move off nodes that are excluded, faulty, draining or lost."""
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.e2e.conftest import Apply
-from tests.support import ROOT
 from tests.support.cluster.commands import Command, localcluster
 from tests.support.cluster.jobs import RANK, TrainingJob, counting, restarts, script, wait_until
+from tests.support.cluster.training_nodes import IMAGE, build_python_image
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
 pytestmark = pytest.mark.e2e
-IMAGE = "ciuic/agent-only:test"
 SPREAD = {
     "podAntiAffinity": {
         "preferredDuringSchedulingIgnoredDuringExecution": [
@@ -38,8 +36,7 @@ IDLING_SCRIPT = f"expr 13 '*' $CIUIC_ATTEMPT > /tmp/until; exec python -u /scrip
 def second_node() -> Iterator[str]:
     try:
         localcluster("up", "--nodes", "2")
-        dockerfile = Path(__file__).parent / "agent_image/Dockerfile"
-        localcluster("build-image", IMAGE, "--file", str(dockerfile), "--context", str(ROOT), "--node", "node2")
+        build_python_image("node2")
         yield "node2"
     finally:
         localcluster("up", "--nodes", "1")  # Later tests need images that only the first node has.

@@ -16,7 +16,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
     fault, rank = Chaos(arguments[0]), int(arguments[1])
     if not agent_config.decode(environ[agent_config.ENV]).chaos:
         sys.exit("fault injection is disabled in this pod, which was created without the chart value chaos.allowed")
-    scratch = Path(environ.get("CIUIC_SCRATCH_PATH") or "/tmp/ciuic")
+    scratch = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)
     attempts = sorted(scratch.glob("attempt-*"), key=lambda path: int(path.name.partition("-")[2]))
     try:
         if not attempts:

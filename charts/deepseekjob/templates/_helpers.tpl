@@ -61,3 +61,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end -}}
 {{- $receivers | toJson -}}
 {{- end -}}
+
+{{- define "deepseekjob.agentImage" -}}
+{{- $repository := regexReplaceAll "[^/]+$" .Values.image.repository "deepseekjob-agent" -}}
+{{- .Values.agentImage | default (printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion)) -}}
+{{- end }}

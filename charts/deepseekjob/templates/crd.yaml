@@ -168,8 +168,8 @@ spec:
                     maxLength: 128
               image:
                 type: string
-                description: The image of the rank pods. It contains the agent and the built-in trainer. Defaults to the chart
-                  value `trainerImage`.
+                description: The image of the rank pods. A `command` can use any image, because the agent is injected. `training`
+                  needs the trainer image. Defaults to the chart value `trainerImage`.
                 minLength: 1
                 maxLength: 1024
               training:
@@ -2251,6 +2251,11 @@ spec:
               image:
                 type: string
                 description: The image of the rank pods. A new default in the chart takes effect only after the job is suspended
+                  and resumed.
+                maxLength: 1024
+              agentImage:
+                type: string
+                description: The image that provides the agent. A new chart value takes effect only after the job is suspended
                   and resumed.
                 maxLength: 1024
               startTime:

@@ -77,6 +77,8 @@ spec:
             {{- end }}
             - name: CIUIC_METRICS_PORT
               value: {{ .Values.metrics.port | quote }}
+            - name: CIUIC_AGENT_IMAGE
+              value: {{ include "deepseekjob.agentImage" . | quote }}
             - name: CIUIC_TRAINER_IMAGE
               value: {{ .Values.trainerImage | default "" | quote }}
             - name: CIUIC_LOG_LEVEL

@@ -164,7 +164,8 @@ class JobSpec(Schema):
     `custom`, they come from customAccelerator."""
     custom_accelerator: CustomAccelerator | None = None
     image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
-    """The image of the rank pods. It contains the agent and the built-in trainer. Defaults to the chart value `trainerImage`."""
+    """The image of the rank pods. A `command` can use any image, because the agent is injected. `training` needs the
+    trainer image. Defaults to the chart value `trainerImage`."""
     training: Training | None = None
     command: Annotated[tuple[Argument, ...] | None, Field(min_length=1, max_length=MAX_ARGUMENTS)] = None
     """A custom training command: a script, or a launcher such as torchrun. `$(NAME)` is replaced with an environment

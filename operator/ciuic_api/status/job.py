@@ -451,6 +451,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     slow_rank: SlowRank | None = None
     image: Annotated[str | None, Truncated(1024)] = None
     """The image of the rank pods. A new default in the chart takes effect only after the job is suspended and resumed."""
+    agent_image: Annotated[str | None, Truncated(1024)] = None
+    """The image that provides the agent. A new chart value takes effect only after the job is suspended and resumed."""
     start_time: str | None = None
     """When the job was started or last resumed, in RFC 3339 format."""
     completion_time: str | None = None

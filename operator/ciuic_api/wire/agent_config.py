@@ -9,6 +9,7 @@ import msgspec
 
 ENV = "CIUIC_AGENT_CONFIG"
 TOKEN_PATH = "/var/run/secrets/ciuic.io/token"
+SCRATCH_PATH = "/tmp/ciuic"
 MEMORY_TIER_PATH = "/ciuic/memory"
 CACHE_ENV = "CIUIC_CACHE_DIR"
 STORE_KEYS_ENV = "CIUIC_STORE_KEYS_DIR"

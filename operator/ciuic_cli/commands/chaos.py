@@ -7,7 +7,7 @@ import typer
 from rich.text import Text
 
 from ciuic_api.chaos import Chaos
-from ciuic_api.names import ANNOTATION_CHAOS, LABEL_INCARNATION, LABEL_SLOT
+from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHAOS, LABEL_INCARNATION, LABEL_SLOT
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
     JobSummary,
@@ -20,7 +20,7 @@ from ciuic_cli.common.errors import CliError
 
 from .options import Context, JobName, Kubeconfig, Namespace, print_watch_hint
 
-INJECT_COMMAND = ("python", "-m", "ciuic_trainer.chaos")
+INJECT_COMMAND = (AGENT_PYTHON, "-m", "ciuic_trainer.chaos")
 
 
 def inject_fault(

@@ -13,9 +13,10 @@ from rich.text import Text
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
-from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH
+from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
+from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_cli.client import kube
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.s3 import download_siblings
@@ -134,8 +135,12 @@ def list_failures(job: Json) -> list[Json]:
 
 def build_read_command(attempt: int) -> tuple[str, ...]:
     """Return the command that prints a pod's newest diagnostics file for an attempt."""
-    files = f'"${{CIUIC_SCRATCH_PATH:-/tmp/ciuic}}"/diagnostics/a{attempt}-*.json'
-    return "sh", "-c", f'cat "$(ls -t {files} | head -n 1)"'
+    script = f"""
+import os, pathlib
+directory = pathlib.Path(os.environ.get("CIUIC_SCRATCH_PATH") or "{SCRATCH_PATH}", "diagnostics")
+print(max(directory.glob("a{attempt}-*.json"), key=os.path.getmtime).read_text(), end="")
+"""
+    return AGENT_PYTHON, "-c", script  # The user's image may have no shell.
 
 
 def explain_missing(job: Json, failure: Json) -> str:

@@ -35,9 +35,7 @@ def show_logs(
     rank: Annotated[str, typer.Option("--rank", "-r", help="A rank number, 'all' or 'failed'.")] = "0",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines until the job finishes.")] = False,
     tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per pod.")] = None,
-    json: Annotated[
-        bool, typer.Option("--json", help="Print the trainer's structured records as JSON LogReader.")
-    ] = False,
+    json: Annotated[bool, typer.Option("--json", help="Print the trainer's structured records as JSON lines.")] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -243,7 +241,7 @@ def follow_lines(
 
 
 def _explain_no_pods(job: JobSummary, selection: Selection) -> str:
-    if selection.slots is not None and job.pods:
+    if selection.slots is not None and any(pod.ready_to_log for pod in job.pods):
         slots = ", ".join(map(str, sorted(selection.slots)))
         return f"no pod of slot {slots} has started yet, or it was replaced and its log was deleted; use --rank all"
     return f"job {job.name} has no pod with a log now; it is {job.state}, {job.reason}: {job.message}"

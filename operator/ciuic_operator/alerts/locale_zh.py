@@ -96,7 +96,7 @@ CHINESE = Locale(
         Reason.WAITING_FOR_PODS: "Pod 正在调度、拉取镜像或启动",
         Reason.WAITING_FOR_OLD_PODS: "已删除的同名任务仍有 Pod 正在终止，Pod 名称被占用",
         Reason.UNSCHEDULABLE: "训练 Pod 无法调度，调度器给出的原因见详情",
-        Reason.IMAGE_UNAVAILABLE: "训练 Pod 的镜像拉取失败，请检查 spec.image",
+        Reason.IMAGE_UNAVAILABLE: "训练 Pod 的镜像拉取失败，请检查 spec.image 和 chart 的 agentImage",
         Reason.POD_CONFIG_ERROR: "训练 Pod 被资源配额或准入策略拒绝，或引用的对象（如 Secret）不存在",
         Reason.WAITING_FOR_AGENTS: "Pod 已运行，但 agent 尚未连接到 Operator",
         Reason.AGENT_UNREACHABLE: "agent 心跳中断超过一分钟，请检查网络和 NetworkPolicy；"

@@ -18,8 +18,11 @@ log = logging.getLogger(__name__)
 
 
 class JobCache:
-    def __init__(self, clock: Callable[[], float] = time.monotonic, default_image: str = "") -> None:
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, default_image: str = "", agent_image: str = ""
+    ) -> None:
         self._default_image = default_image
+        self._agent_image = agent_image
         self._clock = clock
         self._by_uid: dict[str, ParsedJob] = {}
         self._by_name: dict[tuple[str, str], str] = {}
@@ -64,7 +67,7 @@ class JobCache:
         if cached is not None and int(cached.version) >= int(meta["resourceVersion"]):
             return False
         try:
-            parsed = parse(body, self._default_image)
+            parsed = parse(body, self._default_image, self._agent_image)
         except Exception as error:  # A spec that triggers a bug in validation must affect only its own job.
             log.exception("%s/%s: cannot parse the job", meta["namespace"], meta["name"])
             message = f"the operator failed to read the spec ({error!r:.200}); undo the last change and report this bug"

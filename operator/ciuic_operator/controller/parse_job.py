@@ -42,7 +42,7 @@ class ParsedJob:
     """If this error message is not empty, the status could not be parsed. Overwriting it would reset the job's history."""
 
 
-def parse(body: Mapping[str, Any], default_image: str = "") -> ParsedJob:
+def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "") -> ParsedJob:
     meta = body["metadata"]
     labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
     namespace, name = str(meta["namespace"]), str(meta["name"])
@@ -89,6 +89,7 @@ def parse(body: Mapping[str, Any], default_image: str = "") -> ParsedJob:
         spec=spec,
         status=status,
         watchdog=watchdog,
+        agent_image=status.agent_image or agent_image,
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
         restart_request=annotations.get(names.ANNOTATION_RESTART, "")[:64],

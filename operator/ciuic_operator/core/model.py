@@ -43,6 +43,8 @@ class Job:
     """This is the last persisted status. An unreadable status is reported as InvalidSpec, not treated as a new job."""
     watchdog: bool
     """True if the watchdog label or a spec.watchdog block enables automatic restarts."""
+    agent_image: str = ""
+    """New pods get their agent from this image: the one recorded in the status, or else the operator's current one."""
     take_over: str = ""
     """The annotation ciuic.io/take-over-run gives this UID of the job whose checkpoints may be taken over."""
     avoid_nodes: tuple[str, ...] = ()
@@ -102,6 +104,10 @@ class Pod:
     waiting_reason: str = ""
     """The trainer container is waiting for this reason, such as ContainerCreating or ImagePullBackOff."""
     waiting_message: str = ""
+    init_container: str = ""
+    """The trainer container is waiting for the init container with this name, which has failed or has not started."""
+    init_error: str = ""
+    """This describes the last failure of that init container."""
     unschedulable: str = ""
     """The scheduler gives this explanation while the PodScheduled condition is False."""
     status_reason: str = ""

@@ -42,6 +42,8 @@ class Settings:
     """The operator uses this kubeconfig file when it runs outside a cluster."""
     trainer_image: str = ""
     """The image for jobs that do not set spec.image. If it is empty, such jobs are rejected."""
+    agent_image: str = ""
+    """An init container copies the agent from this image into each rank pod."""
     log_level: str = "INFO"
     receivers: tuple[Receiver, ...] = ()
     """The alert receivers come from CIUIC_ALERT_RECEIVERS, which the chart sets from alerts.receivers."""
@@ -85,6 +87,7 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         lease_seconds=_parse_seconds(environ, "CIUIC_LEASE_SECONDS", Settings.lease_seconds),
         kubeconfig=environ.get("KUBECONFIG") or None,
         trainer_image=text("CIUIC_TRAINER_IMAGE", ""),
+        agent_image=text("CIUIC_AGENT_IMAGE", ""),
         log_level=level,
         receivers=_parse_receivers(environ.get("CIUIC_ALERT_RECEIVERS", "")),
         alerts_dir=text("CIUIC_ALERTS_DIR", "/etc/deepseekjob/alerts"),

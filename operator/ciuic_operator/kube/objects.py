@@ -179,10 +179,10 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
     pod = _decode_pod(raw)
     meta = pod.metadata
     container = _get_trainer_status(pod)
-    init = next((status for status in pod.status.init_container_statuses if status.state.waiting), None)
+    init = _find_blocking_init_container(pod, container)
     waiting, terminated = container.state.waiting, container.state.terminated
-    if init is not None and (waiting is None or waiting.reason in ("PodInitializing", "")):
-        waiting = init.state.waiting
+    if init is not None:
+        waiting = init.state.waiting or waiting
     last_exit = terminated or container.last_state.terminated
     scheduled, disrupted = _find_condition(pod, "PodScheduled"), _find_condition(pod, "DisruptionTarget")
     return PodRecord(
@@ -206,6 +206,8 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             running_since=container.state.running.started_at if container.state.running else None,
             waiting_reason=waiting.reason if waiting else "",
             waiting_message=waiting.message if waiting else "",
+            init_container=init.name if init else "",
+            init_error=_exit_message(init) if init and _has_failed(init) else "",
             unschedulable=scheduled.message if scheduled and scheduled.status == "False" else "",
             status_reason=pod.status.reason or (disrupted.reason if disrupted and disrupted.status == "True" else ""),
             status_message=pod.status.message.strip(),
@@ -254,6 +256,20 @@ def parse_node(raw: bytes | msgspec.Raw) -> NodeRecord:
 def _get_trainer_status(pod: _Pod) -> _Container:
     matches = (c for c in pod.status.container_statuses if c.name == names.CONTAINER)
     return next(matches, _Container(name=names.CONTAINER))
+
+
+def _find_blocking_init_container(pod: _Pod, trainer: _Container) -> _Container | None:
+    """Return the first init container that is waiting or has failed, unless the trainer is past initialization."""
+    state = trainer.state
+    if state.running or state.terminated or (state.waiting and state.waiting.reason not in ("PodInitializing", "")):
+        return None
+    stopped = (init for init in pod.status.init_container_statuses if not init.state.running)
+    return next((init for init in stopped if init.state.waiting or _has_failed(init)), None)
+
+
+def _has_failed(container: _Container) -> bool:
+    terminated = container.state.terminated or container.last_state.terminated
+    return terminated is not None and terminated.exit_code != 0
 
 
 def _find_condition(pod: _Pod, kind: str) -> _Condition | None:

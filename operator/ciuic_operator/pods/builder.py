@@ -18,6 +18,7 @@ from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, SESSION_TOKEN, STORE_KEYS, AgentConfig, StoreConfig
 from ciuic_operator.core.model import Job, PodBody
 
+from .agent_injection import inject_agent
 from .template_merge import merge_template
 
 GRACE_SECONDS = 30
@@ -128,7 +129,6 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
         "name": names.CONTAINER,
         "image": job.spec.image,
         "imagePullPolicy": "IfNotPresent",
-        "command": ["python", "-m", "ciuic_trainer.agent"],
         "env": _build_environment(job),
         "resources": _build_resources(job, vendor.resource),
         "volumeMounts": [
@@ -143,6 +143,7 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
             "annotations": {
                 "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
                 "karpenter.sh/do-not-disrupt": "true",
+                "kubectl.kubernetes.io/default-container": names.CONTAINER,
                 "sidecar.istio.io/inject": "false",
             },
         },
@@ -174,6 +175,7 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
     _add_to_memory_limit(pod, tier)
     _request_memory_tier(job, pod)
     _mark_secret_env(_get_trainer_container(pod))
+    pod["spec"] = inject_agent(pod["spec"], _get_trainer_container(pod), job.agent_image)
     _set_managed_fields(job, pod, slot, incarnation, platform)
     return pod
 

@@ -1,6 +1,6 @@
 """Inject each class of fault into real pods and write the results to docs/failures.md.
 
-This needs the local cluster with both images. Results are saved to docs/failures.json immediately, so an interrupted
+This needs the local cluster with all images. Results are saved to docs/failures.json immediately, so an interrupted
 run resumes. A class is measured again after the product code changes. INJECTIONS sets the count per class (default 10),
 and CLASSES is a comma-separated filter.
 """

@@ -87,6 +87,7 @@ def fake_gpus() -> Iterator[SpecFields]:
         pod["volumes"] += [*training_pod["volumes"], {"name": "fakes", "hostPath": {"path": str(FAKES_DIR)}}]
         container["volumeMounts"] += [*with_torch["volumeMounts"], {"name": "fakes", "mountPath": "/fakes"}]
         container["env"] = [
+            *with_torch["env"],
             {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
             {"name": "NVML_RECORDING", "value": "/fakes/$(NODE)"},
             {"name": "LD_LIBRARY_PATH", "value": "/fakes"},

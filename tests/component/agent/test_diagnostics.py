@@ -291,7 +291,8 @@ async def test_diagnostics_are_available_in_the_pod_without_a_store(
     environment = os.environ | {"CIUIC_SCRATCH_PATH": str(agent.scratch)}
 
     def newest() -> dict[str, Any]:
-        result = subprocess.run(build_read_command(running.attempt), env=environment, capture_output=True)
+        _, *arguments = build_read_command(running.attempt)
+        result = subprocess.run([sys.executable, *arguments], env=environment, capture_output=True)
         return parse_diagnostics({"pod.json": result.stdout})[0]["ranks"][0] if result.returncode == 0 else {}
 
     assert newest() == {}

@@ -83,6 +83,22 @@ def test_waiting_reason_is_parsed() -> None:
     assert parse_pod(pod(status=other)).pod.waiting_reason == "", "only the trainer container counts"
 
 
+def test_init_container_error_is_parsed_until_it_succeeds() -> None:
+    failed = {"terminated": {"reason": "Error", "exitCode": 1, "message": "disk full"}}
+
+    def read_error(state: object) -> str:
+        statuses = {
+            "initContainerStatuses": [container("init", state=state, lastState=failed)],
+            "containerStatuses": [container(state={"waiting": {"reason": "PodInitializing"}})],
+        }
+        return parse_pod(pod(status=statuses)).pod.init_error
+
+    assert (
+        read_error(failed) == read_error({"waiting": {"reason": "CrashLoopBackOff"}}) == "Error, exit code 1: disk full"
+    )
+    assert read_error({"terminated": {"exitCode": 0}}) == read_error({"running": {}}) == ""
+
+
 def test_unschedulable_message_is_parsed() -> None:
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes: cpu"}
     assert parse_pod(pod(status={"conditions": [condition]})).pod.unschedulable == "0/1 nodes: cpu"

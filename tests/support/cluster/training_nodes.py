@@ -14,9 +14,9 @@ from tests.support import ROOT
 from tests.support.cluster.commands import localcluster
 
 FIRST_NODE, *OTHER_NODES = "node1", "node2", "node3"
-IMAGE = "ciuic/agent-only:test"
+IMAGE = "localhost/debian-python:test"
 TRAINER_PATHS = ("/opt/ciuic/venv", "/opt/ciuic/data")
-"""These paths of the trainer image are mounted into the agent-only image."""
+"""These paths of the trainer image are mounted into the plain Python image."""
 ANTI_AFFINITY = {
     "podAntiAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": [
@@ -29,6 +29,11 @@ ANTI_AFFINITY = {
 }
 
 
+def build_python_image(node: str) -> None:
+    """Build the plain Python image on the first node and copy it to another node."""
+    localcluster("build-image", IMAGE, "--file", str(ROOT / "tests/e2e/python_image/Dockerfile"), "--node", node)
+
+
 @contextmanager
 def training_nodes() -> Iterator[dict[str, Any]]:
     """Start the extra nodes and yield the spec fields that a job needs to train on them."""
@@ -36,9 +41,8 @@ def training_nodes() -> Iterator[dict[str, Any]]:
     files = layout.run / "trainer-files"
     files.mkdir(exist_ok=True)
     localcluster("up", "--nodes", str(1 + len(OTHER_NODES)))
-    dockerfile = ROOT / "tests/e2e/agent_image/Dockerfile"
     for node in OTHER_NODES:
-        localcluster("build-image", IMAGE, "--file", str(dockerfile), "--context", str(ROOT), "--node", node)
+        build_python_image(node)
     images.ctr(layout, "images", "mount", builds.qualify_name("ciuic/deepseek-train:latest"), str(files))
     try:
         volumes = [
@@ -49,7 +53,8 @@ def training_nodes() -> Iterator[dict[str, Any]]:
             {"name": f"files-{number}", "mountPath": path, "readOnly": True}
             for number, path in enumerate(TRAINER_PATHS)
         ]
-        container = {"name": "trainer", "volumeMounts": mounts}
+        env = [{"name": "PATH", "value": "/opt/ciuic/venv/bin:/usr/sbin:/usr/bin"}]
+        container = {"name": "trainer", "volumeMounts": mounts, "env": env}
         yield {
             "image": IMAGE,
             "podTemplate": {"spec": {"affinity": ANTI_AFFINITY, "volumes": volumes, "containers": [container]}},

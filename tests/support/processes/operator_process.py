@@ -96,6 +96,7 @@ class OperatorProcess:
             "KUBECONFIG": str(self.kubeconfig),
             "PYTHONPATH": str(ROOT / "operator"),
             "CIUIC_RELEASE_NAMESPACE": RELEASE_NAMESPACE,
+            "CIUIC_AGENT_IMAGE": "ciuic/deepseekjob-agent:0.1.0",
             "CIUIC_TRAINER_IMAGE": "ciuic/deepseek-train:latest",
             "CIUIC_AGENT_SERVER_HOST": "127.0.0.1",
             "CIUIC_AGENT_SERVER_PORT": str(self.agent_server_port),

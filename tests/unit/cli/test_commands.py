@@ -240,7 +240,7 @@ def test_chaos_targets_the_active_pod_of_the_rank(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(Cluster, "execute", execute)
     result = run(monkeypatch, chaos_api, "chaos", "gil", "tiny", "--rank", "1")
     assert result.stdout == "Injected a fault into rank 1 (pod tiny-1-1, node node1): gil\n"
-    assert executed == [("tiny-1-1", ("python", "-m", "ciuic_trainer.chaos", "gil", "1"))]
+    assert executed == [("tiny-1-1", ("/ciuic/bin/python", "-m", "ciuic_trainer.chaos", "gil", "1"))]
     failed = run(monkeypatch, chaos_api, "chaos", "kill", "tiny", "--rank", "1")
     assert str(failed.exception) == "it is not running in this pod (rank 1 (pod tiny-1-1, node node1))"
     assert run(monkeypatch, chaos_api, "chaos", "delete-pod", "tiny", "--rank", "1").exit_code == 0

@@ -39,6 +39,14 @@ def test_demo_installs_the_chart_with_the_built_trainer_image() -> None:
     assert f"trainerImage={builds.IMAGES['trainer'].name}" in (builds.ROOT / "tools/demo.py").read_text()
 
 
+def test_agent_image_pins_the_tested_versions() -> None:
+    agent, dev = (
+        set(re.findall(r"^\S+==\S+", (builds.ROOT / f"requirements/{name}.txt").read_text(), re.MULTILINE))
+        for name in ("agent", "dev")
+    )
+    assert agent and agent <= dev
+
+
 def test_dangling_images_are_found() -> None:
     assert builds.find_dangling_images(LISTING) == ["sha256:c0"]
 

@@ -85,7 +85,7 @@ def test_fractional_gpu_replaces_the_default_gpu_request(limits: dict[str, Any] 
 
 @pytest.mark.parametrize("case", CASES)
 def test_manifest_matches_golden_file(case: str) -> None:
-    pod = readable(build_rank_pod(job(**CASES[case]), 1, 7, PLATFORM))
+    pod = readable(build_rank_pod(replace(job(**CASES[case]), agent_image="agent:1"), 1, 7, PLATFORM))
     text = json.dumps(pod, indent=1, sort_keys=True) + "\n"
     path = GOLDEN / f"{case}.json"
     if os.environ.get("GOLDEN") == "write":
@@ -123,6 +123,18 @@ def test_secret_backed_variables_are_marked_for_redaction() -> None:
 def test_ranks_get_half_of_the_pod_grace_period(given: int | None, seconds: int) -> None:
     env = environment(podTemplate={"spec": {"terminationGracePeriodSeconds": given}})
     assert agent_config.decode(env[agent_config.ENV]["value"]).grace_seconds == seconds
+
+
+def test_init_container_runs_first_and_adds_no_resources() -> None:
+    trainer = {"name": "trainer", "resources": {"limits": {"cpu": "4", "memory": "2Gi"}}}
+    init = [{"name": "download", "image": "mine:1"}, {"name": "ciuic-agent", "imagePullPolicy": "Always"}]
+    template = {"spec": {"containers": [trainer], "initContainers": init, "securityContext": {"runAsUser": 0}}}
+    spec = build_rank_pod(job(accelerator="nvidia", podTemplate=template), 0, 0, PLATFORM)["spec"]
+    agent, download = spec["initContainers"]
+    assert agent["resources"]["limits"] | {"nvidia.com/gpu": "1"} == spec["containers"][0]["resources"]["limits"]
+    assert "nvidia.com/gpu" not in agent["resources"]["limits"]
+    assert agent["imagePullPolicy"] == "Always" and download == init[0]
+    assert not agent["securityContext"]["runAsNonRoot"], "the kubelet would refuse to start it as user 0"
 
 
 def test_user_env_wins() -> None:

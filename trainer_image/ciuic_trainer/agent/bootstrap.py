@@ -40,6 +40,6 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
         processes.disable_transparent_huge_pages()
     memory_dir = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
     memory_dir.mkdir(parents=True, exist_ok=True)
-    scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or "/tmp/ciuic")
+    scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)
     launcher = Launcher(config, environ, memory_dir, scratch_dir)
     return AgentSetup(config, environ, memory_dir, launcher, launcher.start_fork_server())

@@ -14,12 +14,12 @@ from .bootstrap import AgentSetup
 from .operator_client import OperatorClient
 from .runtime import Runtime
 from .util import log
+from .util.container import TERMINATION_LOG, report_fatal_error
 
 logger = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT_SECONDS = 1.0
 RETRY_SECONDS = 5.0
-TERMINATION_LOG = Path("/dev/termination-log")
 
 
 async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int]) -> int:
@@ -62,7 +62,8 @@ def main(setup: AgentSetup, early_signals: Sequence[int] = ()) -> None:
     try:
         # asyncio.run would wait for worker threads at exit, and a DNS lookup can block one for a minute.
         code = asyncio.new_event_loop().run_until_complete(serve(setup, token_path, early_signals))
-    except Exception:
+    except Exception as error:
+        report_fatal_error(error)
         logger.exception("the agent failed with an unexpected error")
     finally:
         redact_termination_message(TERMINATION_LOG)

@@ -49,6 +49,7 @@ def find_template_errors(template: dict[str, Any], path: str = _ROOT) -> Iterato
         yield error
     if well_formed:
         yield from _check_metadata(template.get("metadata", {}))
+        yield from _check_mounts(find_trainer_container(template))
 
 
 def find_trainer_container(template: dict[str, Any]) -> dict[str, Any]:
@@ -120,6 +121,13 @@ def _check_metadata(metadata: dict[str, dict[str, str]]) -> Iterator[str]:
                 yield f"{_ROOT}.metadata.{section} has {key}, which only the operator can set; remove it"
             elif key in _JOB_METADATA:
                 yield f"{_ROOT}.metadata.{section} has {key}, which has no effect on a pod; move it to the job's metadata"
+
+
+def _check_mounts(trainer: dict[str, Any]) -> Iterator[str]:
+    for mount in trainer.get("volumeMounts", ()):
+        path = mount["mountPath"]
+        if f"{path}/".startswith(f"{names.AGENT_PATH}/"):
+            yield f"{_ROOT} mounts a volume at {path:.80}, but {names.AGENT_PATH} is reserved for the agent; use another path"
 
 
 def _describe_mismatch(path: str, value: Any, expected: str) -> str:

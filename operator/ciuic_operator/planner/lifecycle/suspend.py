@@ -95,6 +95,8 @@ def resume_job(world: World) -> Plan:
         return make_plan(world, status, status.state, Reason.SUSPENDING, drain_message, recheck_after=1.0)
     if status.attempt > 0:
         status = next_attempt(world, status)
-    status = update_status(status, start_time=timestamp(world.now), image=None, pod_template_hash=None, budget=None)
+    status = update_status(
+        status, start_time=timestamp(world.now), image=None, agent_image=None, pod_template_hash=None, budget=None
+    )
     message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
     return make_plan(world, status, State.PENDING, Reason.RESUMED, message, urgent=True, recheck_after=0.0)

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 
+from ciuic_api.names import AGENT_INIT_CONTAINER
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
@@ -137,6 +138,7 @@ def create_missing_pods(world: World) -> Plan | None:
         status,
         next_incarnation=first + len(to_create),
         image=job.spec.image,
+        agent_image=job.agent_image or None,
         pod_template_hash=status.pod_template_hash or pod_template_hash(job),
     )
     description = f"pods for slots {_format_slots(missing)}" if len(missing) > 1 else f"the pod for slot {missing[0]}"
@@ -246,7 +248,9 @@ def _should_skip_kubelet_backoff(world: World, pod: Pod) -> bool:
 def _replace_crashed_pod(world: World, pod: Pod) -> Plan:
     status, cause = world.job.status, "its container is in crash-loop backoff"
     actions = (DeletePod(name=pod.name, uid=pod.uid, message=cause),)
-    message = join_sentences(f"Replacing pod {pod.name} because {cause}. Last exit: {pod.exit_message}")
+    message = join_sentences(
+        f"Replacing pod {pod.name} because {cause}. Last exit: {pod.init_error or pod.exit_message}"
+    )
     return make_plan(
         world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0
     )
@@ -259,7 +263,8 @@ def _is_blocked_by_node(world: World, pod: Pod) -> bool:
         return False
     if pod_age_seconds(world, pod) < FIRST_CONNECT_TIMEOUT_SECONDS or 2 * len(world.slot_agents) < world.job.spec.nodes:
         return False
-    return explain_pending_pod(world, pod)[0] in (Reason.IMAGE_UNAVAILABLE, Reason.POD_CONFIG_ERROR)
+    reason, _ = explain_pending_pod(world, pod)
+    return bool(pod.init_error) or reason in (Reason.IMAGE_UNAVAILABLE, Reason.POD_CONFIG_ERROR)
 
 
 def _has_tried_another_node(world: World) -> bool:
@@ -338,6 +343,12 @@ def explain_pending_pod(world: World, pod: Pod) -> tuple[Reason, str]:
         world.startup_warnings.get(pod.uid, ""),
     )
     secret = checkpoint.secret_name if checkpoint is not None else None
+    if pod.waiting_reason in IMAGE_REASONS and pod.init_container == AGENT_INIT_CONTAINER:
+        message = (
+            f"the agent image of pod {pod.name} cannot be pulled: {pod.waiting_message}. Check the pod's imagePullSecrets"
+            " and the chart value agentImage; after changing either, suspend and resume the job"
+        )
+        return Reason.IMAGE_UNAVAILABLE, message
     if pod.waiting_reason in IMAGE_REASONS:
         return Reason.IMAGE_UNAVAILABLE, f"the image of pod {pod.name} cannot be pulled: {pod.waiting_message}"
     if pod.waiting_reason in CONFIG_REASONS:
@@ -345,6 +356,8 @@ def explain_pending_pod(world: World, pod: Pod) -> tuple[Reason, str]:
         if secret is not None and pod.waiting_message == f'secret "{secret}" not found':
             message += ". Create the Secret named in checkpoint.secretName, and the pod will start"
         return Reason.POD_CONFIG_ERROR, message
+    if pod.init_error:
+        return Reason.POD_FAILED, f"init container {pod.init_container} of pod {pod.name} failed: {pod.init_error}"
     if kubelet_warning:
         return Reason.POD_CONFIG_ERROR, f"pod {pod.name} cannot start: {kubelet_warning}"
     if pod.unschedulable:

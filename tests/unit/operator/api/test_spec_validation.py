@@ -114,6 +114,20 @@ def test_job_image_overrides_the_default(spec: Json) -> None:
     assert parse(make_job(**spec), "default:1").job.spec.image == "mine:1"
 
 
+def test_new_agent_image_applies_only_after_resuming() -> None:
+    started = planner.plan(world(parse(make_job(), agent_image="agent:1").job)).status.to_json()
+    assert parse(make_job(status=started), agent_image="agent:2").job.agent_image == "agent:1"
+    suspended = parse(make_job(status=started | {"state": "Suspended"}), agent_image="agent:2").job
+    resumed = planner.plan(world(suspended)).status.to_json()
+    assert parse(make_job(status=resumed), agent_image="agent:2").job.agent_image == "agent:2"
+
+
+@pytest.mark.parametrize(("path", "rejected"), [("/ciuic", True), ("/ciuic/lib", True), ("/ciuic-data", False)])
+def test_agent_mount_path_is_reserved(path: str, rejected: bool) -> None:
+    parsed = parse(make_job(**trainer(volumeMounts=[{"name": "data", "mountPath": path}])))
+    assert ("reserved for the agent" in parsed.job.pod_error) == rejected
+
+
 def test_new_default_image_applies_only_after_resuming() -> None:
     started = planner.plan(world(parse(make_job(image=None), "default:1").job)).status.to_json()
     assert parse(make_job(image=None, status=started), "default:2").job.spec.image == "default:1"
