@@ -466,6 +466,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     stop: bool = False
     """Whether to send SIGTERM to the ranks and upload their final checkpoint, for example to suspend the job."""
     grace_seconds: int = 30
+    wait_for_peers: bool = False
+    """Whether a terminating agent must keep running, because other pods may complete a checkpoint that needs its part."""
     save: CheckpointId | None = None
     """An in-memory snapshot that must be uploaded to S3 because pods that hold it are about to be deleted."""
     keep: RetentionPolicy = RetentionPolicy()

@@ -204,6 +204,8 @@ def _drain_pod(
     if facts.leftovers:
         return local, (Kill(),)
     local = _detect_exit(local, facts, now)
+    if directive is not None and directive.wait_for_peers:
+        return local, ()
     # The operator requests an upload only after it learns that the ranks have exited.
     expects_upload_request = (
         facts.unsaved and now - max(local.since, local.terminated_at or 0.0) < UPLOAD_REQUEST_WAIT_SECONDS

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import SPARE
+from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
@@ -55,7 +56,12 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     }
     if 0 in slots:
         by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world, status))
-    if common.save is not None:
+    # The pass that ends a drain still has to tell the terminating agents that they may exit.
+    if (
+        common.save is not None
+        or _is_draining_directory(world, status)
+        or _is_draining_directory(world, world.job.status)
+    ):
         should_claim = _should_claim_run(world, status)
         by_pod |= {
             agent.pod_uid: replace(common, run=False, slot=slot, claim=should_claim and slot == 0)
@@ -64,6 +70,11 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
         }
     spare_directive = Directive(attempt=status.attempt, run=False, slot=SPARE, finish=common.finish)
     return by_pod | {pod.uid: spare_directive for pod in world.spares}
+
+
+def _is_draining_directory(world: World, status: JobStatus) -> bool:
+    """Return whether a script may be writing a final checkpoint to its checkpoint directory because a pod is terminating."""
+    return status.drain is not None and status.reason == Reason.DRAINING and world.job.spec.uses_checkpoint_directory
 
 
 def _should_claim_run(world: World, status: JobStatus) -> bool:
@@ -114,6 +125,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
         take_over=get_takeover_uid(world, run.owner if run is not None else None),
         stop=status.ranks_started and (stopping or (is_finished and not finish)),
         grace_seconds=grace_period_seconds,
+        wait_for_peers=_is_draining_directory(world, status),
         keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)
         if checkpoint
         else RetentionPolicy(),
