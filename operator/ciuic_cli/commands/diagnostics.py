@@ -137,8 +137,8 @@ def build_read_command(attempt: int) -> tuple[str, ...]:
     """Return the command that prints a pod's newest diagnostics file for an attempt."""
     script = f"""
 import os, pathlib
-directory = pathlib.Path(os.environ.get("CIUIC_SCRATCH_PATH") or "{SCRATCH_PATH}", "diagnostics")
-print(max(directory.glob("a{attempt}-*.json"), key=os.path.getmtime).read_text(), end="")
+directory = pathlib.Path(os.environ.get("CIUIC_SCRATCH_PATH") or "{SCRATCH_PATH}")
+print(max(directory.glob("diagnostics/a{attempt}-*.json"), key=os.path.getmtime).read_text(), end="")
 """
     return AGENT_PYTHON, "-c", script  # The user's image may have no shell.
 

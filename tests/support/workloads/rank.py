@@ -134,7 +134,7 @@ def train(control: str, size_bytes: str = "65536") -> None:
 
     The state depends on rank, step and attempt, so restoring the wrong checkpoint is detected.
     """
-    from ciuic_api.wire.lineage import CheckpointId
+    from ciuic_api.wire.records import CheckpointId
     from ciuic_trainer.checkpointing.memory_tier import MemoryTier
     from ciuic_trainer.ipc.messages import CheckpointWritten, Sender
     from ciuic_trainer.ipc.progress import Phase, ProgressWriter
