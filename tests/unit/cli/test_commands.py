@@ -302,7 +302,7 @@ def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> N
     content = ""
 
     def execute(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        assert "/diagnostics/a7-*.json" in command[-1]
+        assert 'glob("diagnostics/a7-*.json")' in command[-1]
         return (0, content) if content else (1, "cat: '': No such file or directory")
 
     monkeypatch.setattr(Cluster, "execute", execute)
