@@ -125,3 +125,9 @@ async def test_launcher_and_world_size_are_detected_with_and_without_the_hook(po
 
     await pod.start(f"PYTHONPATH=. PET_NNODES=1 {TORCHRUN} -c 'import time; time.sleep(3600)'")
     await pod.wait_for(lambda r: r.launch == Launch(launcher="torchrun", world_size=2))
+
+    (pod.agent.directory / "evaluate.py").write_text(
+        f"import os\nos.system('{TORCHRUN} -c \"import signal; signal.pause()\"')"
+    )
+    await pod.start(f"PYTHONPATH=. {sys.executable} evaluate.py")
+    assert (await pod.wait_for(lambda r: r.launch)).launch == Launch(world_size=4), "a script's own launcher is ignored"

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 
 import psutil
@@ -11,7 +12,7 @@ from ciuic_api.wire.messages import Launch
 from ciuic_trainer.ipc import launchers, workers
 from ciuic_trainer.ipc.workers import Stage, Worker
 
-from .processes import list_descendants
+from .processes import list_descendants, read_executable_name
 
 MIN_SCAN_SECONDS, MAX_SCAN_SECONDS = 0.5, 10.0
 """The interval between scans of the pod's processes grows with the age of the attempt, within these limits."""
@@ -57,9 +58,16 @@ class WorkerDiscovery:
         for pid in list_descendants(os.getpid()):
             with suppress(psutil.Error, KeyError, ValueError):
                 process = psutil.Process(pid)
-                self._launcher = self._launcher or find_launcher(process.cmdline()) or ""
+                if not self._launcher and (name := find_launcher(process.cmdline())) and not _has_python_ancestor(pid):
+                    self._launcher = name
                 parent = process.ppid()
                 if self._per_node and parent != os.getpid() and "LOCAL_RANK" not in psutil.Process(parent).environ():
                     environ = process.environ()
                     local_rank, rank, size = (int(environ[name]) for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
                     self._scanned[local_rank] = Worker(pid, local_rank, rank, size, Stage.STARTED)
+
+
+def _has_python_ancestor(pid: int) -> bool:
+    """Return whether a Python program has started this process. It may be a training rank that launches an evaluation."""
+    ancestors = takewhile(lambda ancestor: ancestor != os.getpid(), workers.list_ancestors(pid))
+    return any(read_executable_name(ancestor).startswith("python") for ancestor in ancestors)
