@@ -23,6 +23,7 @@ class Image:
 
     name: str
     dockerfile: str  # The path is relative to the repository root, which is the build context.
+    target: str = ""  # The default is the last stage.
 
 
 # The demo and the tests install the chart with these image names.
@@ -30,6 +31,8 @@ IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
     "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent_image/Dockerfile"),
     "trainer": Image("ciuic/deepseek-train:latest", "trainer_image/Dockerfile"),
+    # This stands in for a user's image in tests. It shares the trainer's library layers but has no project code.
+    "stock": Image("ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies"),
 }
 
 
@@ -43,7 +46,7 @@ def qualify_name(name: str) -> str:
     return name if ":" in name.rsplit("/", 1)[-1] else f"{name}:latest"
 
 
-def build(layout: Layout, name: str, dockerfile: Path, context: Path, arguments: dict[str, str]) -> None:
+def build(layout: Layout, name: str, dockerfile: Path, context: Path, arguments: dict[str, str], target: str = "") -> None:
     """Build a Dockerfile with the given build arguments and unpack the image into the first node's store."""
     for path in (dockerfile, context):
         if not path.exists():
@@ -55,7 +58,7 @@ def build(layout: Layout, name: str, dockerfile: Path, context: Path, arguments:
             str(layout.bin / "buildctl"), "--addr", f"unix://{layout.buildkit_socket}", "build",
             "--progress=plain", "--frontend=dockerfile.v0",
             "--local", f"context={context}", "--local", f"dockerfile={dockerfile.parent}",
-            "--opt", f"filename={dockerfile.name}", "--opt", "image-resolve-mode=local",
+            "--opt", f"filename={dockerfile.name}", "--opt", "image-resolve-mode=local", "--opt", f"target={target}",
             *(part for key, value in arguments.items() for part in ("--opt", f"build-arg:{key}={value}")),
             *registry_options,
             "--output", f"type=image,name={qualify_name(name)},unpack=true,compression=zstd,compression-level=1",
@@ -70,7 +73,7 @@ def build(layout: Layout, name: str, dockerfile: Path, context: Path, arguments:
 def build_project_image(layout: Layout, short_name: str, arguments: dict[str, str]) -> None:
     """Build one of `IMAGES` from the repository, then prune its previous versions."""
     image = IMAGES[short_name]
-    build(layout, image.name, ROOT / image.dockerfile, ROOT, arguments)
+    build(layout, image.name, ROOT / image.dockerfile, ROOT, arguments, image.target)
     dangling = find_dangling_images(ctr(layout, "images", "ls"))
     if dangling:
         ctr(layout, "images", "rm", *dangling)
@@ -87,6 +90,7 @@ def build_project_images(layout: Layout) -> None:
 
     with background.prefetch(build_small_images):
         build_project_image(layout, "trainer", {})
+    build_project_image(layout, "stock", {})
     build_project_image(layout, "operator", {})
     build_project_image(layout, "agent", {})
 
