@@ -6,7 +6,7 @@ export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
 
-.PHONY: help setup check test test-newest gen images demo demo-down bench step-times failures comparison scale soak
+.PHONY: help setup check test test-newest gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
 
 help:       ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/: .*## /\t/' | expand -t 14
@@ -47,6 +47,13 @@ failures: setup ## inject faults and update docs/failures.md
 
 comparison: setup ## compare recovery with torchrun, Job, JobSet and Kubeflow Trainer in docs/comparison.md
 	$(IN_VENV) python -m tests.benchmarks.comparison
+
+compat: setup ## take TRL, Lightning and ms-swift through faults and update docs/custom-scripts/compatibility.md
+	python3 deploy/localcluster up --build-images
+	$(IN_VENV) python -m tests.benchmarks.compatibility
+
+script-hangs: setup ## measure hang detection and false alarms for an unmodified script (16 minutes)
+	$(IN_VENV) python -m tests.benchmarks.script_hangs
 
 scale: setup ## measure the operator with 10,000 agents, 1,000 pods and 1,000 jobs (needs an idle machine)
 	$(IN_VENV) sh -ec 'python -m tests.benchmarks.scale; python -m tests.benchmarks.large_job'

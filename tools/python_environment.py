@@ -27,21 +27,23 @@ def cache_directory() -> Path:
     return Layout.from_environment().cache
 
 
-def ensure_environment(*names: str, compile_bytecode: bool = True) -> Path:
-    """Return the virtual environment for the lock files requirements/<name>.txt, creating it if necessary."""
+def ensure_environment(
+    *names: str, compile_bytecode: bool = True, directory: Path = REQUIREMENTS, python: str = sys.executable
+) -> Path:
+    """Return the virtual environment for the lock files <directory>/<name>.txt, creating it if necessary."""
     layout = Layout.from_environment()
-    lock_files = [REQUIREMENTS / f"{name}.txt" for name in names]
+    lock_files = [directory / f"{name}.txt" for name in names]
     digest = hashlib.sha256(b"".join(file.read_bytes() for file in lock_files)).hexdigest()
     venv = layout.cache / f"venv-{digest[:12]}"
     marker = venv / ".complete"
     with locking.exclusive(layout, f"{venv.name}.lock"):
         if not marker.exists():
-            install(layout, lock_files, venv, compile_bytecode)
+            install(layout, lock_files, venv, compile_bytecode, python)
             marker.touch()
     return venv
 
 
-def install(layout: Layout, lock_files: list[Path], venv: Path, compile_bytecode: bool) -> None:
+def install(layout: Layout, lock_files: list[Path], venv: Path, compile_bytecode: bool, python: str) -> None:
     """Replace `venv` with a new virtual environment that contains the packages in the lock files."""
     names = " and ".join(f"requirements/{file.name}" for file in lock_files)
     options = [f"--requirements={file}" for file in lock_files]
@@ -53,7 +55,7 @@ def install(layout: Layout, lock_files: list[Path], venv: Path, compile_bytecode
     locations = {"UV_CACHE_DIR": str(layout.cache / "uv"), "VIRTUAL_ENV": str(venv)}
     environment = {"UV_HTTP_TIMEOUT": "300"} | os.environ | locations
     for arguments in (
-        ["venv", "-q", "--python", sys.executable, str(venv)],
+        ["venv", "-q", "--python", python, str(venv)],
         ["pip", "install", "--quiet", "--require-hashes", *options],
     ):
         if subprocess.run([uv, *arguments], env=environment, stdout=sys.stderr).returncode != 0:

@@ -46,7 +46,9 @@ def qualify_name(name: str) -> str:
     return name if ":" in name.rsplit("/", 1)[-1] else f"{name}:latest"
 
 
-def build(layout: Layout, name: str, dockerfile: Path, context: Path, arguments: dict[str, str], target: str = "") -> None:
+def build(
+    layout: Layout, name: str, dockerfile: Path, context: Path, arguments: dict[str, str], target: str = ""
+) -> None:
     """Build a Dockerfile with the given build arguments and unpack the image into the first node's store."""
     for path in (dockerfile, context):
         if not path.exists():

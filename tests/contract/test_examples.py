@@ -15,7 +15,7 @@ from ciuic_operator.core.model import Job
 from ciuic_operator.pods.builder import Platform, build_rank_pod
 from tests.support import ROOT
 
-FILES = sorted((ROOT / "deploy/examples").glob("*.yaml"))
+FILES = sorted((ROOT / "deploy/examples").rglob("*.yaml"))
 DOCUMENTS: list[tuple[str, dict[str, Any]]] = [
     (file.name, document) for file in FILES for document in yaml.safe_load_all(file.read_text())
 ]
@@ -38,6 +38,7 @@ def example(file: str) -> JobSpec:
 
 def test_expected_examples_exist() -> None:
     jobs = {"deepseekjob.yaml", "tiny.yaml", "custom-script.yaml", "accelerate.yaml", "hf-trainer.yaml"}
+    jobs |= {"trl.yaml", "lightning.yaml", "ms-swift.yaml"}
     assert {file.name for file in FILES} == {*jobs, "checkpoint-label.yaml", "tiny-secret.yaml", "export.yaml"}
 
 

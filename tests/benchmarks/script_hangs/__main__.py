@@ -32,7 +32,7 @@ async def measure(api: ApiServer, directory: Path, scenario: str) -> str:
     """Run a scenario until the job completes or first fails, and return its table row."""
     api.kubectl("create", "namespace", scenario)
     api.kubectl("create", "serviceaccount", "default", "-n", scenario)
-    directory.mkdir()
+    await asyncio.to_thread(directory.mkdir)
     job = LiveJob(api, scenario)
     environment = {"SCENARIO": scenario, "PHASE_SECONDS": str(PHASE_SECONDS), "OMP_NUM_THREADS": "1"}
     pods = Pods(job, directory, environment, SCRIPT)

@@ -49,7 +49,7 @@ class Ranks:
     def send(self, signal: str) -> None:
         send([self], signal)
 
-    def reach(self, step: int, signal: str | None = None, attempt: int = 1) -> int:
+    def reach(self, step: int, signal: str | None = None, attempt: int = 1, poll_seconds: float = TICK_SECONDS) -> int:
         """Wait until a rank completes `step` in `attempt` or later, optionally signal it, and return its step."""
         deadline = time.monotonic() + GUARD_SECONDS
         while time.monotonic() < deadline:
@@ -58,7 +58,7 @@ class Ranks:
                     if signal is not None:
                         os.kill(pid, Signals[signal])
                     return progress.step
-            time.sleep(TICK_SECONDS)
+            time.sleep(poll_seconds)
         raise AssertionError(
             f"step {step} of attempt {attempt} was not reached: {[*self._progress()]}\n{self.describe()}"
         )

@@ -12,7 +12,7 @@ from tools import python_environment
 def test_concurrent_calls_install_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     installed = []
 
-    def install(_layout: object, _lock_files: list[Path], home: Path, _compile_bytecode: bool) -> None:
+    def install(_layout: object, _lock_files: list[Path], home: Path, *_options: object) -> None:
         time.sleep(0.05)  # Give the other call time to start.
         home.mkdir()
         installed.append(home)

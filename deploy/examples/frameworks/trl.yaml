@@ -1,0 +1,38 @@
+# LoRA fine-tuning with TRL's command line. The job finds output_dir and resumes from it automatically.
+# Set spec.image to any image with `pip install trl[peft]`, and checkpoint.path and checkpoint.secretName to your own.
+# For GPUs, change spec.accelerator, set spec.ranksPerNode and remove the last two arguments.
+apiVersion: ciuic.io/v1alpha1
+kind: DeepSeekJob
+metadata:
+  name: trl
+  labels:
+    ciuic.io/watchdog: "true"
+spec:
+  nodes: 2
+  accelerator: cpu
+  image: registry.example.com/ml/trl:1.0
+  command: [trl, sft]
+  args:
+    - --model_name_or_path=$(MODEL)
+    - --dataset_name=$(DATASET)
+    - --use_peft=true
+    - --output_dir=/tmp/output
+    - --max_steps=200
+    - --save_steps=50
+    - --per_device_train_batch_size=8
+    - --log_level=info
+    - --report_to=none
+    - --use_cpu=true
+    - --bf16=false
+  checkpoint:
+    path: s3://my-bucket/checkpoints
+    secretName: s3-credentials
+  podTemplate:
+    spec:
+      containers:
+        - name: trainer
+          env:
+            - name: MODEL
+              value: Qwen/Qwen2.5-0.5B-Instruct
+            - name: DATASET
+              value: trl-lib/Capybara
