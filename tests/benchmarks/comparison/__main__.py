@@ -1,7 +1,7 @@
 """Compare recovery from a killed rank across launchers and write docs/comparison.md.
 
 This needs the local cluster with both images. Each of the ROUNDS rounds (default 5) measures every launcher, so changes
-in machine speed affect all of them equally.
+in machine speed affect all of them equally. SCHEMES is a comma-separated filter; the other rows stay as they are.
 """
 
 import os
@@ -14,15 +14,17 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
+import yaml
 from rich.progress import Progress
 
 from localcluster import binaries
 from localcluster.layout import Layout
+from tests.benchmarks import environments
 from tests.benchmarks.bench import kubectl
 from tests.benchmarks.comparison import baselines
 from tests.benchmarks.fault_matrix import __main__
 from tests.support import ROOT
-from tests.support.benchmark_report import describe_machine, get_commit
+from tests.support.benchmark_report import get_commit, replace_row
 from tests.support.cluster import jobs
 
 HERE = Path(__file__).parent
@@ -33,14 +35,20 @@ STEPS_BEFORE = 13
 """The rank is killed after this step, when two checkpoints exist and none is being written."""
 START_SECONDS, RECOVERY_TIMEOUT_SECONDS = 180.0, 180.0
 SCHEMES = {
-    "deepseekjob": "**DeepSeekJob**, `command`",
+    "deepseekjob": "**DeepSeekJob**, ranks started by fork",
+    "deepseekjob-exec": "**DeepSeekJob**, ranks started by exec (`prefork: Never`)",
     "torchrun": "torchrun, c10d rendezvous, default settings",
     "torchrun-own-store": "torchrun with `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`",
     "job": "batch/v1 Job with a pod failure policy",
     "jobset-recreate": "JobSet 0.12, `Recreate`",
     "jobset-in-place": "JobSet 0.12, `InPlaceRestart` (alpha)",
     "trainjob": "Kubeflow Trainer 2.2, torch runtime",
+    "dlrover-run": "DLRover `dlrover-run --standalone`, one pod",
+    "ft-launcher": "NVRx `ft_launcher`",
 }
+NEED_CONTROLLERS = {"jobset-recreate", "jobset-in-place", "trainjob"}
+NEED_ENVIRONMENT = {"dlrover-run", "ft-launcher"}
+"""These launchers are not in the image. Each has a lock file in tests/benchmarks/requirements."""
 
 
 @dataclass(frozen=True)
@@ -66,11 +74,22 @@ def steps(scheme: str) -> list[Step]:
     return [Step(float(at), int(started_ns) / 1e9, int(number)) for at, started_ns, number in map(str.split, lines)]
 
 
+def load_manifest(scheme: str) -> str:
+    """Return a launcher's manifest. A launcher that the image lacks is installed on the host and mounted."""
+    resources = list(yaml.safe_load_all((HERE / "manifests" / f"{scheme}.yaml").read_text()))
+    if scheme in NEED_ENVIRONMENT:
+        pod = resources[-1]["spec"]["template"]["spec"]
+        environments.activate(pod, environments.install(scheme))
+        # The script still uses the image's libraries, including DeepSpeed's precompiled ops.
+        environments.set_variables(pod, PYTHONPATH="/opt/ciuic/venv/lib/python3.11/site-packages")
+    return yaml.safe_dump_all(resources)
+
+
 def measure(scheme: str, namespace: str) -> Recovery:
     """Measure one recovery in a new job, so that no backoff from earlier failures applies."""
     shutil.rmtree(SHARED / scheme, ignore_errors=True)
-    manifest = str(HERE / "manifests" / f"{scheme}.yaml")
-    kubectl("apply", "-n", namespace, "-f", manifest)
+    manifest = load_manifest(scheme)
+    kubectl("apply", "-n", namespace, "-f", "-", stdin=manifest)
     try:
         jobs.wait_until(
             f"{scheme} completes {STEPS_BEFORE} steps",
@@ -90,7 +109,9 @@ def measure(scheme: str, namespace: str) -> Recovery:
             return Recovery(None)
         return Recovery(after[0].at - killed, before - after[0].number + 1)
     finally:
-        kubectl("delete", "-n", namespace, "-f", manifest, "--cascade=foreground", "--timeout=120s", check=False)
+        kubectl(
+            "delete", "-n", namespace, "-f", "-", "--cascade=foreground", "--timeout=120s", stdin=manifest, check=False
+        )
         jobs.wait_until("the pods are gone", lambda: not pods(namespace), lambda: describe(namespace))
 
 
@@ -125,40 +146,15 @@ def never_recovers(samples: list[Recovery]) -> bool:
     return len(samples) == 2 and all(recovery.seconds is None for recovery in samples)
 
 
-def report(results: dict[str, list[Recovery]]) -> str:
-    ours = statistics.median(recovery.seconds or RECOVERY_TIMEOUT_SECONDS for recovery in results["deepseekjob"])
-    rows = [row(SCHEMES[scheme], samples, ours) for scheme, samples in results.items()]
-    return f"""# Comparison
-
-Measured with `make comparison` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}.
-One machine without a GPU ran the cluster and both ranks: {describe_machine()}.
-
-The table shows the time from killing one of two ranks with SIGKILL to the next completed step. Every launcher uses the
-same image and [script](../tests/benchmarks/comparison/train.py), a plain DeepSpeed ZeRO-3 loop that saves to a shared
-directory every 5 steps. The [manifests](../tests/benchmarks/comparison/manifests) follow each launcher's documentation.
-Each measurement uses a new job, and the launchers take turns.
-
-| launcher | n | seconds, p50 | min | max | max lost steps | p50 relative to DeepSeekJob |
-| --- | --- | --- | --- | --- | --- | --- |
-{chr(10).join(rows)}
-
-A launcher that completes no step within {RECOVERY_TIMEOUT_SECONDS:.0f} s counts as not recovered. The built-in trainer loses
-fewer steps because it keeps snapshots in memory. See [failures.md](failures.md) and [benchmarks.md](benchmarks.md).
-"""
-
-
-def row(name: str, samples: list[Recovery], ours: float) -> str:
+def write_row(scheme: str, samples: list[Recovery]) -> None:
     seconds = sorted(recovery.seconds for recovery in samples if recovery.seconds is not None)
     failed = len(samples) - len(seconds)
-    if not seconds:
-        return f"| {name} | {len(samples)} | does not recover | | | | |"
-    median = statistics.median(seconds)
-    note = f" ({failed} not recovered)" if failed else ""
-    lost = max(recovery.lost_steps for recovery in samples)
-    return (
-        f"| {name} | {len(samples)}{note} | {median:.1f} | {seconds[0]:.1f} | {seconds[-1]:.1f} | {lost} |"
-        f" {median / ours:.1f} times |"
-    )
+    count = f"{len(samples)} ({failed} not recovered)" if failed else str(len(samples))
+    results = ["does not recover", "", "", ""]
+    if seconds:
+        results = [f"{value:.1f}" for value in (statistics.median(seconds), seconds[0], seconds[-1])]
+        results.append(str(max(recovery.lost_steps for recovery in samples)))
+    replace_row(TABLE, [SCHEMES[scheme], count, *results, f"{datetime.now(UTC):%Y-%m-%d}, {get_commit()}"])
 
 
 def main() -> None:
@@ -169,11 +165,11 @@ def main() -> None:
             "`python3 deploy/localcluster down --purge` and then `DEEPSEEKJOB_KUBERNETES=newest make demo`."
         )
     __main__.install()
-    baselines.install()
+    if NEED_CONTROLLERS.intersection(wanted):
+        baselines.install()
     namespace = f"comparison-{uuid.uuid4().hex[:8]}"
     kubectl("create", "namespace", namespace)
     kubectl("create", "configmap", "baseline", "-n", namespace, f"--from-file={HERE / 'train.py'}")
-    is_whole = len(wanted) == len(SCHEMES)
     results: dict[str, list[Recovery]] = {scheme: [] for scheme in wanted}
     try:
         with Progress() as progress:
@@ -185,14 +181,13 @@ def main() -> None:
                         continue
                     results[scheme].append(measure(scheme, namespace))
                     progress.console.print(scheme, results[scheme][-1])
-                if is_whole:  # Save after each round in case the run is interrupted.
-                    TABLE.write_text(report(results))
+                    write_row(scheme, results[scheme])
     finally:
         kubectl("delete", "namespace", namespace, "--wait=false", check=False)
-        baselines.remove()
+        if NEED_CONTROLLERS.intersection(wanted):
+            baselines.remove()
         shutil.rmtree(SHARED, ignore_errors=True)
-    if is_whole:
-        print(TABLE.read_text())
+    print(TABLE.read_text())
 
 
 if __name__ == "__main__":
