@@ -20,7 +20,8 @@ RUN --mount=type=bind,source=requirements/agent.txt,target=/run/build/requiremen
     set -eu; \
     if [ -f /run/build/registry ]; then . /run/build/registry; fi; \
     if [ -f /run/build/ca ]; then export SSL_CERT_FILE=/run/build/ca PIP_CERT=/run/build/ca; fi; \
-    python3 /usr/share/python-wheels/pip-*.whl/pip install --quiet --no-cache-dir --no-compile --require-hashes \
+    python3 -m venv /tmp/pip; \
+    /tmp/pip/bin/pip install --quiet --no-cache-dir --no-compile --require-hashes \
       --only-binary :all: --find-links /run/build/wheels --target /ciuic/lib/site-packages -r /run/build/requirements.txt
 RUN --mount=type=bind,source=agent_image/launcher.c,target=/run/build/launcher.c \
     --mount=type=bind,source=agent_image/bundle.py,target=/run/build/bundle.py \
