@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from accelerate import PartialState
+from deepspeed.runtime.zero import GatheredParameters
 from transformers import Trainer, TrainingArguments
 
 RANK = int(os.environ["RANK"])
@@ -81,7 +82,8 @@ arguments = TrainingArguments(
 )
 trainer = Trainer(model=model, args=arguments, train_dataset=dataset)
 trainer.train()
-partition = torch.cat([parameter.ds_tensor for parameter in trainer.model.parameters()])
-log(f"weights {hashlib.sha256(partition.numpy().tobytes()).hexdigest()}")
+with GatheredParameters(list(model.parameters())):
+    weights = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
+log(f"weights {hashlib.sha256(weights.numpy().tobytes()).hexdigest()}")
 torch.distributed.barrier()
 torch.distributed.destroy_process_group()
