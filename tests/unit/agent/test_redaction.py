@@ -103,6 +103,7 @@ def test_every_string_in_a_report_is_redacted_or_a_known_identifier() -> None:
             "compatibility_key",
             "frames",
             "group",
+            "launcher",
             "name",
             "namespace",
         ),

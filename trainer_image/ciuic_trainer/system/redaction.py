@@ -21,7 +21,9 @@ MIN_SECRET_CHARACTERS = 6
 """Shorter values are not masked. Secrets also hold settings such as `1` or `false`, which occur in ordinary text."""
 MIN_ACCESS_KEY_ID_CHARACTERS = 16
 """Shorter S3 access key IDs are not masked. They are user names such as `deepseek`, which occur in ordinary text."""
-REPORT_TEXT_FIELDS = frozenset({"message", "advice", "cause", "fingerprint", "line", "refused", "resource_pressure"})
+REPORT_TEXT_FIELDS = frozenset(
+    {"message", "advice", "cause", "fingerprint", "line", "problem", "refused", "resource_pressure"}
+)
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""
 
 _URL_PASSWORD = re.compile(r'://[^\s/:"]*:([^\s/"]+)@')
