@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
@@ -52,11 +53,12 @@ class Job:
     status: JobStatus = field(default_factory=lambda: status(State.STARTING))
     suspend: bool = False
     watchdog: bool = True
+    spec: dict[str, Any] = field(default_factory=dict)
 
     def at(
         self, seconds: float, *reports: Report, pods: tuple[Pod, ...] = PODS, heartbeat_age_seconds: float = 0.0
     ) -> Plan:
-        source = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend})
+        source = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend}, **self.spec)
         observed = world(source, pods, dict(enumerate(reports)))
         agents = {
             uid: replace(agent, heartbeat_age_seconds=heartbeat_age_seconds) for uid, agent in observed.agents.items()
@@ -153,6 +155,15 @@ def test_restore_from_memory_records_lost_steps_and_stages() -> None:
     )
     failure = scenario.status.last_failure
     assert failure is not None and failure.detected_seconds == 2
+
+
+def test_failure_of_a_script_records_the_restored_checkpoint() -> None:
+    scenario = make_trained_job()
+    scenario.spec = {"command": ("python", "train.py"), "checkpoint": {"path": "s3://bucket/runs"}}
+    scenario.fails(101, 9)
+    scenario.start_ranks(102, attempt=2, step=4, tier="s3")
+    entry = scenario.entry()
+    assert entry.restored is not None and (entry.restored.step, entry.tier) == (4, "s3")
 
 
 def test_stale_reports_do_not_reduce_lost_steps() -> None:

@@ -75,7 +75,9 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
     recorded, failed_at = entry.stages, entry.failed_at
     if after.attempt != entry.attempt + 1:
         return after  # The job was not restarted, or it was suspended in between.
-    if lost is not None:
+    # A script without a restored checkpoint may load its own, so its starting point is unknown.
+    starts_from_checkpoint = after.restored is not None and after.ranks_started and not world.job.status.ranks_started
+    if lost is not None or starts_from_checkpoint:
         start = {"restored": after.restored, "tier": _find_slowest_tier(world, after), "lost_steps": lost}
         entry = entry.model_copy(update=start)
     finished_count = _count_finished_stages(world, after)
