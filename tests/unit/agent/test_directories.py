@@ -97,3 +97,16 @@ def test_only_the_first_train_call_is_resumed(tmp_path: Path, monkeypatch: pytes
     assert [call.kwargs for call in train.call_args_list] == [{"resume_from_checkpoint": str(tmp_path)}, {}]
     info = read_trainer_info(tmp_path, 0)
     assert info is not None and info.repeated and "save_strategy" in info.problem
+
+
+@pytest.mark.parametrize("stage", ["first", "second"])
+def test_changed_output_dir_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stage: str) -> None:
+    write_file(tmp_path / ACKNOWLEDGMENT_FILE)
+    save_trainer(tmp_path / "first", 1, 0)
+    monkeypatch.setenv(workers.ATTEMPT_DIR, str(tmp_path))
+    monkeypatch.setenv(RESUME_ENV, str(tmp_path / "first/checkpoint-1"))
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    arguments = SimpleNamespace(output_dir=tmp_path / stage, save_strategy="steps")
+    trainer_resume._train(Mock(), SimpleNamespace(args=arguments))
+    info = read_trainer_info(tmp_path, 0)
+    assert info is not None and ("different output_dir" in info.problem) == (stage == "second")

@@ -70,4 +70,12 @@ def _find_problem(arguments: Any, output_dir: Path) -> str:
         return 'The Trainer saves no checkpoints because save_strategy is "no". Set it to "steps" and set save_steps.'
     if getattr(arguments, "save_only_model", False):
         return "The Trainer cannot resume from its checkpoints because save_only_model is set. Remove that option."
+    restored = os.environ.get(RESUME_ENV)
+    if restored and Path(restored, "trainer_state.json").is_file() and Path(restored).resolve().parent != output_dir:
+        # A later stage cannot be distinguished from an output_dir with a timestamp, which must resume.
+        return (
+            "The Trainer resumes from a checkpoint of a different output_dir. If the script skipped a finished stage,"
+            " the training is wrong: run each stage as a separate job. Otherwise, use a fixed output_dir."
+            f" The checkpoint is {restored}, and output_dir is {output_dir}."
+        )
     return ""
