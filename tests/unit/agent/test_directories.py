@@ -15,6 +15,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.directories import layouts
 from ciuic_trainer.agent.directories.archive import ArchiveReader, FileChangedError, Part
 from ciuic_trainer.agent.directories.volume import Volume
+from ciuic_trainer.agent.directories.watcher import DirectoryWatcher, WatchedAttempt
 from ciuic_trainer.hook import trainer_resume
 from ciuic_trainer.ipc import workers
 from ciuic_trainer.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, RESUME_ENV, read_trainer_info
@@ -110,3 +111,25 @@ def test_changed_output_dir_is_reported(tmp_path: Path, monkeypatch: pytest.Monk
     trainer_resume._train(Mock(), SimpleNamespace(args=arguments))
     info = read_trainer_info(tmp_path, 0)
     assert info is not None and ("different output_dir" in info.problem) == (stage == "second")
+
+
+def watch_directory(root: Path) -> DirectoryWatcher:
+    watcher = DirectoryWatcher(Mock(nodes=2, ranks_per_node=1, checkpoint_directory=str(root), job_uid="uid"), Mock())
+    watcher.attempt = WatchedAttempt(number=1, directory=root)
+    watcher._open_volume()
+    watcher._poll()
+    return watcher
+
+
+def test_deepspeed_without_zero_requires_the_marker(tmp_path: Path) -> None:
+    root = tmp_path / "output"
+    watcher = watch_directory(root)
+    for step in (1, 2):
+        assert not watcher.problem
+        write_torch_file(root / f"global_step{step}/mp_rank_00_model_states.pt")
+        write_file(root / "latest", f"global_step{step}")
+        watcher._scan(ranks_exited=True)
+    assert not watcher.pending and ".complete" in watcher.problem
+    write_file(root / "global_step2/.complete")
+    watcher._scan(ranks_exited=True)
+    assert watcher.complete == (CheckpointId(2, 1),) and not watcher.problem

@@ -95,6 +95,16 @@ def detect_layout(root: Path, name: str, files: Files) -> Layout | None:
     return None
 
 
+def needs_marker(layout: Layout | None, world_size: int) -> bool:
+    """Return whether only the marker file can prove completeness, because it is unknown which ranks write files."""
+    return layout is Layout.DEEPSPEED and world_size > 1
+
+
+def has_deepspeed_files(name: str, files: Files) -> bool:
+    """Return whether DeepSpeed has saved a model directly in this entry."""
+    return any(path.endswith("_model_states.pt") and Path(path).parent == Path(name) for path in files)
+
+
 def is_complete(root: Path, name: str, layout: Layout, files: Files, rank_count: int) -> bool:
     """Return whether all `rank_count` ranks that write to this volume have finished their files.
 

@@ -17,7 +17,6 @@ from ciuic_trainer.storage.s3 import ObjectNotFoundError
 
 from . import layouts
 from .archive import Part, read_index
-from .layouts import Layout
 from .volume import Volume
 
 POLL_SECONDS = 0.1
@@ -86,7 +85,7 @@ def prepare_directory(
             if not is_on_lineage(checkpoint, attempt, directive.lineage):
                 volume.discard(checkpoint)
         volume.move_incomplete_aside(attempt, step, patterns)
-        if part is not None and part.layout in (Layout.DEEPSPEED, Layout.DEEPSPEED_ZERO):
+        if part is not None and layouts.has_deepspeed_files(part.name, part.files):
             (volume.root / layouts.DEEPSPEED_POINTER).write_text(part.name)
         volume.write_baseline(attempt, step)
     for download in downloads:

@@ -33,6 +33,10 @@ REPEATED_PROBLEM = (
     "The script called Trainer.train more than once, but only the first call is checkpointed and resumed."
     " Run each training stage as a separate job."
 )
+MARKER_PROBLEM = (
+    "DeepSpeed checkpoints without ZeRO are not uploaded because their files do not show that all ranks have finished."
+    f" Create the file {layouts.MARKER_FILE} in each checkpoint after save_checkpoint and a barrier."
+)
 
 
 @dataclass(kw_only=True)
@@ -50,6 +54,8 @@ class WatchedAttempt:
     """The highest step that has been staged."""
     unsettled: list[Part] = field(default_factory=list)
     """The complete parts of the last poll. They are staged if the next poll finds the same files."""
+    unmarked_steps: set[int] = field(default_factory=set)
+    """The steps since the last complete checkpoint that lack a required marker file."""
     repeats_steps: bool = False
     """Whether the script saved a step that the restored checkpoint already includes."""
     succeeded: bool | None = None
@@ -90,8 +96,12 @@ class DirectoryWatcher:
     def problem(self) -> str:
         """Explains why checkpoints are not being saved, if a cause is known."""
         trainer = self.attempt.trainer
-        if self._error or trainer is None:
+        if self._error:
             return self._error
+        if len(self.attempt.unmarked_steps) > 1:  # The newest checkpoint may be about to get its marker.
+            return MARKER_PROBLEM
+        if trainer is None:
+            return ""
         return REPEATED_PROBLEM if trainer.repeated else trainer.problem
 
     @property
@@ -257,6 +267,7 @@ class DirectoryWatcher:
             if announced and name not in baseline.entries and layouts.list_files(root, name)
         }
         found: list[Part] = []
+        unmarked = set(self.attempt.unmarked_steps)
         for step, name in sorted({*candidates, *announced}, reverse=True):
             if step <= max(baseline.restored_step, self.attempt.newest_step) or len(found) == MAX_PARTS:
                 break
@@ -266,12 +277,17 @@ class DirectoryWatcher:
             # Files of an earlier attempt prove nothing about a checkpoint that is being overwritten.
             new = {path: version for path, version in files.items() if old.get(path) != version}
             layout = announced.get((step, name)) or layouts.detect_layout(root, name, new)
+            if layouts.needs_marker(layout, self._config.nodes * self._config.ranks_per_node):
+                unmarked.add(step)
+                continue
             with suppress(FileNotFoundError):
                 if layout and layouts.is_complete(root, name, layout, new, len(slots) * self._config.ranks_per_node):
                     checkpoint = CheckpointId(step, number)
                     found.append(
                         Part(checkpoint=checkpoint, root=str(root), name=name, layout=layout, slots=slots, files=files)
                     )
+        newest_step = found[0].checkpoint.step if found else self.attempt.newest_step
+        self.attempt.unmarked_steps = {step for step in unmarked if step > newest_step}
         return found
 
     def _has_repeated_steps(self, root: Path, baseline: Baseline) -> bool:
