@@ -83,7 +83,7 @@ def test_entries_in_an_unknown_format_are_not_moved(tmp_path: Path) -> None:
     assert volume.join(1, 0) and not volume.join(1, 1)
     for path in ("checkpoint-5/own.pt", "samples-6/text", "step-7/__0_0.distcp"):
         write_file(volume.root / path)
-    volume.move_incomplete_aside(2, -1, set())
+    volume.move_incomplete_aside(2, -1, set(), nodes=2, ranks_per_node=1)
     assert sorted(read_tree(volume.root)) == ["checkpoint-5/own.pt", "samples-6/text"]
 
 
@@ -133,3 +133,17 @@ def test_deepspeed_without_zero_requires_the_marker(tmp_path: Path) -> None:
     write_file(root / "global_step2/.complete")
     watcher._scan(ranks_exited=True)
     assert watcher.complete == (CheckpointId(2, 1),) and not watcher.problem
+
+
+@pytest.mark.parametrize("shared", [True, False])
+def test_complete_checkpoints_stay_only_on_a_shared_volume(tmp_path: Path, shared: bool) -> None:
+    volume = Volume(tmp_path / "output", "uid")
+    for rank in range(2 if shared else 1):
+        volume.join(1, rank)
+        save_trainer(volume.root, 1, rank)
+        save_deepspeed(volume.root, 2, rank)
+    write_file(volume.root / "step-3/.complete")
+    save_trainer(volume.root, 4, 0)
+    save_deepspeed(volume.root, 5, 0)
+    volume.move_incomplete_aside(2, -1, {"global_step#"}, nodes=2, ranks_per_node=1)
+    assert [step for step, _ in layouts.list_candidates(volume.root)] == ([3, 2, 1] if shared else [])

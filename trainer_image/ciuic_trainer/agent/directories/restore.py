@@ -84,7 +84,7 @@ def prepare_directory(
         for checkpoint in volume.list_parts():
             if not is_on_lineage(checkpoint, attempt, directive.lineage):
                 volume.discard(checkpoint)
-        volume.move_incomplete_aside(attempt, step, patterns)
+        volume.move_incomplete_aside(attempt, step, patterns, nodes=config.nodes, ranks_per_node=config.ranks_per_node)
         if part is not None and layouts.has_deepspeed_files(part.name, part.files):
             (volume.root / layouts.DEEPSPEED_POINTER).write_text(part.name)
         volume.write_baseline(attempt, step)

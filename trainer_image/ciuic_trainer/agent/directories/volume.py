@@ -147,23 +147,43 @@ class Volume:
 
     # --- The script's files ---
 
-    def move_incomplete_aside(self, attempt: int, restored_step: int, patterns: Set[str]) -> None:
-        """Move this job's checkpoints after the restored step out of the directory, so that no script loads them.
+    def move_incomplete_aside(
+        self, attempt: int, restored_step: int, patterns: Set[str], *, nodes: int, ranks_per_node: int
+    ) -> None:
+        """Move incomplete checkpoints after the restored step out of the directory, so that no script loads them.
 
-        The newest checkpoint that is complete on all pods is restored, so later ones are incomplete on some pod.
+        The newest checkpoint that is complete on all pods is restored, so later ones on a pod-local volume lack
+        another pod's part. On a volume that all pods share, the files themselves show what is incomplete.
         `patterns` are the name patterns of entries that are known to be checkpoints.
         """
         initial = msgspec.json.decode((self._state / "initial.json").read_bytes(), type=set[str])
+        previous_slots = next(filter(None, map(self.list_slots, reversed(range(attempt)))), ())
+        is_shared = len(previous_slots) == nodes
         for step, name in layouts.list_candidates(self.root):
             if step <= restored_step or name in initial:
                 continue
             is_latest = layouts.read_deepspeed_tag(self.root) == name
             files = layouts.list_files(self.root, name)
             is_checkpoint = layouts.has_framework_files(name, files) or layouts.detect_layout(self.root, name, files)
-            if is_checkpoint or layouts.get_name_pattern(name) in patterns:
+            is_known = layouts.get_name_pattern(name) in patterns
+            if is_shared and not self._is_incomplete(name, files, nodes * ranks_per_node, is_known=is_known):
+                continue
+            if is_checkpoint or is_known:
                 self.move_aside(attempt, name)
                 if is_latest:
                     self.move_aside(attempt, layouts.DEEPSPEED_POINTER)
+
+    def _is_incomplete(self, name: str, files: layouts.Files, world_size: int, *, is_known: bool) -> bool:
+        """Return whether a checkpoint on a shared volume has missing or truncated files."""
+        layout = layouts.detect_layout(self.root, name, files)
+        if layout is None and layouts.has_deepspeed_files(name, files) and any(map(layouts.ZERO_SHARD.search, files)):
+            layout = layouts.Layout.DEEPSPEED_ZERO  # `latest` names only one of the complete checkpoints.
+        if is_known and layouts.needs_marker(layout, world_size):
+            return True  # The script's earlier checkpoints had the marker.
+        try:
+            return layout is None or not layouts.is_complete(self.root, name, layout, files, world_size)
+        except FileNotFoundError:  # Another job is deleting it.
+            return False
 
     def move_aside(self, attempt: int, path: str) -> None:
         """Move an entry of the directory to the attempt's `moved` directory, if the entry exists."""
