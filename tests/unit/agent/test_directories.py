@@ -147,3 +147,13 @@ def test_complete_checkpoints_stay_only_on_a_shared_volume(tmp_path: Path, share
     save_deepspeed(volume.root, 5, 0)
     volume.move_incomplete_aside(2, -1, {"global_step#"}, nodes=2, ranks_per_node=1)
     assert [step for step, _ in layouts.list_candidates(volume.root)] == ([3, 2, 1] if shared else [])
+
+
+def test_step_reset_is_reported_until_uploads_continue(tmp_path: Path) -> None:
+    watcher = watch_directory(tmp_path / "output")
+    for seconds, step in enumerate((10, 20, 5, 30)):
+        marker = tmp_path / f"output/step-{step}/.complete"
+        write_file(marker)
+        os.utime(marker, (seconds, seconds))
+        watcher._scan(ranks_exited=True)
+        assert ("is not uploaded" in watcher.problem) == (step == 5)

@@ -56,6 +56,8 @@ class WatchedAttempt:
     """The complete parts of the last poll. They are staged if the next poll finds the same files."""
     unmarked_steps: set[int] = field(default_factory=set)
     """The steps since the last complete checkpoint that lack a required marker file."""
+    reset_problem: str = ""
+    """Describes a checkpoint that is skipped because the step numbers were reset."""
     repeats_steps: bool = False
     """Whether the script saved a step that the restored checkpoint already includes."""
     succeeded: bool | None = None
@@ -101,8 +103,8 @@ class DirectoryWatcher:
         if len(self.attempt.unmarked_steps) > 1:  # The newest checkpoint may be about to get its marker.
             return MARKER_PROBLEM
         if trainer is None:
-            return ""
-        return REPEATED_PROBLEM if trainer.repeated else trainer.problem
+            return self.attempt.reset_problem
+        return REPEATED_PROBLEM if trainer.repeated else (trainer.problem or self.attempt.reset_problem)
 
     @property
     def priority(self) -> CheckpointId | None:
@@ -250,6 +252,7 @@ class DirectoryWatcher:
             parts = tuple(replace(self._parts[checkpoint][1], files={}) for checkpoint in self.complete)
             self._announcer.outgoing = Announcement(attempt.number, str(volume.root), parts, self.uploading)
             attempt.repeats_steps = attempt.repeats_steps or self._has_repeated_steps(volume.root, baseline)
+            attempt.reset_problem = self._describe_step_reset(volume.root)
         return []
 
     def _find_parts(self, volume: Volume, baseline: Baseline, slots: tuple[int, ...]) -> list[Part]:
@@ -289,6 +292,28 @@ class DirectoryWatcher:
         newest_step = found[0].checkpoint.step if found else self.attempt.newest_step
         self.attempt.unmarked_steps = {step for step in unmarked if step > newest_step}
         return found
+
+    def _describe_step_reset(self, root: Path) -> str:
+        """Return a message if a checkpoint was written after the newest staged one but has no higher step."""
+        if not self.complete:
+            return ""
+        _, newest = self._parts[self.complete[0]]
+        if not newest.files:
+            return ""
+        saved_ns = max(version.modified_ns for version in newest.files.values())
+        pattern, baseline = layouts.get_name_pattern(newest.name), self.attempt.baseline
+        for step, name in layouts.list_candidates(root):
+            if step > newest.checkpoint.step or layouts.get_name_pattern(name) != pattern:
+                continue
+            files = layouts.list_files(root, name)
+            if not files or (baseline is not None and files == baseline.entries.get(name)):
+                continue
+            if all(version.modified_ns > saved_ns for version in files.values()):
+                return (
+                    f"Checkpoint {name} is not uploaded because its step is not higher than that of the earlier"
+                    f" {newest.name}. Name checkpoints after a global step that never resets."
+                )
+        return ""
 
     def _has_repeated_steps(self, root: Path, baseline: Baseline) -> bool:
         """Return whether the oldest checkpoint was written again, although the restored checkpoint is newer."""
