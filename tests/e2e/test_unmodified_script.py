@@ -76,7 +76,6 @@ def parse_results(log: str) -> set[str]:
     return set(re.findall(r"rank \d (?:step \d+ samples \[.*?\]|weights \w+)", log))
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(1800)
 def test_trainer_under_torchrun_matches_an_uninterrupted_run_after_four_faults(
     apply: Apply, kubectl: Command, namespace: str, run_name: str, s3: S3
