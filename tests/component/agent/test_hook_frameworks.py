@@ -14,6 +14,8 @@ from ciuic_trainer.hook import activity, registration
 from ciuic_trainer.ipc import flight_recorder
 from ciuic_trainer.ipc.progress import ProgressReader
 
+import transformers.trainer as trainer_module
+trainer_module.DEFAULT_CALLBACKS = [transformers.DefaultFlowCallback]  # ms-swift replaces this list too.
 registration.SAMPLE_SECONDS = 0.01
 reader, seen = ProgressReader(pathlib.Path("progress-0")), {}
 

@@ -73,7 +73,12 @@ class HeartbeatCallback:
 
 
 def _attach_trainer(module: Any) -> None:
-    module.DEFAULT_CALLBACKS.append(HeartbeatCallback)
+    def add_callback(*_args: Any, **_kwargs: Any) -> None:
+        if HeartbeatCallback not in module.DEFAULT_CALLBACKS:
+            module.DEFAULT_CALLBACKS.append(HeartbeatCallback)
+
+    # Frameworks such as ms-swift replace the list of default callbacks after the import.
+    before_call(module.Trainer, "__init__", add_callback)
     # Callbacks are notified only after an evaluation or a save, not before it.
     for method in ("evaluate", "predict", "evaluation_loop"):
         heartbeats.report_as_phase(module.Trainer, method, Phase.EVAL)
