@@ -37,7 +37,7 @@ from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums,
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, Reservation
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.benchmarks import corpus
 from tests.benchmarks.ranks import WORLD, training, wait
 from tests.support import benchmark_report
@@ -148,7 +148,7 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
     s3 = S3Server(directory)
     s3.start()
     os.environ |= s3.environment()
-    run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
+    run = CheckpointRepository(S3Store(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
     raw = boto3.client("s3", endpoint_url=s3.endpoint, region_name="us-east-1")
     pinned, payload = job.tier(0).open_verified(checkpoint)
     with pinned:

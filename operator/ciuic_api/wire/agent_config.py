@@ -11,6 +11,8 @@ ENV = "CIUIC_AGENT_CONFIG"
 TOKEN_PATH = "/var/run/secrets/ciuic.io/token"
 SCRATCH_PATH = "/tmp/ciuic"
 MEMORY_TIER_PATH = "/ciuic/memory"
+STORE_VOLUME_PATH = "/ciuic/checkpoints"
+TRANSFER_CONCURRENCY = 64
 CACHE_ENV = "CIUIC_CACHE_DIR"
 STORE_KEYS_ENV = "CIUIC_STORE_KEYS_DIR"
 SESSION_TOKEN = "AWS_SESSION_TOKEN"
@@ -24,18 +26,23 @@ ADDRESSING = {None: "auto", True: "path", False: "virtual"}
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The S3 location of a run's checkpoints.
+    """The location of a run's checkpoints.
 
     Credentials come from the directory named by STORE_KEYS_ENV, or else from the standard AWS environment variables.
     The agent removes both from the ranks' environment.
     """
 
     bucket: str
+    """The name of the bucket or, with `directory`, of the PersistentVolumeClaim. It is empty for a local path."""
     prefix: str
-    """The S3 key prefix of the run, without a trailing slash: `<path>/<run>`."""
+    """The key prefix of the run, without a trailing slash: `<path>/<run>`."""
     endpoint: str | None = None
     region: str | None = None
     path_style: bool | None = None
+    directory: str | None = None
+    """If set, objects are files below this directory, and the S3 settings apply only to training inputs."""
+    concurrency: int = TRANSFER_CONCURRENCY
+    """The number of parts that a pod transfers at the same time."""
 
 
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,7 +7,8 @@ import pytest
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Owner
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.s3 import Store, StoreUnreachableError, WriteConflictError
+from ciuic_trainer.storage.base import StoreUnreachableError, WriteConflictError
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, file, new_run, owner, put, save, scan_run
 from tests.support.processes.s3_server import S3Server
@@ -85,13 +86,13 @@ def test_claim_requires_a_current_attempt_or_a_takeover(run: CheckpointRepositor
 def test_claim_is_retryable_after_a_write_conflict(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> None:
     """S3 returns 409 for concurrent writes and stores nothing."""
 
-    def put(store: Store, key: str, data: bytes, **_: object) -> str:
+    def put(store: S3Store, key: str, data: bytes, **_: object) -> str:
         raise WriteConflictError(key)
 
     first, second = owner(1), owner(2)
     for current, claimant in ((None, first), (first, second)):
         with monkeypatch.context() as busy:
-            busy.setattr(Store, "put", put)
+            busy.setattr(S3Store, "put", put)
             with pytest.raises(StoreUnreachableError):
                 run.claim(claimant, "")
         assert run.read_owner()[0] == current

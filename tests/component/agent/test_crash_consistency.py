@@ -27,7 +27,7 @@ from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums,
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.builders import agent_config
 from tests.support.processes.agents import attempt_link, quiesce_directive
 from tests.support.processes.runs import owner
@@ -69,7 +69,7 @@ class RequestBudget:
             return result
 
 
-class KillableStore(Store):
+class KillableStore(S3Store):
     """An S3 client with a request budget. All agents share one, because creating a client is slow."""
 
     def __init__(self, config: StoreConfig) -> None:

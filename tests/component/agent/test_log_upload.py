@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_trainer.agent import log_upload
 from ciuic_trainer.agent.log_upload import LogUploader
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
@@ -34,7 +34,7 @@ def file(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_flush_uploads_the_final_content(s3: S3Server, file: Path, caplog: pytest.LogCaptureFixture) -> None:
-    uploader = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    uploader = LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent)
     uploader.start()
     flush(uploader)
     uploaded = s3.bucket_path / KEY
@@ -65,7 +65,7 @@ def test_appended_line_is_uploaded_periodically(s3: S3Server, file: Path, monkey
     """A lost pod never gets to flush its logs."""
     monkeypatch.setattr(log_upload, "UPLOAD_INTERVAL_SECONDS", 0.0)
     file.write_text("a line\n" * 1000)
-    LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent).start()
+    LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent).start()
     uploaded = s3.bucket_path / KEY
     until(uploaded.exists)
     with file.open("a") as stream:
@@ -82,7 +82,7 @@ def test_database_is_uploaded_without_its_open_transaction(s3: S3Server, file: P
     writer.execute("begin immediate")
     writer.execute("insert into steps values (2)")
     (file.parent / "mlflow.db-journal").touch()
-    uploader = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    uploader = LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent)
     uploader.start()
     flush(uploader)
     uploaded = s3.bucket_path / "runs/team/tiny/logs/attempt-1"
@@ -93,7 +93,7 @@ def test_database_is_uploaded_without_its_open_transaction(s3: S3Server, file: P
 
 def test_unreadable_file_does_not_block_others(s3: S3Server, file: Path, caplog: pytest.LogCaptureFixture) -> None:
     file.with_name("mlflow.db").write_text("no database")
-    uploader = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    uploader = LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent)
     uploader.start()
     flush(uploader)
     assert (s3.bucket_path / KEY).read_text() == "one\n"

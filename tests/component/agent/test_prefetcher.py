@@ -72,7 +72,7 @@ class Pod:
 def test_shards_are_downloaded_and_reused_from_the_cache(
     s3: S3Server, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     first = Pod(s3, tmp_path / "first", tmp_path / "disk")
     first.request(0, 1, 2)
     until(lambda: first.has(0, 1, 2))

@@ -16,7 +16,7 @@ from ciuic_trainer.agent.peers.client import read_shard
 from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
 from ciuic_trainer.agent.peers.replicator import Replicator
 from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.storage.s3 import StoreUnreachableError
+from ciuic_trainer.storage.base import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config

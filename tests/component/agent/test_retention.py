@@ -12,7 +12,7 @@ from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.checkpointing.manifest import read_best_checkpoint
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.shard_format import ShardIdentity, build_layout
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, PREFIX, WORLD, file, new_run, put, put_data, save, scan_run
 from tests.support.processes.s3_server import S3Server
@@ -150,7 +150,7 @@ def test_garbage_collection_spares_ancestors_with_a_missing_record(s3: S3Server,
 
 
 def test_garbage_collection_aborts_stale_multipart_uploads(s3: S3Server, run: CheckpointRepository) -> None:
-    client = Store(s3.config())
+    client = S3Store(s3.config())
     keys = [f"{PREFIX}/steps/{name}/rank-00000" for name in ("10.a1", "10.a2")]
     for key in keys:
         client._call("create_multipart_upload", Key=key)

@@ -11,7 +11,7 @@ from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_trainer.agent.checkpoints import run_scanner
 from ciuic_trainer.agent.checkpoints.run_scanner import RunNotOwnedError, RunScanner
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.processes.agents import JOB_UID, attempt_link
 from tests.support.processes.runs import FIRST, config, file, new_run, owner, save, scan_run
 from tests.support.processes.s3_server import S3Server
@@ -86,13 +86,13 @@ def test_scan_of_a_long_history_needs_few_requests(
         base = save(run, 10 * number - 8, links[-1], tuple(links[:-1]))
         links.append(attempt_link(number, number - 1, base))
     calls: list[str] = []
-    original = Store._call
+    original = S3Store._call
 
-    def counting_call(self: Store, name: str, **arguments: object) -> object:
+    def counting_call(self: S3Store, name: str, **arguments: object) -> object:
         calls.append(f"{name} {arguments.get('Key', arguments.get('Prefix'))}")
         return original(self, name, **arguments)
 
-    monkeypatch.setattr(Store, "_call", counting_call)
+    monkeypatch.setattr(S3Store, "_call", counting_call)
     scanner = RunScanner(config(s3), "boot", new_run(s3))
     scanner.directive = Directive(attempt=12, run=False, slot=0, parent=11, lineage=tuple(links))
     scanner.scan(12)
@@ -135,15 +135,15 @@ def test_unresponsive_store_is_reported_during_the_scan(
     """This lets attempt 2 resume from memory. A slow listing does not count as unresponsive."""
     scanner = RunScanner(config(s3), "boot", run)
     scanner.scan(1)
-    original, requested, unblocked = Store._call, threading.Event(), threading.Event()
+    original, requested, unblocked = S3Store._call, threading.Event(), threading.Event()
 
-    def blocking_call(self: Store, name: str, **arguments: object) -> object:
+    def blocking_call(self: S3Store, name: str, **arguments: object) -> object:
         if name == unanswered:
             requested.set()
             unblocked.wait(GUARD_SECONDS)
         return original(self, name, **arguments)
 
-    monkeypatch.setattr(Store, "_call", blocking_call)
+    monkeypatch.setattr(S3Store, "_call", blocking_call)
     monkeypatch.setattr(run_scanner, "RESPONSE_TIMEOUT_SECONDS", 0)
     with ThreadPoolExecutor(1) as thread:
         scan_future = thread.submit(scanner.scan, 2)

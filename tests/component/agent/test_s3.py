@@ -22,16 +22,9 @@ from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
 from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import (
-    COMPLETE_UPLOAD_SECONDS,
-    PART_ATTEMPTS,
-    PART_BYTES,
-    READ_SECONDS,
-    Store,
-    StoreRejectedError,
-    StoreUnreachableError,
-)
+from ciuic_trainer.storage.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, WORLD, config, content, put
 from tests.support.processes.s3_server import S3Server
@@ -55,10 +48,10 @@ def test_transfers_succeed_on_a_throttling_store(
             return AWSResponse(request.url, 503, {}, HTTPResponse(BytesIO(SLOW_DOWN), preload_content=False))
         return original(self, request)
 
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", overloaded)
     checkpoint, size_bytes = CheckpointId(10, 1), 2 * PART_BYTES + 17
-    key, busy = f"{PREFIX}/steps/{checkpoint}/rank-00000", Store(s3.config())
+    key, busy = f"{PREFIX}/steps/{checkpoint}/rank-00000", S3Store(s3.config())
     busy.upload(key, MemoryReader(memoryview(content(checkpoint, 0, size_bytes)), lambda: True))
     parts = [(key, range(start, start + PART_BYTES)) for start in range(0, size_bytes, PART_BYTES)]
     assert b"".join(busy.read_ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
@@ -80,7 +73,7 @@ def test_completing_a_multipart_upload_has_a_longer_timeout(
         return original(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", send)
-    Store(s3.config()).upload(f"{PREFIX}/large", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
+    S3Store(s3.config()).upload(f"{PREFIX}/large", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
     assert timeouts == {"uploads": None, "uploadId": COMPLETE_UPLOAD_SECONDS}
 
 
@@ -92,10 +85,10 @@ def test_probe_leaves_no_objects(s3: S3Server, run: CheckpointRepository) -> Non
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
 def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: S3Server, credentials: None, prefix: str) -> None:
     with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):
-        CheckpointRepository(Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
+        CheckpointRepository(S3Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
 
 
-class LostResponseStore(Store):
+class LostResponseStore(S3Store):
     """An S3 client whose first write succeeds on the server but gets no response."""
 
     lost = False
@@ -120,7 +113,7 @@ def test_probe_recovers_from_a_lost_response(s3: S3Server, credentials: None) ->
     assert states == [StoreState.UNREACHABLE, StoreState.OK]
 
 
-class UnconditionalStore(Store):
+class UnconditionalStore(S3Store):
     """An S3 client that simulates a store without conditional writes."""
 
     ignored = ""
@@ -150,7 +143,7 @@ def test_rotated_credentials_are_used(
             (tmp_path / version / name).write_text(value + "\n")
     (tmp_path / "..data").symlink_to("wrong")
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
-    store = Store(s3.config())
+    store = S3Store(s3.config())
     with pytest.raises(StoreRejectedError, match="within two minutes"):
         store.put("a", b"1")
     (tmp_path / "next").symlink_to("right")
@@ -197,7 +190,7 @@ def test_scan_reports_store_problems(
     run, store_error = None, ""
     try:
         run = CheckpointRepository(
-            Store(s3.config(**changes.get(problem, {}))), PREFIX, world_size=WORLD, compatibility_key=""
+            S3Store(s3.config(**changes.get(problem, {}))), PREFIX, world_size=WORLD, compatibility_key=""
         )
     except StoreRejectedError as error:
         store_error = str(error)
@@ -213,13 +206,13 @@ def test_scan_reports_store_problems(
 def test_multipart_upload_to_a_stopped_store_raises_unreachable(
     s3: S3Server, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     s3.stop()
     with pytest.raises(StoreUnreachableError):
         put(run, CheckpointId(10, 1), 0, 3 * PART_BYTES)
 
 
-def make_fake_store(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Any], AWSResponse], **fields: Any) -> Store:
+def make_fake_store(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Any], AWSResponse], **fields: Any) -> S3Store:
     """Return a client for a fake HTTPS store. The responses in these tests are based on user reports about real stores."""
     send = URLLib3Session.send  # threads of other tests may still call their stores
 
@@ -227,7 +220,7 @@ def make_fake_store(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Any], AWS
         return answer(request) if request.url.startswith(FAKE_ENDPOINT) else send(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", fake_send)
-    return Store(StoreConfig(bucket="bucket", prefix="", endpoint=FAKE_ENDPOINT, **fields))
+    return S3Store(StoreConfig(bucket="bucket", prefix="", endpoint=FAKE_ENDPOINT, **fields))
 
 
 def response(url: str, status: int, text: str = "", etag: str = '"e"') -> AWSResponse:
@@ -304,8 +297,8 @@ def test_commit_retries_throttled_record_reads(
     s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ranks, checkpoint, requests = 40, CheckpointId(10, 1), Counter[str]()
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
-    run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
+    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    run = CheckpointRepository(S3Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
     for rank in range(ranks):
         record = ShardRecord(
             rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=compute_checksums(memoryview(b"1"))
@@ -336,14 +329,14 @@ def test_shard_is_not_uploaded_again_after_a_lost_completion_response(
         is_completion = request.method == "POST" and "uploadId=" in request.url
         return response(request.url, 504) if is_completion and answer.status_code == 200 else answer
 
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", time_out_completion)
     put(run, CheckpointId(10, 1), 0, 2 * PART_BYTES + 1)
     assert sent.count("PUT") == 3 + 1, "three parts and the record"
 
 
 def test_listings_include_all_pages(s3: S3Server, credentials: None) -> None:
-    client = Store(s3.config())
+    client = S3Store(s3.config())
     keys = [f"paged/{name}/file" for name in "abcde"]
     for key in keys:
         client.put(key, b"x")

@@ -8,7 +8,8 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.shard_format import parse_shard
-from ciuic_trainer.storage.s3 import PART_BYTES, ObjectNotFoundError, Store
+from ciuic_trainer.storage.base import PART_BYTES, ObjectNotFoundError
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, file, new_run, put, put_data, read, save
 from tests.support.processes.s3_server import S3Server
 from tests.support.shards import GATE_UP, SHAPES, shard
@@ -36,15 +37,15 @@ def test_corruption_in_transit_is_retried(
     run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     checkpoint = save(run, 10, FIRST)
-    original, requests = Store._read_range, 0
+    original, requests = S3Store._read_range, 0
 
-    def damaged_once(self: Store, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
+    def damaged_once(self: S3Store, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         nonlocal requests
         requests += 1
         data = original(self, key, part, is_needed)
         return b"\0" + data[1:] if requests == 1 else data
 
-    monkeypatch.setattr(Store, "_read_range", damaged_once)
+    monkeypatch.setattr(S3Store, "_read_range", damaged_once)
     assert read(run, checkpoint, 1) == content(checkpoint, 1)
     assert "rank-00001 in S3 failed its checksum once" in caplog.text
 
@@ -78,13 +79,13 @@ def test_resharding_reads_only_the_needed_ranges(
     s3: S3Server, run: CheckpointRepository, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests: list[int] = []
-    original = Store._read_range
+    original = S3Store._read_range
 
-    def counted(self: Store, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
+    def counted(self: S3Store, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         requests.append(len(part))
         return original(self, key, part, is_needed)
 
-    monkeypatch.setattr(Store, "_read_range", counted)
+    monkeypatch.setattr(S3Store, "_read_range", counted)
     for rank in range(world_size):
         requests.clear()
         actual = parse_shard(memoryview(read(new_run(s3, world_size=world_size), large, rank)))

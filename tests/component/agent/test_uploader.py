@@ -19,16 +19,16 @@ from ciuic_trainer.agent.checkpoints.uploader import Uploader
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import (
+from ciuic_trainer.storage.base import (
     MAX_CONCURRENT_PARTS,
     PART_ATTEMPTS,
     PART_BACKOFF_SECONDS,
     PART_BYTES,
-    Store,
     StoreUnreachableError,
     compute_backoff_seconds,
 )
+from ciuic_trainer.storage.memory_reader import MemoryReader
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import save
 from tests.support.processes.s3_server import S3Server
@@ -44,7 +44,7 @@ def run(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRep
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    yield CheckpointRepository(Store(s3.config()), "runs/team/tiny", world_size=WORLD, compatibility_key="contract")
+    yield CheckpointRepository(S3Store(s3.config()), "runs/team/tiny", world_size=WORLD, compatibility_key="contract")
 
 
 def start_uploader(
@@ -95,7 +95,7 @@ async def test_upload_retries_back_off(
         time.sleep(0.01)
 
     monkeypatch.setattr(Uploader, "_wait", wait)
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))  # disables the per-part backoff
+    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))  # disables the per-part backoff
     s3.stop()
     start_uploader(run, make_filled_tier(tmp_path))
     tries = await eventually("9 tries", lambda: delays[8:] and delays[:9])
@@ -262,18 +262,18 @@ async def test_uploads_have_priority_over_deletions(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Lowering `keep` can expire hundreds of checkpoints, each with one shard per rank."""
-    tier, delete = make_filled_tier(tmp_path), Store.delete
+    tier, delete = make_filled_tier(tmp_path), S3Store.delete
     link, newer = attempt_link(1), CheckpointId(30, 1)
     for step in (1, 2, 3, 4):
         save(run, step, link)
 
-    def delete_and_snapshot(self: Store, key: str) -> None:
+    def delete_and_snapshot(self: S3Store, key: str) -> None:
         if newer not in {snapshot.checkpoint for snapshot in tier.list_snapshots()}:
             assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
             upload_other_shard(run, newer)
         delete(self, key)
 
-    monkeypatch.setattr(Store, "delete", delete_and_snapshot)
+    monkeypatch.setattr(S3Store, "delete", delete_and_snapshot)
     worker = start_uploader(run, tier)
     context = UploadContext(
         attempt=1, lineage=(link,), tiers={0: tier}, keep=RetentionPolicy(last=2), confirmed_at=time.monotonic()

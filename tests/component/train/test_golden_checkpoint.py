@@ -13,7 +13,7 @@ import pytest
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from ciuic_trainer.train.checkpoints.script_state import build_train_section
 from tests.component.train.test_training import install_shards
 from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
@@ -27,9 +27,9 @@ PREFIX = "runs/team/golden"
 
 
 @pytest.fixture
-def store(s3: S3Server) -> Store:
+def store(s3: S3Server) -> S3Store:
     """Return an S3 store that holds the golden run."""
-    store = Store(s3.config())
+    store = S3Store(s3.config())
     for file in RUN_DIRECTORY.rglob("*"):
         if file.is_file():
             store.put(f"{PREFIX}/{file.relative_to(RUN_DIRECTORY)}", file.read_bytes())
@@ -38,7 +38,7 @@ def store(s3: S3Server) -> Store:
 
 @pytest.mark.parametrize("world_size", [2, 1], ids=["same world size", "resharded"])
 def test_training_resumes_at_the_saved_step_and_data_cursor(
-    context: ForkServerContext, store: Store, tmp_path: Path, world_size: int
+    context: ForkServerContext, store: S3Store, tmp_path: Path, world_size: int
 ) -> None:
     with job(context, tmp_path, training_spec(world_size), world_size=world_size) as running:
         run = CheckpointRepository(
@@ -82,7 +82,7 @@ def run_export(environment: dict[str, str], arguments: list[str]) -> None:
 
 
 def test_export_rebuilds_the_model_config(
-    context: ForkServerContext, s3: S3Server, store: Store, tmp_path: Path
+    context: ForkServerContext, s3: S3Server, store: S3Store, tmp_path: Path
 ) -> None:
     output = tmp_path / "model"
     options = ["--endpoint", s3.endpoint, "--path-style", "--no-tokenizer"]

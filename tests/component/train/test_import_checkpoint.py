@@ -14,7 +14,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.shard_format import parse_shard
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
@@ -128,7 +128,7 @@ def test_training_resumes_from_an_imported_checkpoint(
         assert "has checkpoints already" in call(context, run_import, s3.environment(), arguments)
 
         checkpoint, key = CheckpointId(STEPS, 1), build_compatibility_key(running.training)
-        run = CheckpointRepository(Store(s3.config()), RUN, world_size=2, compatibility_key=key)
+        run = CheckpointRepository(S3Store(s3.config()), RUN, world_size=2, compatibility_key=key)
         for rank in (0, 1):
             pinned, payload = running.tier(rank).open_verified(checkpoint)
             with pinned:
@@ -141,7 +141,7 @@ def test_training_resumes_from_an_imported_checkpoint(
                 assert [name for name in native.state if native.state[name] != imported.state[name]] == ["train", "rng"]
 
     with job(context, tmp_path / "after", training(data, steps=STEPS + 1), world_size=1) as running:
-        run = CheckpointRepository(Store(s3.config()), RUN, world_size=1, compatibility_key=key)
+        run = CheckpointRepository(S3Store(s3.config()), RUN, world_size=1, compatibility_key=key)
         pod_tier.fetch_checkpoint({0: running.tier(0)}, checkpoint, run, lambda: True)
         resumed = running.start(2, restore=checkpoint)
         assert resumed.wait() == (0,), resumed.outputs()
@@ -170,7 +170,7 @@ def test_stages_below_3(
     arguments = (str(saved), str(file), f"s3://{s3.bucket}/{RUN}", *options)
     assert call(context, run_import, s3.environment(), arguments) is None
     run = CheckpointRepository(
-        Store(s3.config()), RUN, world_size=2, compatibility_key=build_compatibility_key(running.training)
+        S3Store(s3.config()), RUN, world_size=2, compatibility_key=build_compatibility_key(running.training)
     )
     shards = [b"".join(run.read_shard(CheckpointId(STEPS, 1), rank).chunks) for rank in (0, 1)]
     assert call(context, find_mismatches, saved, shards) == []

@@ -17,7 +17,7 @@ from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.processes.s3_server import S3Server
 from tests.support.workloads.injections import inject_at_steps
@@ -66,7 +66,7 @@ class Run:
 
     def store(self, world_size: int) -> CheckpointRepository:
         return CheckpointRepository(
-            Store(self.s3.config()), "runs/team/tiny", world_size=world_size, compatibility_key="contract"
+            S3Store(self.s3.config()), "runs/team/tiny", world_size=world_size, compatibility_key="contract"
         )
 
     def start(self, running: Job, restore: CheckpointId | None = None) -> Attempt:

@@ -9,7 +9,7 @@ from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums, read_best_checkpoint
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.builders import agent_config
 from tests.support.processes.agents import JOB_UID, attempt_link
 from tests.support.processes.s3_server import S3Server
@@ -20,7 +20,9 @@ FIRST = attempt_link(1)
 
 
 def new_run(s3: S3Server, compatibility_key: str = "contract", world_size: int = WORLD) -> CheckpointRepository:
-    return CheckpointRepository(Store(s3.config()), PREFIX, world_size=world_size, compatibility_key=compatibility_key)
+    return CheckpointRepository(
+        S3Store(s3.config()), PREFIX, world_size=world_size, compatibility_key=compatibility_key
+    )
 
 
 def config(s3: S3Server, uid: str = JOB_UID) -> AgentConfig:

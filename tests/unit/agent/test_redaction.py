@@ -12,7 +12,7 @@ from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreState
 from ciuic_trainer.agent import main
 from ciuic_trainer.agent.ranks.output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
-from ciuic_trainer.storage import credentials, s3
+from ciuic_trainer.storage import base, credentials, s3
 from ciuic_trainer.system import redaction
 from ciuic_trainer.system.redaction import redact, redact_bytes, redact_report, register_secret
 
@@ -146,7 +146,7 @@ def test_short_access_key_ids_are_not_masked(
 def test_store_errors_are_redacted_before_truncation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
-    client = s3.Store(StoreConfig(bucket="bucket", prefix="run"))
-    with Stubber(client._client) as responses, pytest.raises(s3.StoreRejectedError, match=r"\.\*\*\*"):
+    client = s3.S3Store(StoreConfig(bucket="bucket", prefix="run"))
+    with Stubber(client._client) as responses, pytest.raises(base.StoreRejectedError, match=r"\.\*\*\*"):
         responses.add_client_error("get_object", "AccessDenied", "." * (s3.MAX_ERROR_CHARACTERS - 8) + "old-secret")
         client.get("key")

@@ -9,7 +9,7 @@ import pytest
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import restorer
 from ciuic_trainer.agent.checkpoints.restorer import Restorer
-from ciuic_trainer.storage.s3 import StoreUnreachableError
+from ciuic_trainer.storage.base import StoreUnreachableError
 from tests.support.waiting import eventually
 
 

@@ -15,7 +15,7 @@ from ciuic_trainer.agent.ranks.group import RankGroup
 from ciuic_trainer.agent.util.attempt_marker import AttemptMarker
 from ciuic_trainer.agent.util.threads import Wakeup
 from ciuic_trainer.ipc import messages
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.factory import open_store
 
 from . import supervisor
 from .bootstrap import AgentSetup
@@ -63,7 +63,7 @@ class AttemptRunner:
             cache = ShardCache(Path(cache_dir) / "ciuic-tokens", config.cache_bytes) if cache_dir else None
             self._prefetcher = Prefetcher(config.store, cache)
             if checkpoints.store is not None and launcher.trackers:
-                self._log_uploader = LogUploader(Store(config.store), config.store.prefix, launcher.log_dir)
+                self._log_uploader = LogUploader(open_store(config.store), config.store.prefix, launcher.log_dir)
                 self._log_uploader.start()
 
     def observe(self) -> Facts:

@@ -28,7 +28,8 @@ from ciuic_trainer.agent.util.threads import Wakeup, run_in_thread
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.ipc.checkpoint_directory import DIRECTORY_ENV, RESUME_ENV
 from ciuic_trainer.ipc.progress import Progress, Source
-from ciuic_trainer.storage.s3 import Store, StoreRejectedError
+from ciuic_trainer.storage.base import StoreRejectedError
+from ciuic_trainer.storage.factory import open_store
 from ciuic_trainer.system.redaction import redact
 
 from .checkpoints import pod_tier
@@ -244,7 +245,7 @@ def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
     if config is None:
         return None, ""
     try:
-        store = Store(config)
+        store = open_store(config)
     except StoreRejectedError as error:
         return None, str(error)
     return CheckpointRepository(

@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import IO
 
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.base import Store
 
 logger = logging.getLogger(__name__)
 

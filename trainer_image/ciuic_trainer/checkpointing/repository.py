@@ -21,7 +21,7 @@ import msgspec
 from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, trace_lineage
 from ciuic_api.wire.messages import Owner, RetentionPolicy
-from ciuic_trainer.storage.s3 import (
+from ciuic_trainer.storage.base import (
     ObjectInfo,
     ObjectNotFoundError,
     Store,
@@ -74,10 +74,10 @@ class CheckpointRepository:
         etag = self._store.put(key, b"probe", new=True)
         try:
             if self._store.get(key)[0] != b"probe":
-                raise StoreRejectedError(f"bucket {self._store.bucket} returned different data than was written to it")
+                raise StoreRejectedError(f"{self._store.location} returned different data than was written to it")
             if key not in [entry.key for entry in self._store.list(key)]:
                 raise StoreRejectedError(
-                    f"bucket {self._store.bucket} does not list objects written under {self._prefix}; recreate the job"
+                    f"{self._store.location} does not list objects written under {self._prefix}; recreate the job"
                     " with a checkpoint.path that has no empty, '.' or '..' segments"
                 )
             self._require_conflict("If-None-Match", lambda: self._store.put(key, b"again", new=True))
@@ -92,7 +92,7 @@ class CheckpointRepository:
         except WriteConflictError:
             return
         raise StoreRejectedError(
-            f"bucket {self._store.bucket} ignores {condition}, so two attempts could overwrite each other"
+            f"{self._store.location} ignores {condition}, so two attempts could overwrite each other"
         )
 
     def read_owner(self) -> tuple[Owner | None, str]:
@@ -203,19 +203,19 @@ class CheckpointRepository:
         """
         key = self._key("diagnostics", name)
         self._store.upload(key, io.BytesIO(data))
-        return f"s3://{self._store.bucket}/{key}"
+        return self._store.get_uri(key)
 
     def put_profile(self, name: str, file: io.IOBase) -> str:
         """Upload a profiler trace to the run's prefix and return its S3 URI."""
         key = self._key("diagnostics", "profiles", name)
         self._store.upload(key, file)
-        return f"s3://{self._store.bucket}/{key}"
+        return self._store.get_uri(key)
 
     def put_output(self, name: str, file: io.IOBase) -> str:
         """Upload a final output of a custom script and return its S3 URI."""
         key = self._key("outputs", name)
         self._store.upload(key, file)
-        return f"s3://{self._store.bucket}/{key}"
+        return self._store.get_uri(key)
 
     def put_announcement(self, attempt: int, data: bytes) -> None:
         self._store.put(self._key("directories", f"{attempt}.json"), data)

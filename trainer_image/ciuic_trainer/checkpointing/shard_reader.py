@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.base import Store
 
 from .manifest import DamagedCheckpointError, Manifest
 from .resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard

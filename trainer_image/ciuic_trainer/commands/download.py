@@ -10,7 +10,7 @@ from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, Manifest
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.stored_state import RunMetadata, convert_strictly
-from ciuic_trainer.storage.s3 import ObjectNotFoundError
+from ciuic_trainer.storage.base import ObjectNotFoundError
 
 from .errors import ExportError
 

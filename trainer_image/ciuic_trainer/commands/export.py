@@ -22,7 +22,7 @@ from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import Manifest
 from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse_shard
-from ciuic_trainer.storage.s3 import StoreError
+from ciuic_trainer.storage.base import StoreError
 
 from .consolidate import Weights
 from .download import download_parameters, read_run_metadata, select_checkpoint

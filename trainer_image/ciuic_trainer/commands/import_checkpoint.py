@@ -28,8 +28,8 @@ from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.resharding import PARTITIONED
 from ciuic_trainer.checkpointing.shard_format import ShardIdentity, build_layout
 from ciuic_trainer.checkpointing.stored_state import RunMetadata
+from ciuic_trainer.storage.base import StoreError
 from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import StoreError
 from ciuic_trainer.train.base.errors import TrainerError
 from ciuic_trainer.train.checkpoints.digest import Segment, compute_digest
 from ciuic_trainer.train.checkpoints.snapshot import Snapshot

@@ -1,17 +1,21 @@
-"""The command-line options that locate a run in S3. Credentials come from the environment."""
+"""The command-line options that locate a run. S3 credentials come from the environment."""
 
 import argparse
 from pathlib import Path
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.s3 import Store
+from ciuic_trainer.storage.factory import open_store, parse_url
 
 from .errors import ExportError
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("run", metavar="RUN", help="s3://BUCKET/PATH/NAMESPACE/JOB, or .../RUN with checkpoint.run")
+    parser.add_argument(
+        "run",
+        metavar="RUN",
+        help="s3://BUCKET/PATH/NAMESPACE/JOB, pvc://CLAIM/PATH/NAMESPACE/JOB or an absolute path; .../RUN with checkpoint.run",
+    )
     parser.add_argument("--endpoint", help="URL of an S3-compatible object store (default: AWS)")
     parser.add_argument("--region", help="region of the bucket")
     parser.add_argument(
@@ -22,11 +26,9 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
 
 
 def open_run(options: argparse.Namespace, *, world_size: int, compatibility_key: str) -> CheckpointRepository:
-    bucket, _, prefix = options.run.removeprefix("s3://").strip("/").partition("/")
-    if not options.run.startswith("s3://") or not bucket or not prefix:
-        raise ExportError(f"{options.run} is not the URI of a run; use s3://BUCKET/PATH/NAMESPACE/JOB")
+    config = _locate(options, options.run)
     return CheckpointRepository(
-        _open_store(options, bucket), prefix, world_size=world_size, compatibility_key=compatibility_key
+        open_store(config), config.prefix, world_size=world_size, compatibility_key=compatibility_key
     )
 
 
@@ -36,19 +38,14 @@ def fetch_pretrained_config(options: argparse.Namespace, pretrained: str | None,
         return None
     if not pretrained.startswith("s3://"):
         return Path(pretrained)
-    bucket, _, prefix = pretrained.removeprefix("s3://").strip("/").partition("/")
+    config = _locate(options, f"{pretrained.rstrip('/')}/config.json")
     file = scratch / "config.json"
-    file.write_bytes(_open_store(options, bucket).get(f"{prefix}/config.json")[0])
+    file.write_bytes(open_store(config).get(config.prefix)[0])
     return file
 
 
-def _open_store(options: argparse.Namespace, bucket: str) -> Store:
-    return Store(
-        StoreConfig(
-            bucket=bucket,
-            prefix="",
-            endpoint=options.endpoint,
-            region=options.region,
-            path_style=options.path_style,
-        )
-    )
+def _locate(options: argparse.Namespace, url: str) -> StoreConfig:
+    try:
+        return parse_url(url, endpoint=options.endpoint, region=options.region, path_style=options.path_style)
+    except ValueError as error:
+        raise ExportError(str(error)) from error

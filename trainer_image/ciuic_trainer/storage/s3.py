@@ -1,14 +1,8 @@
 """A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
 import io
-import random
-import time
-from collections import deque
-from collections.abc import Callable, Generator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
-from datetime import datetime
-from typing import IO, Any, TypeVar
+from collections.abc import Callable
+from typing import IO, Any
 
 from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
@@ -27,9 +21,23 @@ from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
 from ciuic_trainer.system.redaction import redact
 
 from . import credentials
-from .memory_reader import TransferCanceledError
+from .base import (
+    MAX_CONCURRENT_PARTS,
+    PART_BYTES,
+    IncompleteUpload,
+    ObjectInfo,
+    ObjectNotFoundError,
+    Store,
+    StoreAuthenticationError,
+    StoreError,
+    StoreFullError,
+    StoreRejectedError,
+    StoreUnreachableError,
+    WriteConflictError,
+    call_with_retries,
+    compute_backoff_seconds,
+)
 
-Result = TypeVar("Result")
 CONNECT_SECONDS, READ_SECONDS = 3, 10
 SEND_SECONDS = 20
 """Sending a part may stall for this long on a busy store. urllib3 uses the same value as the connect timeout."""
@@ -37,13 +45,6 @@ CONNECT_ATTEMPTS = 2
 """A part upload fails after this many attempts if the connection times out."""
 COMPLETE_UPLOAD_SECONDS = 300
 """The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything again."""
-PART_BYTES = 8 * 1024**2
-MAX_CONCURRENT_PARTS = 10
-"""Limits the concurrent parts, and so the memory, of each transfer. With 4, uploads reached only 71% of the speed with 10."""
-PART_ATTEMPTS = 7
-"""Each part is tried this many times. One failed part fails the whole shard, and a busy store may throttle 10% of requests."""
-PART_BACKOFF_SECONDS = (0.5, 4.0)
-"""The initial and maximum delay of the exponential backoff between attempts to transfer a part."""
 AUTHENTICATION_CODES = frozenset(
     {
         "InvalidAccessKeyId",
@@ -64,77 +65,12 @@ CREDENTIALS_ADVICE = (
 )
 
 
-class StoreError(Exception):
-    """The base class for errors from the object store."""
-
-
-class StoreUnreachableError(StoreError):
-    """The object store did not respond or returned a server error. The request can be retried."""
-
-
-class StoreRejectedError(StoreError):
-    """The request cannot succeed until the user fixes the credentials, the bucket or the object store's configuration."""
-
-
-class StoreAuthenticationError(StoreRejectedError):
-    """Authentication failed because of invalid credentials or clock skew. Both can be fixed while the job waits."""
-
-
-class ObjectNotFoundError(StoreError):
-    """The requested object does not exist in the bucket."""
-
-
-class WriteConflictError(StoreError):
-    """A conditional write failed because the object already exists or has changed."""
-
-
-@dataclass(frozen=True)
-class ObjectInfo:
-    key: str
-    size_bytes: int
-    etag: str
-    modified: datetime
-
-
-@dataclass(frozen=True)
-class IncompleteUpload:
-    """A multipart upload that was neither completed nor aborted. Its parts are billed but do not appear in object listings."""
-
-    key: str
-    upload_id: str
-    initiated: datetime
-
-
-def compute_backoff_seconds(attempts: int) -> float | None:
-    """Return the jittered backoff in seconds after `attempts` failed attempts, or None if no attempts remain."""
-    first, longest = PART_BACKOFF_SECONDS
-    delay = random.uniform(0.5, 1.0) * min(longest, first * 2 ** (attempts - 1))
-    return delay if attempts < PART_ATTEMPTS else None
-
-
-def call_with_retries(call: Callable[[], Result], is_needed: Callable[[], bool] = lambda: True) -> Result:
-    """Run `call`, retrying with backoff while the object store is unreachable and the result is still needed.
-
-    Without retries, one throttled request would fail an operation that consists of thousands of requests.
-    """
-    attempts = 1
-    while True:
-        try:
-            return call()
-        except StoreUnreachableError:
-            delay = compute_backoff_seconds(attempts)
-            if delay is None or not is_needed():
-                raise
-        time.sleep(delay)
-        attempts += 1
-
-
-class Store:
+class S3Store(Store):
     def __init__(self, config: StoreConfig, field: str = "checkpoint.path") -> None:
         """Create a client for one bucket. `field` is the job field that names the bucket, for use in error messages."""
         self.bucket = config.bucket
         self._field = field
-        self._location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
+        self.location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
         session = credentials.create_session()
         # botocore's retries are disabled, because only the caller knows how long retrying is useful.
         self._client = self._create_client(session, config, CONNECT_SECONDS)
@@ -142,8 +78,6 @@ class Store:
         self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
         self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
         self._uploader.meta.events.register("after-call.s3.UploadPart", self._count_uploaded_part)
-        self.parts_uploaded = 0
-        """Counts all successfully uploaded parts, which shows that a long upload is still making progress."""
         self._transfer = TransferConfig(
             multipart_threshold=2 * PART_BYTES, multipart_chunksize=PART_BYTES, max_concurrency=MAX_CONCURRENT_PARTS
         )
@@ -168,6 +102,9 @@ class Store:
             raise StoreRejectedError(f"checkpoint.s3 cannot be used: {error}") from error
 
     # --- Small objects ---
+
+    def get_uri(self, key: str) -> str:
+        return f"s3://{self.bucket}/{key}"
 
     def get(self, key: str) -> tuple[bytes, str]:
         """Return the content and ETag of an object. Raises ObjectNotFoundError if it does not exist."""
@@ -246,26 +183,6 @@ class Store:
     def abort(self, upload: IncompleteUpload) -> None:
         self._call("abort_multipart_upload", Key=upload.key, UploadId=upload.upload_id)
 
-    def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
-        """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.
-
-        Raises TransferCanceledError when the data is no longer needed.
-        """
-        remaining = iter(parts)
-        pending: deque[Future[bytes]] = deque()
-        pool = ThreadPoolExecutor(max_workers=MAX_CONCURRENT_PARTS, thread_name_prefix="download")
-        try:
-            while True:
-                if not is_needed():
-                    raise TransferCanceledError
-                while len(pending) < MAX_CONCURRENT_PARTS and (part := next(remaining, None)) is not None:
-                    pending.append(pool.submit(self._read_range, *part, is_needed))
-                if not pending:
-                    return
-                yield pending.popleft().result()
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)
-
     def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         def read() -> bytes:
             response = self._call("get_object", Key=key, Range=f"bytes={part.start}-{part.stop - 1}")
@@ -283,7 +200,7 @@ class Store:
             return bytes(response["Body"].read())
         except (BotoCoreError, HTTPError, OSError) as error:  # botocore does not wrap all urllib3 errors
             raise StoreUnreachableError(
-                f"the download of {key} from {self._location} was interrupted: {error}"
+                f"the download of {key} from {self.location} was interrupted: {error}"
             ) from error
 
     def _call(self, name: str, **arguments: Any) -> Any:
@@ -298,57 +215,57 @@ class Store:
     def _translate_error(self, error: Exception, key: str) -> StoreError:
         if isinstance(error, (NoCredentialsError, PartialCredentialsError)):
             return StoreRejectedError(
-                f"no credentials for {self._location}: set checkpoint.secretName to a Secret that has them or, outside a job,"
+                f"no credentials for {self.location}: set checkpoint.secretName to a Secret that has them or, outside a job,"
                 " set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
         if isinstance(error, ParamValidationError):
-            return StoreRejectedError(f"{self._location} is not a valid checkpoint location: {error}")
+            return StoreRejectedError(f"{self.location} is not a valid checkpoint location: {error}")
         if isinstance(error, SSLError) and "certificate" in str(error).lower():
-            return StoreRejectedError(f"the certificate of {self._location} is not trusted: {error}")
+            return StoreRejectedError(f"the certificate of {self.location} is not trusted: {error}")
         if not isinstance(error, ClientError):
-            return StoreUnreachableError(f"{self._location} is unreachable: {error}")
+            return StoreUnreachableError(f"{self.location} is unreachable: {error}")
         code = str(error.response.get("Error", {}).get("Code", ""))
         detail = redact(str(error.response.get("Error", {}).get("Message") or code))[:MAX_ERROR_CHARACTERS]
         status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
         if code == "NoSuchBucket":
             return StoreRejectedError(
-                f"{self._location} does not exist: create it, or recreate the job with another {self._field}"
+                f"{self.location} does not exist: create it, or recreate the job with another {self._field}"
             )
         if code == "NoSuchKey":  # A bare 404 can also come from a proxy whose backend is down.
-            return ObjectNotFoundError(f"{key} is not in {self._location}")
+            return ObjectNotFoundError(f"{key} is not in {self.location}")
         if status == 416:
-            return _NoSuchRange(f"{key} in {self._location} is shorter than expected")
+            return _NoSuchRange(f"{key} in {self.location} is shorter than expected")
         if status in (409, 412):
-            return WriteConflictError(f"{key} in {self._location} was written by another client")
+            return WriteConflictError(f"{key} in {self.location} was written by another client")
         if code in WRONG_REGION_CODES or status == 301:
             return StoreRejectedError(
-                f"{self._location} is in another region ({code or status}): set checkpoint.s3.region"
+                f"{self.location} is in another region ({code or status}): set checkpoint.s3.region"
             )
         if code == "RequestTimeTooSkewed":
             return StoreAuthenticationError(
-                f"{self._location} rejected the request because this node's clock is wrong: synchronize the clock"
+                f"{self.location} rejected the request because this node's clock is wrong: synchronize the clock"
             )
         if code in QUOTA_CODES or status == 507:
-            return StoreRejectedError(f"{self._location} is full ({code or status}): free up space or raise its quota")
+            return StoreFullError(f"{self.location} is full ({code or status}): free up space or raise its quota")
         if code == "SecondLevelDomainForbidden":
             return StoreRejectedError(
-                f"{self._location} requires virtual-hosted-style URLs: set checkpoint.s3.pathStyle to false"
+                f"{self.location} requires virtual-hosted-style URLs: set checkpoint.s3.pathStyle to false"
             )
         if code == "InvalidObjectState":
-            return StoreRejectedError(f"{key} in {self._location} is archived: restore it from the archive first")
+            return StoreRejectedError(f"{key} in {self.location} is archived: restore it from the archive first")
         if code == "AccessDenied":
             return StoreRejectedError(
-                f"{self._location} denied access ({detail}): check the bucket policy and the user's permissions"
+                f"{self.location} denied access ({detail}): check the bucket policy and the user's permissions"
             )
         if code in AUTHENTICATION_CODES or status in (401, 403):
             error_type = StoreAuthenticationError if code in AUTHENTICATION_CODES else StoreRejectedError
-            return error_type(f"{self._location} rejected the credentials ({code or status}): {CREDENTIALS_ADVICE}")
+            return error_type(f"{self.location} rejected the credentials ({code or status}): {CREDENTIALS_ADVICE}")
         if status == 501 or code == "NotImplemented":
             return StoreRejectedError(
-                f"{self._location} lacks a required feature, probably conditional writes ({detail}): use another object store"
+                f"{self.location} lacks a required feature, probably conditional writes ({detail}): use another object store"
             )
         return StoreUnreachableError(
-            f"{self._location} returned {status} {code}" + (f": {detail}" if detail != code else "")
+            f"{self.location} returned {status} {code}" + (f": {detail}" if detail != code else "")
         )
 
 

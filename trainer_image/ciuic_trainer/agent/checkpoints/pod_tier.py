@@ -13,7 +13,7 @@ from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierFull, ShardCorrupt, SnapshotNotFoundError
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.shard_reader import ShardStream
-from ciuic_trainer.storage.s3 import ObjectNotFoundError, StoreUnreachableError
+from ciuic_trainer.storage.base import ObjectNotFoundError, StoreUnreachableError
 
 logger = logging.getLogger(__name__)
 

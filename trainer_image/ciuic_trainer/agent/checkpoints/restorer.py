@@ -12,7 +12,7 @@ from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_trainer.agent.util.threads import run_in_thread
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTierError
-from ciuic_trainer.storage.s3 import StoreError, StoreRejectedError, StoreUnreachableError
+from ciuic_trainer.storage.base import StoreError, StoreRejectedError, StoreUnreachableError
 
 from . import pod_tier
 

@@ -14,13 +14,8 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Owner, RunState, StoreState
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, merge_attempts, sort_for_restore
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.s3 import (
-    CONNECT_SECONDS,
-    ObjectNotFoundError,
-    StoreError,
-    StoreRejectedError,
-    StoreUnreachableError,
-)
+from ciuic_trainer.storage.base import ObjectNotFoundError, StoreError, StoreRejectedError, StoreUnreachableError
+from ciuic_trainer.storage.s3 import CONNECT_SECONDS
 from ciuic_trainer.system.redaction import redact
 
 logger = logging.getLogger(__name__)

@@ -29,8 +29,8 @@ from ciuic_trainer.checkpointing.memory_tier import (
     SnapshotNotFoundError,
 )
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.base import StoreError, WriteConflictError
 from ciuic_trainer.storage.memory_reader import MemoryReader, TransferCanceledError
-from ciuic_trainer.storage.s3 import StoreError, WriteConflictError
 from ciuic_trainer.system.redaction import redact
 
 from .run_scanner import RunNotOwnedError

@@ -15,15 +15,15 @@ import msgspec
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.storage import data_requests
-from ciuic_trainer.storage.data_requests import DataFile, DownloadProblem
-from ciuic_trainer.storage.s3 import (
+from ciuic_trainer.storage.base import (
     PART_BYTES,
     ObjectNotFoundError,
-    Store,
     StoreAuthenticationError,
     StoreError,
     StoreRejectedError,
 )
+from ciuic_trainer.storage.data_requests import DataFile, DownloadProblem
+from ciuic_trainer.storage.s3 import S3Store
 
 from .cache import CacheFullError, ShardCache
 
@@ -47,7 +47,7 @@ class Prefetcher:
         self._problems: dict[str, DownloadProblem] = {}
         """The download errors last published to the ranks, keyed by file name."""
         self._problems_dir: Path | None = None
-        self._stores: dict[str, Store] = {}
+        self._stores: dict[str, S3Store] = {}
         self._denied_since: float | None = None
 
     def serve_directory(self, directory: Path) -> None:
@@ -133,9 +133,9 @@ class Prefetcher:
                 return []
             raise
 
-    def _get_store(self, bucket: str) -> Store:
+    def _get_store(self, bucket: str) -> S3Store:
         if bucket not in self._stores:
-            self._stores[bucket] = Store(
+            self._stores[bucket] = S3Store(
                 msgspec.structs.replace(self._config, bucket=bucket, prefix=""), "path in training"
             )
         return self._stores[bucket]

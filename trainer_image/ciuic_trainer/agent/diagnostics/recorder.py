@@ -15,7 +15,7 @@ from typing import Any
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_trainer.agent.ranks.group import RankInfo
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.s3 import StoreError
+from ciuic_trainer.storage.base import StoreError
 from ciuic_trainer.system.redaction import redact_document
 
 from . import collect

@@ -11,7 +11,7 @@ import msgspec
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.s3 import StoreError
+from ciuic_trainer.storage.base import StoreError
 
 from .archive import Part
 

@@ -12,8 +12,8 @@ from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_trainer.agent.checkpoints.restorer import UploadPendingError
 from ciuic_trainer.checkpointing.repository import MAX_CONCURRENCY, CheckpointRepository
+from ciuic_trainer.storage.base import ObjectNotFoundError
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
-from ciuic_trainer.storage.s3 import ObjectNotFoundError
 
 from . import layouts
 from .archive import Part, read_index

@@ -12,8 +12,8 @@ from ciuic_api.wire.messages import Listener
 from ciuic_trainer.agent.checkpoints.pod_tier import PeerShard
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.shard_reader import ShardStream
+from ciuic_trainer.storage.base import StoreUnreachableError
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
-from ciuic_trainer.storage.s3 import StoreUnreachableError
 
 PATH = "/v1/peer"
 AUTH_SCHEME = "Bearer"

@@ -26,8 +26,8 @@ from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.agent.util.threads import run_in_thread
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierError, Reservation, SnapshotNotFoundError
+from ciuic_trainer.storage.base import StoreUnreachableError
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
-from ciuic_trainer.storage.s3 import StoreUnreachableError
 
 from .client import AUTH_SCHEME, CHECKSUM_HEADER, PERSIST_HEADER, read_shard
 

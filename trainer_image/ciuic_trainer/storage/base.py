@@ -1,0 +1,166 @@
+"""The interface, errors and retry policy that all checkpoint stores share."""
+
+import io
+import random
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import datetime
+from typing import IO, TypeVar
+
+from .memory_reader import TransferCanceledError
+
+Result = TypeVar("Result")
+PART_BYTES = 8 * 1024**2
+MAX_CONCURRENT_PARTS = 10
+"""Limits the concurrent parts, and so the memory, of each transfer. With 4, uploads reached only 71% of the speed with 10."""
+PART_ATTEMPTS = 7
+"""Each part is tried this many times. One failed part fails the whole shard, and a busy store may throttle 10% of requests."""
+PART_BACKOFF_SECONDS = (0.5, 4.0)
+"""The initial and maximum delay of the exponential backoff between attempts to transfer a part."""
+
+
+class StoreError(Exception):
+    """The base class for errors from the object store."""
+
+
+class StoreUnreachableError(StoreError):
+    """The object store did not respond or returned a server error. The request can be retried."""
+
+
+class StoreRejectedError(StoreError):
+    """The request cannot succeed until the user fixes the credentials, the bucket or the object store's configuration."""
+
+
+class StoreAuthenticationError(StoreRejectedError):
+    """Authentication failed because of invalid credentials or clock skew. Both can be fixed while the job waits."""
+
+
+class StoreFullError(StoreRejectedError):
+    """The disk is full or the quota is used up."""
+
+
+class ObjectNotFoundError(StoreError):
+    """The requested object does not exist in the bucket."""
+
+
+class WriteConflictError(StoreError):
+    """A conditional write failed because the object already exists or has changed."""
+
+
+@dataclass(frozen=True)
+class ObjectInfo:
+    key: str
+    size_bytes: int
+    etag: str
+    modified: datetime
+
+
+@dataclass(frozen=True)
+class IncompleteUpload:
+    """A multipart upload that was neither completed nor aborted. Its parts are billed but do not appear in object listings."""
+
+    key: str
+    upload_id: str
+    initiated: datetime
+
+
+def compute_backoff_seconds(attempts: int) -> float | None:
+    """Return the jittered backoff in seconds after `attempts` failed attempts, or None if no attempts remain."""
+    first, longest = PART_BACKOFF_SECONDS
+    delay = random.uniform(0.5, 1.0) * min(longest, first * 2 ** (attempts - 1))
+    return delay if attempts < PART_ATTEMPTS else None
+
+
+def call_with_retries(call: Callable[[], Result], is_needed: Callable[[], bool] = lambda: True) -> Result:
+    """Run `call`, retrying with backoff while the object store is unreachable and the result is still needed.
+
+    Without retries, one throttled request would fail an operation that consists of thousands of requests.
+    """
+    attempts = 1
+    while True:
+        try:
+            return call()
+        except StoreUnreachableError:
+            delay = compute_backoff_seconds(attempts)
+            if delay is None or not is_needed():
+                raise
+        time.sleep(delay)
+        attempts += 1
+
+
+class Store(ABC):
+    """A flat set of objects that become visible atomically. All methods block, are thread-safe and raise StoreError."""
+
+    location: str
+    """Names the store in messages, for example `bucket models` or `volume shared`."""
+
+    # --- Small objects ---
+
+    @abstractmethod
+    def get_uri(self, key: str) -> str:
+        """Return the URI under which users can find an object."""
+
+    @abstractmethod
+    def get(self, key: str) -> tuple[bytes, str]:
+        """Return the content and ETag of an object. Raises ObjectNotFoundError if it does not exist."""
+
+    @abstractmethod
+    def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
+        """Write an object and return its ETag. Raises WriteConflictError if a condition does not hold."""
+
+    @abstractmethod
+    def list(self, prefix: str) -> list[ObjectInfo]:
+        """Return all objects whose key starts with `prefix`, sorted by key."""
+
+    @abstractmethod
+    def list_directories(self, prefix: str) -> tuple[str, ...]:
+        """Return the names of the nonempty directories directly below `prefix`, which must end with a slash."""
+
+    @abstractmethod
+    def delete(self, key: str) -> None:
+        """Delete an object if it exists."""
+
+    @abstractmethod
+    def list_incomplete_uploads(self, prefix: str) -> tuple[IncompleteUpload, ...]:
+        """Return the uploads below `prefix` that are still running or were interrupted."""
+
+    @abstractmethod
+    def abort(self, upload: IncompleteUpload) -> None:
+        """Free the space of an incomplete upload."""
+
+    # --- Large objects ---
+
+    parts_uploaded = 0
+    """Counts all successfully uploaded parts, which shows that a long upload is still making progress."""
+
+    @abstractmethod
+    def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
+        """Upload a seekable file of any size."""
+
+    def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
+        """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.
+
+        Raises TransferCanceledError when the data is no longer needed.
+        """
+        remaining = iter(parts)
+        pending: deque[Future[bytes]] = deque()
+        pool = ThreadPoolExecutor(max_workers=MAX_CONCURRENT_PARTS, thread_name_prefix="download")
+        try:
+            while True:
+                if not is_needed():
+                    raise TransferCanceledError
+                while len(pending) < MAX_CONCURRENT_PARTS and (part := next(remaining, None)) is not None:
+                    pending.append(pool.submit(self._read_range, *part, is_needed))
+                if not pending:
+                    return
+                yield pending.popleft().result()
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+
+    @abstractmethod
+    def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
+        """Read a byte range, which is cut short at the end of the object."""
