@@ -42,6 +42,10 @@ bench: setup ## update docs/benchmarks.md (30 minutes; needs an idle machine)
 step-times: setup ## compare the step time with other training loops (needs an idle machine)
 	$(IN_VENV) python -m tests.benchmarks.step_times
 
+.PHONY: article-tricks
+article-tricks: setup ## measure the tricks from the articles and update docs/article-tricks.md
+	$(IN_VENV) python -m tests.benchmarks.article_tricks
+
 failures: setup ## inject faults and update docs/failures.md
 	$(IN_VENV) python -m tests.benchmarks.fault_matrix
 

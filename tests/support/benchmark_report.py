@@ -11,12 +11,13 @@ from pathlib import Path
 from tests.support import ROOT
 
 FILE = ROOT / "docs" / "benchmarks.md"
+TRICKS_FILE = ROOT / "docs" / "article-tricks.md"
 BOOTSTRAP_SAMPLES = 10_000
 
 
-def write(text: str) -> None:
+def write(text: str, page: Path = FILE) -> None:
     """Write Markdown sections to the page, replacing those with the same heading and appending the rest."""
-    FILE.write_text(merge_sections(FILE.read_text(), text))
+    page.write_text(merge_sections(page.read_text(), text))
 
 
 def replace_row(page: Path, cells: list[str]) -> None:
