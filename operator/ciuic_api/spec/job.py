@@ -8,6 +8,7 @@ from pydantic import ConfigDict, Field
 from ciuic_api.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from ciuic_api.launchers import LaunchMode, find_launcher
 from ciuic_api.schema import Schema, bounded, cel, rules
+from ciuic_api.spec.pod.preflight import PreflightPolicy
 from ciuic_api.spec.pod.settings import Cache, Memory, Network
 from ciuic_api.spec.pod.template import POD_TEMPLATE_SCHEMA
 from ciuic_api.training.spec import Training
@@ -186,6 +187,7 @@ class JobSpec(Schema):
     checkpoint: Checkpoint | None = None
     watchdog: Watchdog | None = None
     network: Network = Network()
+    preflight: PreflightPolicy = PreflightPolicy()
     memory: Memory = Memory()
     cache: Cache | None = None
     run_policy: RunPolicy = RunPolicy()

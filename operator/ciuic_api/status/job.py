@@ -13,6 +13,7 @@ from ciuic_api.wire.messages import FailureKind, Tier
 from ciuic_api.wire.phases import Phase
 
 from .goodput import Goodput, Stages
+from .preflight import PreflightStatus
 
 MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED, MAX_SKIPS = 16, 8, 8, 8
 MAX_EXCLUDED_NODES, MAX_TERMINATING_NODES = 8, 24
@@ -448,6 +449,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     backoff: RestartBackoff | None = None
     excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_TERMINATING_NODES)] = ()
     """Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes."""
+    preflight: PreflightStatus | None = None
     slow_rank: SlowRank | None = None
     image: Annotated[str | None, Truncated(1024)] = None
     """The image of the rank pods. A new default in the chart takes effect only after the job is suspended and resumed."""

@@ -11,6 +11,8 @@ import msgspec
 
 from .lineage import Attempt, CheckpointId, Int64
 from .phases import Phase
+from .preflight import BenchmarkRequest, Interface, PreflightMode, ProbeTarget
+from .preflight import Preflight as Preflight
 from .records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
 from .records import RestoreFailure as RestoreFailure
 from .records import Rollback as Rollback
@@ -156,21 +158,6 @@ class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Identifies repeats of a failure by its reason, exit code and last error line with the numbers removed."""
     at_seconds_ago: Seconds = 0.0
     kind: FailureKind = FailureKind.OTHER
-
-
-class PreflightProblem(Message, frozen=True, kw_only=True, omit_defaults=True):
-    code: str
-    message: str
-    advice: str = ""
-    """How to correct the spec, if the spec rather than the node is at fault."""
-
-    @property
-    def full_message(self) -> str:
-        return f"{self.message}; {self.advice}" if self.advice else self.message
-
-
-class Preflight(Message, frozen=True, kw_only=True, omit_defaults=True):
-    problems: tuple[PreflightProblem, ...] = ()
 
 
 class StoreState(enum.StrEnum):
@@ -476,6 +463,11 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The agent collects diagnostics once for each request ID. 0 means that none are requested."""
     log_patterns: tuple[LogPattern, ...] = ()
     """The patterns that the agent searches for in the ranks' output."""
+    preflight_mode: PreflightMode = PreflightMode.REQUIRE
+    interface: Interface | None = None
+    """The interface of slot 0 that `network.interface: auto` selected. Each pod uses its own on the same network."""
+    probes: tuple[ProbeTarget, ...] = ()
+    benchmark: BenchmarkRequest | None = None
     finish: bool = False
     """Whether the job has finished and the agent must exit with code 0."""
 

@@ -152,7 +152,7 @@ def _find_unhealthy_slots(world: World) -> list[int]:
 
 def describe_preflight_failure(report: Report) -> str:
     """Return the message of the pod's first failed preflight check, or an empty string if none failed."""
-    problems = report.preflight.problems if report.preflight is not None else ()
+    problems = report.preflight.errors if report.preflight is not None else ()
     return problems[0].full_message if problems else ""
 
 

@@ -11,6 +11,7 @@ from ciuic_trainer.agent.data.cache import ShardCache
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_trainer.agent.health.gpu import GpuMonitor
+from ciuic_trainer.agent.preflight.checks import run_checks
 from ciuic_trainer.agent.ranks.group import RankGroup
 from ciuic_trainer.agent.util.attempt_marker import AttemptMarker
 from ciuic_trainer.agent.util.threads import Wakeup
@@ -51,7 +52,7 @@ class AttemptRunner:
         self.rendezvous: str | None = None
         """The `host:port` that the attempt uses for its rendezvous if this pod is slot 0."""
         self.ranks = RankGroup(launcher, setup.fork_server, wakeup.set, wakeup.set_threadsafe)
-        self.readiness = Readiness(config.interface, threads, wakeup.set)
+        self.readiness = Readiness(lambda: run_checks(config, setup.environ), threads, wakeup.set)
         self.gpus = GpuMonitor(wakeup.set_threadsafe)
         self.diagnostics = DiagnosticsRecorder(
             checkpoints.store, launcher.diagnostics_dir, threads, wakeup.set, self.gpus.get_diagnostics

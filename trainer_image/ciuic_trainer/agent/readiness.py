@@ -6,10 +6,8 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Preflight, PreflightProblem
+from ciuic_api.wire.preflight import Finding, Preflight
 from ciuic_trainer.agent.util.threads import run_in_thread
-
-from .health import preflight
 
 logger = logging.getLogger(__name__)
 
@@ -20,9 +18,9 @@ RETRY_SECONDS = 10.0
 class Readiness:
     """Verifies this pod's snapshots and runs its preflight checks in the background."""
 
-    def __init__(self, interface: str | None, threads: Executor, on_change: Callable[[], None]) -> None:
+    def __init__(self, check: Callable[[], Preflight], threads: Executor, on_change: Callable[[], None]) -> None:
         """Create an idle checker. `on_change` is called on the event loop after each round of preflight checks."""
-        self._interface = interface
+        self._run_checks = check
         self._threads = threads
         self._on_change = on_change
         self._task: asyncio.Task[None] | None = None
@@ -44,17 +42,17 @@ class Readiness:
             logger.error("verifying the in-memory checkpoints failed with an unexpected error", exc_info=verified)
             verified = ()
         while is_needed():
-            result = await run_in_thread(self._threads, lambda: preflight.run_checks(self._interface))
+            result = await run_in_thread(self._threads, self._run_checks)
             if isinstance(result, Exception):
-                problem = PreflightProblem(
-                    code="CheckFailed", message=f"the preflight checks could not run: {result!r}"
+                problem = Finding(
+                    code="CheckFailed", message=f"the preflight checks could not run: {result!r}", remedy="see the log"
                 )
-                result = Preflight(problems=(problem,))
+                result = Preflight(findings=(problem,))
             if result != self.preflight_result:
-                for problem in result.problems:
+                for problem in result.errors:
                     logger.error("%s: %s", problem.code, problem.full_message)
             self.verified_snapshots, self.preflight_result = verified, result
             self._on_change()
-            if not result.problems:
+            if not result.errors:
                 return
             await asyncio.sleep(RETRY_SECONDS)

@@ -30,9 +30,9 @@ MAX_NODE_CHANGES = 2
 def handle_unhealthy_pods(world: World) -> Plan | None:
     """Handle a failed preflight check or a broken GPU. Pods move one at a time, because free nodes may be scarce."""
     failed = {
-        slot: report.preflight.problems[0]
+        slot: report.preflight.errors[0]
         for slot, report in world.reports.items()
-        if report.preflight is not None and report.preflight.problems
+        if report.preflight is not None and report.preflight.errors
     }
     if not failed:
         return _handle_broken_gpu(world)

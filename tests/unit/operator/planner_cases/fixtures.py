@@ -10,6 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, FailureRecord, Quarantined, RestartCounts
 from ciuic_api.wire.messages import FailureKind, LogObservation, PeerHealth, Report, Tier
 from ciuic_api.wire.phases import Phase
+from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from tests.support.builders import (
@@ -21,7 +22,6 @@ from tests.support.builders import (
     JobStatus,
     LineageLink,
     Preflight,
-    PreflightProblem,
     RankState,
     RestoreFailure,
     State,
@@ -189,9 +189,9 @@ def no_action(plan: Plan) -> bool:
 def preflight_world(persisted: JobStatus, *slots: int, free: bool = True, new: bool = False, **fields: Any) -> World:
     """Build a world in which `slots` fail preflight. `free` adds a free node, and `new` makes the pods newly created."""
     advice = "available interfaces: eth0, lo; delete the job and apply it again with another"
-    down = PreflightProblem(code="InterfaceDown", message="network.interface ib0 is down", advice=advice)
+    down = Finding(code="InterfaceDown", message="network.interface ib0 is down", remedy=advice)
     reports = {slot: quiesced_report(slot, 2, **fields) for slot in (0, 1)}
-    reports |= {slot: quiesced_report(slot, 2, preflight=Preflight(problems=(down,)), **fields) for slot in slots}
+    reports |= {slot: quiesced_report(slot, 2, preflight=Preflight(findings=(down,)), **fields) for slot in slots}
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
     pods = tuple(replace(item, created_at=NOW if new else None) for item in PODS)
     return world(job(persisted), pods, reports, nodes=nodes, free_nodes={"free": nodes["free"]} if free else {})

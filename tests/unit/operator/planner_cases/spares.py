@@ -5,12 +5,12 @@ from typing import Any
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import GpuFault, Report
+from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, PromoteSpare, World
 from tests.support.builders import (
     NOW,
     AgentState,
     Preflight,
-    PreflightProblem,
     State,
     exited_report,
     job,
@@ -35,7 +35,7 @@ from tests.unit.operator.planner_cases.fixtures import (
 
 LOST = pod(1, 1, deleting=True)
 GPU_LOST = GpuFault(gpu=0, xid=79)
-FAILED_PREFLIGHT = Preflight(problems=(PreflightProblem(code="Shm", message="/dev/shm is full"),))
+FAILED_PREFLIGHT = Preflight(findings=(Finding(code="Shm", message="/dev/shm is full", remedy=""),))
 
 
 def spare(incarnation: int, **fields: Any) -> Pod:

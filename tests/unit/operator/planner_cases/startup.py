@@ -2,6 +2,7 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import UploadState
+from ciuic_api.wire.preflight import Finding
 from tests.support.builders import (
     PODS,
     Attempt,
@@ -9,7 +10,6 @@ from tests.support.builders import (
     LineageLink,
     Owner,
     Preflight,
-    PreflightProblem,
     State,
     StoreState,
     checkpoint,
@@ -328,7 +328,7 @@ CASES: tuple[Case, ...] = (
                     1,
                     1,
                     preflight=Preflight(
-                        problems=(PreflightProblem(code="Interface", message="ib0 does not exist; there are eth0, lo"),)
+                        findings=(Finding(code="Interface", message="ib0 does not exist", remedy="there are eth0, lo"),)
                     ),
                 ),
             },

@@ -1,0 +1,106 @@
+"""The model of `status.preflight`."""
+
+from typing import Annotated
+
+from ciuic_api.schema import Schema, Truncated
+from ciuic_api.wire.preflight import Severity
+
+MAX_ENTRIES, MAX_TABLE_ROWS = 8, 24
+
+Label = Annotated[str, Truncated(80)]
+
+
+class PreflightFinding(Schema):
+    """A problem that a preflight check found."""
+
+    code: Label
+    """A stable identifier of the problem. See docs/preflight.md."""
+    severity: Severity
+    """An Error prevents the ranks from starting."""
+    message: Annotated[str, Truncated(512)]
+    """What was found, and in which pods."""
+    remedy: Annotated[str, Truncated(512)]
+    """How to resolve the problem."""
+
+
+class ComparedFact(Schema):
+    """One value of a property that is compared across pods."""
+
+    name: Label
+    """The property, such as torch or MTU."""
+    value: Label
+    """The version or setting."""
+    pods: int
+    """The number of pods with this value."""
+    outliers: Annotated[str | None, Truncated(160)] = None
+    """The first pods with this value. Absent for the most common value."""
+
+
+class InterfaceCandidate(Schema):
+    """A network that `network.interface: auto` considered."""
+
+    name: Label
+    """The name of the interface in slot 0."""
+    address: Label
+    """The address and prefix length of the interface in slot 0."""
+    pod_network: bool = False
+    """Whether the interface has the pod's IP address."""
+    megabits_per_second: int = 0
+    """The lowest TCP throughput between two pods, or 0 if the network is unusable."""
+    reason: Annotated[str, Truncated(160)] = ""
+    """Why the interface was selected or rejected."""
+
+
+class RankVariable(Schema):
+    """An environment variable that has a default value for the ranks."""
+
+    name: Label
+    """The name of the variable."""
+    value: Annotated[str, Truncated(160)]
+    """The value in slot 0."""
+    reason: Annotated[str, Truncated(160)]
+    """Why the variable has this value."""
+
+
+class NodeSpeed(Schema):
+    """The benchmark results of one pod."""
+
+    slot: int
+    """The index of the pod."""
+    node: str | None = None
+    """The node of the pod."""
+    all_reduce_megabits_per_second: int | None = None
+    """The bus bandwidth with the better of the pod's two partners."""
+    gigaflops: int
+    """The matrix multiplication speed of the pod's slowest device."""
+
+
+class BenchmarkSummary(Schema):
+    """The results of `preflight.benchmark`."""
+
+    all_reduce_megabits_per_second: int | None = None
+    """The median bus bandwidth of the pairs of pods. Absent if the job has one pod."""
+    gigaflops: int
+    """The median matrix multiplication speed of the pods."""
+    nodes: Annotated[tuple[NodeSpeed, ...], Truncated(MAX_ENTRIES)] = ()
+    """The slowest pods."""
+
+
+class PreflightStatus(Schema):
+    """The latest preflight results. `kubectl deepseek doctor` displays them."""
+
+    passed_pods_hash: str | None = None
+    """Identifies the set of pods that has passed. They are not checked again."""
+    findings: Annotated[tuple[PreflightFinding, ...], Truncated(MAX_ENTRIES)] = ()
+    """The problems that were found, errors first."""
+    facts: Annotated[tuple[ComparedFact, ...], Truncated(MAX_TABLE_ROWS)] = ()
+    """The versions and settings of the pods."""
+    interface: Annotated[str | None, Truncated(80)] = None
+    """The interface that `network.interface: auto` selected."""
+    interfaces: Annotated[tuple[InterfaceCandidate, ...], Truncated(MAX_TABLE_ROWS)] = ()
+    """The interfaces that were considered, starting with the selected one."""
+    variables: Annotated[tuple[RankVariable, ...], Truncated(MAX_TABLE_ROWS)] = ()
+    """The tuning variables that the agent sets for the ranks."""
+    benchmark: BenchmarkSummary | None = None
+    replacements: int = 0
+    """The number of slow nodes that have been replaced."""

@@ -1,0 +1,122 @@
+"""The preflight results in an agent's report, and the tests between pods that the operator can request."""
+
+import enum
+from typing import Annotated
+
+import msgspec
+
+from .lineage import Int64
+
+Rate = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+
+
+class PreflightMode(enum.StrEnum):
+    REQUIRE = "Require"
+    WARN = "Warn"
+    OFF = "Off"
+
+
+class Severity(enum.StrEnum):
+    ERROR = "Error"
+    """Ranks do not start until the problem is resolved."""
+    WARNING = "Warning"
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A problem that a preflight check found. The message and the remedy are clauses without a final period."""
+
+    code: str
+    message: str
+    remedy: str
+    severity: Severity = Severity.ERROR
+    enforced: bool = False
+    """Whether another setting of the job requires this check, so that `preflight.mode` does not apply."""
+
+    @property
+    def full_message(self) -> str:
+        return f"{self.message}; {self.remedy}" if self.remedy else self.message
+
+
+class Variable(msgspec.Struct, frozen=True, kw_only=True):
+    """An environment variable that the ranks get unless the user has set it."""
+
+    name: str
+    value: str
+    reason: str
+
+
+class Interface(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A network interface of a pod."""
+
+    name: str
+    address: str = ""
+    """The primary address with its prefix length, such as `10.0.0.5/24`. It is empty if there is none."""
+    up: bool = True
+    mtu: Int64 = 0
+    link_megabits_per_second: Int64 = 0
+    """The link speed of a physical device, or 0 if it is unknown."""
+    has_pod_ip: bool = False
+
+
+class ProbeTarget(msgspec.Struct, frozen=True, kw_only=True):
+    """The endpoint of another pod that must be reached through a given interface."""
+
+    interface: str
+    host: str
+    port: Int64
+    boot: str
+    """The boot ID of the expected agent. Bridges such as docker0 have the same address on every node."""
+
+
+class Probe(msgspec.Struct, frozen=True, kw_only=True):
+    """The TCP throughput to another pod. It is 0 if the pod was unreachable."""
+
+    target: ProbeTarget
+    megabits_per_second: Rate
+
+
+class BenchmarkRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Asks an agent to run the compute and all-reduce benchmark together with one other pod, or alone."""
+
+    key: str
+    """Identifies the round and the agents that take part. An agent runs each request once."""
+    rendezvous: str
+    node_rank: int
+    nodes: int
+
+
+class BenchmarkResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    key: str
+    gigaflops: Rate = 0.0
+    """The matrix multiplication speed of the pod's slowest device."""
+    megabits_per_second: Rate = 0.0
+    """The bus bandwidth of all-reduce, as defined by nccl-tests."""
+    error: str = ""
+
+
+class Preflight(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The result of one or all preflight checks. While ranks run, reports only include the findings."""
+
+    findings: tuple[Finding, ...] = ()
+    variables: tuple[Variable, ...] = ()
+    facts: dict[str, str] = {}
+    """Properties that should be the same in all pods, such as package versions."""
+    interfaces: tuple[Interface, ...] = ()
+    probe_port: Int64 = 0
+    probes: tuple[Probe, ...] = ()
+    benchmarks: tuple[BenchmarkResult, ...] = ()
+
+    @property
+    def errors(self) -> list[Finding]:
+        return [finding for finding in self.findings if finding.severity is Severity.ERROR]
+
+
+def apply_mode(findings: tuple[Finding, ...], mode: PreflightMode) -> tuple[Finding, ...]:
+    """Return the findings unchanged for Require, as warnings for Warn, and only the enforced ones for Off."""
+    if mode is PreflightMode.REQUIRE:
+        return findings
+    return tuple(
+        finding if finding.enforced else msgspec.structs.replace(finding, severity=Severity.WARNING)
+        for finding in findings
+        if finding.enforced or mode is PreflightMode.WARN
+    )
