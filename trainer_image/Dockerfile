@@ -1,22 +1,33 @@
 # The trainer and its offline commands, with torch, DeepSpeed and transformers. Build it from the repository root:
 #   docker build -f trainer_image/Dockerfile -t ciuic/deepseek-train:latest .
+# For NVIDIA drivers older than 580, add --build-arg CUDA=12.
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for uv and pip) and
 # --build-context wheels=DIR (local packages); none of them ends up in a layer.
 ARG BASE=docker.io/library/debian:bookworm-slim
+ARG CUDA=13
 ARG MARCH_X86_64=x86-64-v3
 ARG MARCH_AARCH64=armv8-a
 
 FROM scratch AS wheels
 
+FROM scratch AS lock-cuda12
+COPY requirements/trainer-cuda12.txt /requirements.txt
+
+FROM scratch AS lock-cuda13
+COPY requirements/trainer.txt /requirements.txt
+
+FROM lock-cuda${CUDA} AS lock
+
 FROM ${BASE} AS dependencies
 # DeepSpeed and Triton need g++ and python3-dev for JIT compilation. NCCL loads libibverbs for InfiniBand and RoCE.
-# bible-kjv is public-domain sample text.
-ARG PACKAGES="bible-kjv ca-certificates g++ ibverbs-providers iproute2 libibverbs1 python3 python3-dev python3-venv"
+# ibverbs-utils, infiniband-diags and perftest are RDMA diagnostic tools. bible-kjv is public-domain sample text.
+ARG PACKAGES="bible-kjv ca-certificates g++ ibverbs-providers ibverbs-utils infiniband-diags iproute2 libibverbs1 \
+perftest python3 python3-dev python3-venv"
 RUN dpkg -s ${PACKAGES} >/dev/null 2>&1 || { \
       apt-get update && apt-get install -y --no-install-recommends ${PACKAGES} && rm -rf /var/lib/apt/lists/*; }
 
 ARG UV=uv==0.13.9
-RUN --mount=type=bind,source=requirements/trainer.txt,target=/run/build/requirements.txt \
+RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requirements.txt \
     --mount=type=bind,from=wheels,target=/run/build/wheels \
     --mount=type=secret,id=registry,target=/run/build/registry \
     --mount=type=secret,id=ca,target=/run/build/ca \
@@ -36,7 +47,7 @@ RUN --mount=type=bind,source=requirements/trainer.txt,target=/run/build/requirem
 # CPU.
 ARG MARCH_X86_64
 ARG MARCH_AARCH64
-RUN --mount=type=bind,source=requirements/trainer.txt,target=/run/build/requirements.txt \
+RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requirements.txt \
     --mount=type=bind,source=trainer_image/baseline-c++,target=/run/build/baseline-c++ \
     --mount=type=bind,from=wheels,target=/run/build/wheels \
     --mount=type=secret,id=registry,target=/run/build/registry \
@@ -71,6 +82,8 @@ RUN mkdir -p /opt/ciuic/data && bible -f 'gen1:1-rev22:21' </dev/null | cut -d' 
     && test "$(wc -c < /opt/ciuic/data/kjv.txt)" -gt 4000000
 
 FROM dependencies
+# torch looks up the user's name. The home directory is /tmp so that caches are writable for any runAsUser.
+RUN groupadd --gid 65532 trainer && useradd --uid 65532 --gid 65532 --no-log-init --home-dir /tmp trainer
 ARG MARCH_X86_64
 ARG MARCH_AARCH64
 LABEL org.opencontainers.image.title="deepseek-train" \
@@ -87,4 +100,9 @@ RUN python -m compileall -q /opt/ciuic/lib \
     && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.export "$@"\n' > /opt/ciuic/venv/bin/ciuic-export \
     && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.import_checkpoint "$@"\n' > /opt/ciuic/venv/bin/ciuic-import \
     && chmod 755 /opt/ciuic/venv/bin/ciuic-* \
-    && ciuic-tokenize /opt/ciuic/data/kjv.txt /opt/ciuic/data/kjv
+    && ciuic-tokenize /opt/ciuic/data/kjv.txt /opt/ciuic/data/kjv \
+    && chmod -R a+rX /opt/ciuic/lib /opt/ciuic/data/kjv
+
+ENV HOME=/tmp
+WORKDIR /tmp
+USER 65532:65532

@@ -20,8 +20,8 @@ from localcluster.output import Failure, progress, run_logged
 SUITE = "bookworm"
 # The base image contains every package that the project's Dockerfiles would otherwise install with apt.
 BASE_PACKAGES = (
-    "bible-kjv", "ca-certificates", "g++", "ibverbs-providers", "iproute2", "libibverbs1", "python3", "python3-dev",
-    "python3-venv",
+    "bible-kjv", "ca-certificates", "g++", "ibverbs-providers", "ibverbs-utils", "infiniband-diags", "iproute2",
+    "libibverbs1", "perftest", "python3", "python3-dev", "python3-venv",
 )  # fmt: skip
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
