@@ -9,7 +9,7 @@ import yaml
 from tests.e2e.conftest import Apply
 from tests.support import ROOT
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import SECRET, TrainingJob, wait_until
+from tests.support.cluster.jobs import SECRET, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -24,17 +24,13 @@ def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
 def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str) -> None:
     job = apply(example("custom-script", kubectl, namespace))
     job.wait_state("Running")
-    wait_until("the script has saved its state", lambda: "step 20 loss" in read_log(job), job.describe)
+    wait_until("the script has saved its state", lambda: "step 20 loss" in job.log(), job.describe)
     job.signal_ranks(1)
     status = job.wait_state("Complete")
     assert (status["attempt"], status["restarts"]["total"]) == (2, 1)
-    wait_until("its last line", lambda: "step 300 loss" in read_log(job), job.describe)
-    first, second = map(int, re.findall(r"starting at step (\d+)", read_log(job)))
+    wait_until("its last line", lambda: "step 300 loss" in job.log(), job.describe)
+    first, second = map(int, re.findall(r"starting at step (\d+)", job.log()))
     assert first == 0 and second >= 20
-
-
-def read_log(job: TrainingJob) -> str:
-    return str(job.kubectl("logs", job.pod_name(0), "-n", job.namespace, "-c", "trainer").stdout)
 
 
 @pytest.mark.soak

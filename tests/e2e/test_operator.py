@@ -41,7 +41,7 @@ def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply
         )
     status = job.status()
     assert status["attempt"] == 2 and status["restarts"]["total"] == 1 and job.uids() == before
-    logs = job.kubectl("logs", job.pod_name(0), "-n", job.namespace).stdout
+    logs = job.log()
     assert logs.count("started 0") == 2, "once per attempt"
 
 
@@ -141,16 +141,12 @@ time.sleep(3600)
 def test_a_grandchild_that_holds_a_port_is_gone_before_the_next_attempt(apply: Apply) -> None:
     job = apply(script("holder", GRANDCHILD, nodes=1))
     job.wait_state("Running")
-
-    def log() -> str:
-        return str(job.kubectl("logs", job.pod_name(0), "-n", job.namespace).stdout)
-
-    wait_until("the grandchild has the port", lambda: log().count("holds the port") == 1, log)
+    wait_until("the grandchild has the port", lambda: job.log().count("holds the port") == 1, job.log)
     (rank, *_rest) = [int(pid) for pid in job.execute(0, "python", "-c", ONLY_RANK).split()]
     job.execute(0, "sh", "-c", f"kill -9 {rank}")
     job.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running")
-    wait_until("the next one gets it", lambda: log().count("holds the port") == 2, log)
-    assert "Address already in use" not in log()
+    wait_until("the next one gets it", lambda: job.log().count("holds the port") == 2, job.log)
+    assert "Address already in use" not in job.log()
 
 
 ONLY_RANK = """

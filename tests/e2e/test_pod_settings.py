@@ -39,7 +39,7 @@ def test_pod_settings_reach_the_ranks(apply: Apply) -> None:
     job.wait_state("Running")
 
     def facts() -> dict[str, object]:
-        log = job.kubectl("logs", job.pod_name(1), "-n", job.namespace).stdout
+        log = job.log(1)
         result = [line.split("FACTS ", 1)[1] for line in log.splitlines() if "FACTS " in line]
         return dict(json.loads(result[0])) if result else {}
 

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -13,6 +14,7 @@ from rich.text import Text
 
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_api.plurals import format_count
+from ciuic_api.status.job import State
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
     JobSummary,
@@ -27,6 +29,8 @@ PREFIX = re.compile(r"^\[rank (\d+)\] ")
 """The agent adds this prefix to each line of rank output. Lines without it come from the agent itself."""
 REFRESH_SECONDS = 2.0
 TAIL_FACTOR = 50
+POD_STATUS_POLLS = 40
+POD_STATUS_POLL_SECONDS = 0.5
 RANK_COLORS = ("cyan", "green", "magenta", "yellow", "blue", "red")
 
 
@@ -42,16 +46,36 @@ def show_logs(
 ) -> None:
     """Print the logs of one rank, all ranks or the rank that failed last."""
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.get_summary(name)
+    poll_job = partial(wait_for_pod_status, partial(cluster.get_summary, name))
+    job = poll_job()
     selection = replace(parse_selection(job, rank), records=json)
     if selection.note:
         err.print(Text(selection.note, style="yellow"), soft_wrap=True)
     if follow:
-        lines = follow_lines(lambda: cluster.get_summary(name), selection, cluster.log_lines, tail)
+        lines = follow_lines(poll_job, selection, cluster.log_lines, tail)
     else:
         lines = read_existing_lines(job, selection, cluster.log_lines, tail)
     for line in lines:
         _print_line(line)
+
+
+def wait_for_pod_status(
+    poll_job: Callable[[], JobSummary], interval_seconds: float = POD_STATUS_POLL_SECONDS
+) -> JobSummary:
+    """Return the job once the status of its pods has caught up with it, or after a bounded wait.
+
+    Agents report faster than kubelets. A short job can finish while its pods are still shown as initializing, and the
+    kubelet refuses to serve logs until then.
+    """
+    job = poll_job()
+    for _ in range(POD_STATUS_POLLS):
+        has_output = job.attempt > 0 and (job.is_finished or job.state == State.RUNNING)
+        scheduled_slots = {pod.slot for pod in job.pods if pod.node}
+        if not has_output or scheduled_slots <= {pod.slot for pod in job.pods if pod.ready_to_log}:
+            break
+        time.sleep(interval_seconds)
+        job = poll_job()
+    return job
 
 
 def _print_line(line: str) -> None:

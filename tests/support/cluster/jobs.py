@@ -160,10 +160,27 @@ class TrainingJob:
     def pod_name(self, slot: int) -> str:
         return str(self.pods()[slot]["metadata"]["name"])
 
+    def wait_container_started(self, slot: int) -> str:
+        """Wait until the kubelet reports that a slot's trainer container has started, and return the pod's name.
+
+        Agents report faster than kubelets, so a job can be Running while requests for logs and exec are still refused.
+        """
+
+        def poll() -> str:
+            pod = self.pods().get(slot, {})
+            containers = pod.get("status", {}).get("containerStatuses", [])
+            started = any(each["name"] == "trainer" and "waiting" not in each["state"] for each in containers)
+            return str(pod["metadata"]["name"]) if started else ""
+
+        return wait_until(f"the container of slot {slot} has started", poll, self.describe)
+
+    def log(self, slot: int = 0) -> str:
+        pod = self.wait_container_started(slot)
+        return str(self.kubectl("logs", pod, "-n", self.namespace, "-c", "trainer").stdout)
+
     def execute(self, slot: int, *command: str) -> str:
-        return str(
-            self.kubectl("exec", "-n", self.namespace, self.pod_name(slot), "-c", "trainer", "--", *command).stdout
-        )
+        pod = self.wait_container_started(slot)
+        return str(self.kubectl("exec", "-n", self.namespace, pod, "-c", "trainer", "--", *command).stdout)
 
     def ranks(self, slot: int) -> Ranks:
         """Wait until a slot has a pod and return a handle to its ranks."""

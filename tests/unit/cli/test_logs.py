@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
-from ciuic_cli.commands.logs import follow_lines, parse_selection
+from ciuic_cli.commands.logs import follow_lines, parse_selection, wait_for_pod_status
 from ciuic_cli.commands.logs import read_existing_lines as read_existing_lines
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 from tests.unit.cli.recordings import load_summary
@@ -36,6 +36,14 @@ def read_logs(rank: str, job: JobSummary = JOB, tail: int | None = None) -> list
 def test_lines_are_filtered_by_rank() -> None:
     assert read_logs("0") == ["[rank 0] step 1", "[rank 0] step 2"]
     assert read_logs("3") == ["[rank 3] a [rank 2] b"], "the prefix decides, not what a line says"
+
+
+def test_logs_of_a_finished_job_wait_for_stale_pod_status() -> None:
+    stale = replace(JOB, pods=tuple(replace(pod, ready_to_log=False) for pod in JOB.pods))
+    assert wait_for_pod_status(iter([stale, stale, JOB]).__next__, 0) is JOB
+    assert wait_for_pod_status(lambda: stale, 0) is stale, "the wait is bounded"
+    pending = replace(stale, state="Pending")
+    assert wait_for_pod_status(iter([pending]).__next__, 0) is pending
 
 
 def test_all_ranks_includes_agent_lines() -> None:
