@@ -13,6 +13,8 @@ spec:
     spec:
       restartPolicy: Never
       automountServiceAccountToken: false
+      securityContext:
+        fsGroup: 65532 # makes the volume writable for the image's user
       containers:
         - name: export
           image: registry.example.com/ml/deepseek-train:0.1.0 # your trainer image
