@@ -250,6 +250,10 @@ class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether S3 has accepted part of a shard since the last failure. A large shard can take an hour to complete."""
     waiting_seconds: Seconds = 0.0
     """How long uploads have been pending without one completing."""
+    size_bytes: Int64 = 0
+    """The size of this pod's part of the last checkpoint that it uploaded, or 0 if there is none."""
+    bytes_per_second: Annotated[float, msgspec.Meta(ge=0, le=1e18)] = 0.0
+    """The speed of that upload."""
     message: str = ""
 
 

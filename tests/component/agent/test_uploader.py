@@ -20,7 +20,6 @@ from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.base import (
-    MAX_CONCURRENT_PARTS,
     PART_ATTEMPTS,
     PART_BACKOFF_SECONDS,
     PART_BYTES,
@@ -288,7 +287,7 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
     s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """An upload holds only the parts in flight, plus some overhead."""
-    in_flight_bytes = MAX_CONCURRENT_PARTS * PART_BYTES
+    in_flight_bytes = 10 * PART_BYTES
     tier = make_filled_tier(tmp_path, bytes(2 * in_flight_bytes))
     tracemalloc.start()
     try:

@@ -31,7 +31,7 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int
     block_size_bytes: Annotated[int, msgspec.Meta(gt=0)] = BLOCK_BYTES
     crc32s: tuple[int, ...] = msgspec.field(name="block_crc32s")
-    """The CRC-32 checksum of each block of the shard."""
+    """The CRC-32 checksum of each block of the shard. The upload fills them in."""
     best: CheckpointId | None = msgspec.field(default=None, name="best_checkpoint")
     """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
 
@@ -96,6 +96,7 @@ def read_best_checkpoint(payload: memoryview) -> CheckpointId | None:
     try:
         header = parse_header(payload)
         best = header.state["train"]["best_checkpoint"] if header is not None else None
-    except (ShardFormatError, KeyError, TypeError):
+        checkpoint: CheckpointId | None = msgspec.convert(best, CheckpointId | None)
+    except (ShardFormatError, KeyError, TypeError, msgspec.ValidationError):
         return None
-    return msgspec.convert(best, CheckpointId | None)
+    return checkpoint

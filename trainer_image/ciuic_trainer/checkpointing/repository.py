@@ -30,7 +30,9 @@ from ciuic_trainer.storage.base import (
     WriteConflictError,
     call_with_retries,
 )
+from ciuic_trainer.storage.memory_reader import as_range_reader
 
+from .checksums import ChecksumReader
 from .manifest import DamagedCheckpointError, Manifest, ShardRecord, UnsupportedVersion, merge_attempts, read_manifest
 from .retention import find_abandoned, find_expired, find_incomplete
 from .shard_reader import ShardReader, ShardStream
@@ -189,11 +191,13 @@ class CheckpointRepository:
     def put_shard(self, record: ShardRecord, body: io.IOBase) -> None:
         """Upload a shard and then its record. This is idempotent, because the key identifies the checkpoint and rank."""
         key = self._shard_key(record.checkpoint, record.rank)
+        reader = ChecksumReader(as_range_reader(body))
         try:
-            self._store.upload(key, body)
+            self._store.upload(key, reader)
         except StoreUnreachableError:  # The upload may have succeeded even though its response was lost.
             if (key, record.size_bytes) not in [(entry.key, entry.size_bytes) for entry in self._store.list(key)]:
                 raise
+        record = msgspec.structs.replace(record, crc32s=reader.finish())
         call_with_retries(partial(self._store.put, f"{key}.json", msgspec.json.encode(record)))
 
     def put_diagnostics(self, name: str, data: bytes) -> str:

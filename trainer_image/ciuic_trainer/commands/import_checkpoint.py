@@ -23,7 +23,7 @@ from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_trainer.checkpointing.layout import Layout, iter_partitions
-from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
+from ciuic_trainer.checkpointing.manifest import ShardRecord
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.resharding import PARTITIONED
 from ciuic_trainer.checkpointing.shard_format import ShardIdentity, build_layout
@@ -184,7 +184,7 @@ def _upload(run: CheckpointRepository, shard: Snapshot, identity: ShardIdentity)
             world_size=identity.world_size,
             checkpoint=identity.checkpoint,
             size_bytes=payload.nbytes,
-            crc32s=compute_checksums(payload),
+            crc32s=(),
         )
         run.put_shard(record, MemoryReader(payload))
 

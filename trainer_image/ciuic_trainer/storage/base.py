@@ -2,21 +2,22 @@
 
 import io
 import random
+import threading
 import time
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Generator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime
 from typing import IO, TypeVar
 
-from .memory_reader import TransferCanceledError
+from .memory_reader import RangeReader, RequestBody, TransferCanceledError, as_range_reader
+from .transfer_pool import TransferPool
 
 Result = TypeVar("Result")
 PART_BYTES = 8 * 1024**2
-MAX_CONCURRENT_PARTS = 10
-"""Limits the concurrent parts, and so the memory, of each transfer. With 4, uploads reached only 71% of the speed with 10."""
+MAX_PARTS = 10_000
+"""S3 accepts at most this many parts, so larger objects use a multiple of PART_BYTES."""
 PART_ATTEMPTS = 7
 """Each part is tried this many times. One failed part fails the whole shard, and a busy store may throttle 10% of requests."""
 PART_BACKOFF_SECONDS = (0.5, 4.0)
@@ -98,6 +99,11 @@ class Store(ABC):
     location: str
     """Names the store in messages, for example `bucket models` or `volume shared`."""
 
+    def __init__(self, concurrency: int) -> None:
+        self._pool = TransferPool(concurrency)
+        self.parts_uploaded = 0
+        """Counts all successfully uploaded parts, which shows that a long upload is still making progress."""
+
     # --- Small objects ---
 
     @abstractmethod
@@ -134,32 +140,42 @@ class Store(ABC):
 
     # --- Large objects ---
 
-    parts_uploaded = 0
-    """Counts all successfully uploaded parts, which shows that a long upload is still making progress."""
+    def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
+        """Upload a whole seekable file. If reading it raises an exception, an existing object is left unchanged."""
+        self._upload(key, as_range_reader(body))
 
     @abstractmethod
-    def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
-        """Upload a seekable file of any size."""
+    def _upload(self, key: str, body: RangeReader) -> None:
+        """Write an object atomically."""
+
+    def _write_parts(self, body: RangeReader, write: Callable[[int, int, RequestBody], Result]) -> Sequence[Result]:
+        """Concurrently call `write` with the index, byte offset and content of each part, and return the results."""
+        weight = max(1, -(-body.size_bytes // (MAX_PARTS * PART_BYTES)))
+        part_bytes, stop = weight * PART_BYTES, threading.Event()
+
+        def is_needed() -> bool:
+            return not stop.is_set() and body.is_needed()
+
+        def write_part(start: int) -> Result:
+            if not is_needed():
+                raise TransferCanceledError
+            data = body.read_range(range(start, min(start + part_bytes, body.size_bytes)))
+            result = write(start // part_bytes, start, RequestBody(data, is_needed))
+            self.parts_uploaded += 1
+            return result
+
+        return tuple(self._pool.map(write_part, range(0, body.size_bytes, part_bytes), weight=weight, stop=stop))
 
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
         """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.
 
         Raises TransferCanceledError when the data is no longer needed.
         """
-        remaining = iter(parts)
-        pending: deque[Future[bytes]] = deque()
-        pool = ThreadPoolExecutor(max_workers=MAX_CONCURRENT_PARTS, thread_name_prefix="download")
-        try:
-            while True:
+        with closing(self._pool.map(lambda part: self._read_range(*part, is_needed), parts)) as results:
+            for _ in parts:
                 if not is_needed():
                     raise TransferCanceledError
-                while len(pending) < MAX_CONCURRENT_PARTS and (part := next(remaining, None)) is not None:
-                    pending.append(pool.submit(self._read_range, *part, is_needed))
-                if not pending:
-                    return
-                yield pending.popleft().result()
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)
+                yield next(results)
 
     @abstractmethod
     def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:

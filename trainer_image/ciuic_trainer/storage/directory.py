@@ -4,19 +4,18 @@ Each object is written to a temporary file, synced and then renamed, so readers 
 """
 
 import errno
-import io
 import os
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from stat import S_ISVTX
 from typing import IO
 
 from ciuic_api.wire.agent_config import StoreConfig
 
 from .base import (
-    PART_BYTES,
     IncompleteUpload,
     ObjectInfo,
     ObjectNotFoundError,
@@ -27,6 +26,7 @@ from .base import (
     StoreUnreachableError,
     WriteConflictError,
 )
+from .memory_reader import RangeReader, RequestBody
 
 PARTIAL_PREFIX = ".ciuic-partial-"
 HIDDEN_PREFIXES = (PARTIAL_PREFIX, ".nfs", ".fuse_hidden")
@@ -37,6 +37,7 @@ CREATE_ATTEMPTS = 5
 
 class DirectoryStore(Store):
     def __init__(self, config: StoreConfig) -> None:
+        super().__init__(config.concurrency)
         assert config.directory is not None
         self._root = Path(config.directory)
         self._run = self._root / config.prefix
@@ -89,11 +90,15 @@ class DirectoryStore(Store):
 
     # --- Large objects ---
 
-    def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
+    def _upload(self, key: str, body: RangeReader) -> None:
+        def write(_: int, offset: int, part: RequestBody) -> None:
+            data = part.read()
+            while data:
+                written = os.pwrite(file.fileno(), data, offset)
+                data, offset = data[written:], offset + written
+
         with self._create(key) as file:
-            while data := body.read(PART_BYTES):
-                file.write(data)
-                self.parts_uploaded += 1
+            self._write_parts(body, write)
 
     def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         with self._open(key) as file:
@@ -183,8 +188,10 @@ class DirectoryStore(Store):
         self._make_directory(path.parent)
         with suppress(FileExistsError):
             path.mkdir()
-            with suppress(OSError):  # Jobs with other user IDs must be able to write wherever they could before.
-                path.chmod(path.parent.stat().st_mode | 0o700)
+            mode = path.parent.stat().st_mode
+            if not mode & S_ISVTX:  # The sticky bit asks to keep users apart.
+                with suppress(OSError):  # Other users who may write to the parent must be able to resume the run.
+                    path.chmod(mode | 0o700)
         _sync_directory(path.parent)
 
     def _publish_if_absent(self, temporary: Path, key: str) -> None:

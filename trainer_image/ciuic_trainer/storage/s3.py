@@ -1,10 +1,9 @@
 """A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
-import io
 from collections.abc import Callable
-from typing import IO, Any
+from contextlib import suppress
+from typing import Any
 
-from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import (
     BotoCoreError,
@@ -22,7 +21,6 @@ from ciuic_trainer.system.redaction import redact
 
 from . import credentials
 from .base import (
-    MAX_CONCURRENT_PARTS,
     PART_BYTES,
     IncompleteUpload,
     ObjectInfo,
@@ -37,12 +35,15 @@ from .base import (
     call_with_retries,
     compute_backoff_seconds,
 )
+from .memory_reader import RangeReader, RequestBody, TransferCanceledError
 
 CONNECT_SECONDS, READ_SECONDS = 3, 10
 SEND_SECONDS = 20
 """Sending a part may stall for this long on a busy store. urllib3 uses the same value as the connect timeout."""
 CONNECT_ATTEMPTS = 2
 """A part upload fails after this many attempts if the connection times out."""
+PART_RESPONSE_SECONDS = 60
+"""The response to a part can take this long, because concurrent parts queue up on a slow link or disk."""
 COMPLETE_UPLOAD_SECONDS = 300
 """The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything again."""
 AUTHENTICATION_CODES = frozenset(
@@ -68,6 +69,7 @@ CREDENTIALS_ADVICE = (
 class S3Store(Store):
     def __init__(self, config: StoreConfig, field: str = "checkpoint.path") -> None:
         """Create a client for one bucket. `field` is the job field that names the bucket, for use in error messages."""
+        super().__init__(config.concurrency)
         self.bucket = config.bucket
         self._field = field
         self.location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
@@ -77,10 +79,7 @@ class S3Store(Store):
         self._uploader = self._create_client(session, config, SEND_SECONDS)
         self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
         self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
-        self._uploader.meta.events.register("after-call.s3.UploadPart", self._count_uploaded_part)
-        self._transfer = TransferConfig(
-            multipart_threshold=2 * PART_BYTES, multipart_chunksize=PART_BYTES, max_concurrency=MAX_CONCURRENT_PARTS
-        )
+        self._uploader.meta.events.register("before-call.s3.UploadPart", _extend_part_timeout)
 
     def _create_client(self, session: Any, config: StoreConfig, connect_seconds: float) -> Any:
         try:
@@ -93,7 +92,7 @@ class S3Store(Store):
                     read_timeout=READ_SECONDS,
                     retries={"total_max_attempts": 1, "mode": "standard"},
                     s3={"addressing_style": ADDRESSING[config.path_style], "payload_signing_enabled": True},
-                    max_pool_connections=16,
+                    max_pool_connections=config.concurrency + 16,
                     request_checksum_calculation="when_required",  # many stores reject checksum trailers over HTTPS
                     response_checksum_validation="when_required",  # shards are checked against their manifest
                 ),
@@ -143,18 +142,41 @@ class S3Store(Store):
 
     # --- Large objects ---
 
-    def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
-        """Upload a file in parts, each signed with a SHA-256 that the store verifies. Cancellation by `body` is propagated."""
+    def _upload(self, key: str, body: RangeReader) -> None:
+        """Upload an object. Each request is signed with a SHA-256 of its content, which the store verifies."""
         try:
-            self._uploader.upload_fileobj(body, self.bucket, key, Config=self._transfer)
+            if body.size_bytes > PART_BYTES:
+                self._upload_multipart(key, body)
+            else:
+                content = RequestBody(body.read_range(range(body.size_bytes)), body.is_needed)
+                self._uploader.put_object(Bucket=self.bucket, Key=key, Body=content)
         except (ClientError, BotoCoreError, OSError) as error:
             raise self._translate_error(error, key) from error
+
+    def _upload_multipart(self, key: str, body: RangeReader) -> None:
+        upload_id = self._uploader.create_multipart_upload(Bucket=self.bucket, Key=key)["UploadId"]
+        target = {"Bucket": self.bucket, "Key": key, "UploadId": upload_id}
+
+        def write(index: int, _: int, part: RequestBody) -> dict[str, object]:
+            response = self._uploader.upload_part(**target, PartNumber=index + 1, Body=part)
+            return {"PartNumber": index + 1, "ETag": response["ETag"]}
+
+        try:
+            self._uploader.complete_multipart_upload(
+                **target, MultipartUpload={"Parts": self._write_parts(body, write)}
+            )
+        except BaseException:
+            with suppress(StoreError):
+                self._call("abort_multipart_upload", Key=key, UploadId=upload_id)
+            raise
 
     def _get_retry_delay(
         self, attempts: int, response: Any, caught_exception: Exception | None, operation: Any, **_: object
     ) -> float | None:
         """Handle botocore's `needs-retry` event: return the seconds to wait before retrying a part, or None to stop."""
         error = caught_exception
+        if isinstance(error, BotoCoreError) and isinstance(error.kwargs.get("error"), TransferCanceledError):
+            raise TransferCanceledError
         if isinstance(error, ConnectTimeoutError) and attempts >= CONNECT_ATTEMPTS:
             return None
         if response is not None and "Error" in response[1]:
@@ -168,9 +190,6 @@ class S3Store(Store):
             if isinstance(self._translate_error(error, ""), StoreUnreachableError)
             else None
         )
-
-    def _count_uploaded_part(self, http_response: Any, **_: object) -> None:
-        self.parts_uploaded += http_response.status_code < 300
 
     def list_incomplete_uploads(self, prefix: str) -> tuple[IncompleteUpload, ...]:
         """List incomplete multipart uploads. The result is empty if the store cannot list them or denies access."""
@@ -267,6 +286,10 @@ class S3Store(Store):
         return StoreUnreachableError(
             f"{self.location} returned {status} {code}" + (f": {detail}" if detail != code else "")
         )
+
+
+def _extend_part_timeout(context: dict[str, Any], **_: object) -> None:
+    context["read_timeout"] = PART_RESPONSE_SECONDS
 
 
 def _extend_completion_timeout(context: dict[str, Any], **_: object) -> None:

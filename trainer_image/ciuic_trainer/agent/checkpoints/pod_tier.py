@@ -3,12 +3,12 @@
 import errno
 import logging
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
+from ciuic_trainer.agent.util.threads import run_concurrently
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierFull, ShardCorrupt, SnapshotNotFoundError
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
@@ -17,7 +17,6 @@ from ciuic_trainer.storage.base import ObjectNotFoundError, StoreUnreachableErro
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Tiers = Mapping[int, MemoryTier]
 """The memory tier of each rank, keyed by global rank."""
 
@@ -67,13 +66,7 @@ def list_verified_snapshots(tiers: Tiers) -> tuple[CheckpointId, ...]:
             valid.add(snapshot.checkpoint)
         return valid
 
-    return _intersect(_map_tiers(list_valid, tiers))
-
-
-def _map_tiers(function: Callable[[MemoryTier], T], tiers: Tiers) -> list[T]:
-    """Apply a function to each rank's memory tier in parallel. Threads help because checksumming releases the GIL."""
-    with ThreadPoolExecutor(len(tiers) or 1, "checksums") as pool:
-        return list(pool.map(function, tiers.values()))
+    return _intersect(run_concurrently(list_valid, tiers.values()))
 
 
 def _intersect(per_rank: list[set[CheckpointId]]) -> tuple[CheckpointId, ...]:
@@ -122,16 +115,20 @@ def fetch_checkpoint(
     Raises BufferBusyError during a conflicting upload, InsufficientMemoryError if the volume is too small, and the source's error
     if the checkpoint is corrupt or unavailable. The transfer is aborted with an exception once `is_needed` returns False.
     """
-    problems = _map_tiers(lambda tier: _find_problem(tier, checkpoint), tiers)
-    for (rank, tier), problem in zip(tiers.items(), problems, strict=True):
+
+    def fetch(rank: int) -> None:
+        tier = tiers[rank]
+        problem = _find_problem(tier, checkpoint)
         if problem is None:
-            continue
+            return
         if problem:
             logger.warning("%s; fetching the shard again", problem)
         if not tier.discard(checkpoint):  # otherwise the corrupt snapshot would hide the fetched one
             raise BufferBusyError(f"the snapshot of rank {rank} is in use by an upload")
         source = _fetch_shard(tier, rank, len(tiers), checkpoint, repository, is_needed, read_from_peer)
         logger.info("rank %s: fetched checkpoint %s from %s", rank, checkpoint, source)
+
+    run_concurrently(fetch, tiers)
 
 
 def _fetch_shard(

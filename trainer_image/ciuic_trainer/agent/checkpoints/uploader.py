@@ -9,6 +9,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -18,12 +19,10 @@ from ciuic_api.wire.messages import RetentionPolicy, UploadState
 from ciuic_trainer.checkpointing.manifest import (
     DamagedCheckpointError,
     ShardRecord,
-    compute_checksums,
     read_best_checkpoint,
 )
 from ciuic_trainer.checkpointing.memory_tier import (
     MemoryTier,
-    PinnedBuffer,
     ShardCorrupt,
     SnapshotHeader,
     SnapshotNotFoundError,
@@ -40,6 +39,7 @@ logger = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.5, 15.0)
 IDLE_SECONDS = 1.0
+LATE_SHARD_POLL_SECONDS = 0.2
 SHARD_POLL_SECONDS = (0.3, 2.0)
 SHARD_TIMEOUT_SECONDS = 600.0
 """An incomplete checkpoint is abandoned if S3 is reachable but no further shard arrives for this long."""
@@ -96,6 +96,8 @@ class Uploader:
         self._abandoned: set[CheckpointId] = set()
         self._slowest_shard_seconds = 0.0
         """The duration of this pod's slowest shard upload."""
+        self._size_bytes, self._bytes_per_second = 0, 0.0
+        """The size and speed of this pod's last complete upload."""
         self._committed: CheckpointId | None = None
         self._failing_since: float | None = None
         self._parts_at_last_failure = 0
@@ -187,6 +189,8 @@ class Uploader:
                 failing_seconds=now - since if since is not None else 0.0,
                 progressing=self._repository.parts_uploaded > self._parts_at_last_failure,
                 waiting_seconds=now - self._waiting_since if self._waiting_since is not None else 0.0,
+                size_bytes=self._size_bytes,
+                bytes_per_second=self._bytes_per_second,
                 message=redact(self._message)[:MAX_MESSAGE_CHARACTERS],
             )
 
@@ -281,55 +285,76 @@ class Uploader:
         self._recorded_rollback_attempt = context.attempt
 
     def _upload_next(self) -> bool:
-        """Upload one shard of the newest pending checkpoint. Returns False if no upload is pending."""
+        """Upload all local shards of the newest pending checkpoint. Returns False if no upload is pending."""
         context = self._context
         waiting = [
             (rank, snapshot) for rank, snapshot in context.list_pending() if context.is_on_lineage(snapshot.checkpoint)
         ]
         if not waiting:
             return False
-        rank, snapshot = min(waiting, key=lambda item: (-item[1].checkpoint.step, item[0]))
-        tier = context.tiers[rank]
-        try:
-            pinned, payload = tier.open_verified(snapshot.checkpoint)
-        except SnapshotNotFoundError:
-            return True  # the snapshot was overwritten after it was listed
-        except ShardCorrupt as error:
-            logger.warning("skipping the upload of a corrupt snapshot: %s", error)
-            _cancel_upload(tier, snapshot.checkpoint)
-            self._abandon(snapshot.checkpoint)
-            return True
-        try:
-            self._upload(rank, snapshot, pinned, payload)
-        finally:
-            if not self._context.is_on_lineage(snapshot.checkpoint):
-                tier.discard(snapshot.checkpoint)  # it was pinned when the other off-lineage snapshots were discarded
+        checkpoint = max(snapshot.checkpoint for _, snapshot in waiting)
+        started_at = self._clock()
+        uploads: dict[int, Future[int]] = {}
+        with ThreadPoolExecutor(len(context.tiers), "shards") as pool:
+            while True:  # ranks finish their snapshots at different times, so later ones join the running upload
+                for rank, snapshot in context.list_pending():
+                    if snapshot.checkpoint == checkpoint and rank not in uploads:
+                        uploads[rank] = pool.submit(self._upload_shard, rank, context.tiers[rank], checkpoint)
+                if not wait(uploads.values(), LATE_SHARD_POLL_SECONDS).not_done:
+                    break
+        sizes = [upload.result() for upload in uploads.values()]
+        if all(sizes) and len(sizes) == len(context.tiers):
+            self._record_throughput(sum(sizes), started_at)
         return True
 
-    def _upload(self, rank: int, snapshot: SnapshotHeader, pinned: PinnedBuffer, payload: memoryview) -> None:
-        started_at = self._clock()
-        with pinned:
-            record = ShardRecord(
-                rank=rank,
-                world_size=self._world_size,
-                checkpoint=snapshot.checkpoint,
-                size_bytes=snapshot.size_bytes,
-                crc32s=compute_checksums(payload),
-                best=read_best_checkpoint(payload),
+    def _upload_shard(self, rank: int, tier: MemoryTier, checkpoint: CheckpointId) -> int:
+        """Verify and upload one shard. Returns its size in bytes, or 0 if it was skipped."""
+        try:
+            pinned, snapshot = tier.pin(checkpoint)
+        except SnapshotNotFoundError:
+            return 0  # the snapshot was overwritten after it was listed
+        try:
+            with pinned:
+                is_uploaded = self._upload(rank, snapshot, pinned.payload())
+                pinned.finish_upload()
+        finally:
+            if not self._context.is_on_lineage(checkpoint):
+                tier.discard(checkpoint)  # it was pinned when the other off-lineage snapshots were discarded
+        return snapshot.size_bytes if is_uploaded else 0
+
+    def _upload(self, rank: int, snapshot: SnapshotHeader, payload: memoryview) -> bool:
+        checkpoint, started_at = snapshot.checkpoint, self._clock()
+        record = ShardRecord(
+            rank=rank,
+            world_size=self._world_size,
+            checkpoint=checkpoint,
+            size_bytes=snapshot.size_bytes,
+            crc32s=(),
+            best=read_best_checkpoint(payload),
+        )
+        body = MemoryReader(payload, lambda: self._context.is_on_lineage(checkpoint), snapshot.crc32)
+        try:
+            self._repository.put_shard(record, body)
+        except TransferCanceledError:
+            logger.info("canceled the upload of checkpoint %s, which is not on the current lineage", checkpoint)
+            return False
+        except ShardCorrupt:
+            logger.warning(
+                "skipping the upload of a corrupt snapshot: the in-memory snapshot %s of rank %s fails its checksum",
+                checkpoint,
+                rank,
             )
-            try:
-                self._repository.put_shard(
-                    record, MemoryReader(payload, lambda: self._context.is_on_lineage(snapshot.checkpoint))
-                )
-            except TransferCanceledError:
-                logger.info(
-                    "canceled the upload of checkpoint %s, which is not on the current lineage", snapshot.checkpoint
-                )
-            else:
-                self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
-                # Queue the commit before marking the upload as finished, so that `is_done` is never true in between.
-                self._queue_commit(snapshot.checkpoint)
-            pinned.finish_upload()
+            self._abandon(checkpoint)
+            return False
+        self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
+        # Queue the commit before marking the upload as finished, so that `is_done` is never true in between.
+        self._queue_commit(checkpoint)
+        return True
+
+    def _record_throughput(self, size_bytes: int, started_at: float) -> None:
+        seconds = self._clock() - started_at
+        with self._lock:
+            self._size_bytes, self._bytes_per_second = size_bytes, size_bytes / seconds if seconds > 0 else 0.0
 
     def _queue_commit(self, checkpoint: CheckpointId) -> None:
         with self._lock:

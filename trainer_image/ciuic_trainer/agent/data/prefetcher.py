@@ -29,6 +29,8 @@ from .cache import CacheFullError, ShardCache
 
 logger = logging.getLogger(__name__)
 
+CONCURRENCY = 10
+"""Inputs are downloaded during training, so they get fewer connections and less memory than checkpoints."""
 POLL_SECONDS = 0.2
 RETRY_SECONDS = 2.0
 """The delay before a failed download is retried."""
@@ -136,7 +138,8 @@ class Prefetcher:
     def _get_store(self, bucket: str) -> S3Store:
         if bucket not in self._stores:
             self._stores[bucket] = S3Store(
-                msgspec.structs.replace(self._config, bucket=bucket, prefix=""), "path in training"
+                msgspec.structs.replace(self._config, bucket=bucket, prefix="", concurrency=CONCURRENCY),
+                "path in training",
             )
         return self._stores[bucket]
 

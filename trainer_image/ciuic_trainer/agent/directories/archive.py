@@ -4,7 +4,6 @@ The archive takes the place of a rank's shard in the manifest. It is streamed fr
 """
 
 import bisect
-import io
 import itertools
 import tarfile
 from collections.abc import Callable
@@ -15,7 +14,7 @@ import msgspec
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.shard_reader import ShardReader
-from ciuic_trainer.storage.memory_reader import TransferCanceledError
+from ciuic_trainer.storage.memory_reader import RangeReader
 
 from .layouts import FileVersion, Layout, read_version
 
@@ -44,14 +43,12 @@ class Index(msgspec.Struct, frozen=True):
     """The byte offset of each file's content. In the archive, offsets are counted from the end of the index."""
 
 
-class ArchiveReader(io.RawIOBase):
+class ArchiveReader(RangeReader):
     """A seekable view of a part's files as an archive. Reading raises FileChangedError or TransferCanceledError."""
 
     def __init__(self, part: Part, directory: Path, is_needed: Callable[[], bool]) -> None:
         self._part = part
         self._directory = directory
-        self._is_needed = is_needed
-        self._position = 0
         members: list[bytes | str] = []
         offsets, end = {}, 0
         for path, version in part.files.items():
@@ -65,29 +62,16 @@ class ArchiveReader(io.RawIOBase):
         """Each segment is either literal bytes or the path of a file."""
         sizes = (len(item) if isinstance(item, bytes) else part.files[item].size_bytes for item in self._segments)
         self._starts = [0, *itertools.accumulate(sizes)]
-        self.size_bytes = self._starts[-1]
+        super().__init__(self._starts[-1], is_needed)
 
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size_bytes}[whence]
-        return self._position
-
-    def read(self, size: int = -1) -> bytes:
-        if not self._is_needed():
-            raise TransferCanceledError
-        end = self.size_bytes if size < 0 else min(self.size_bytes, self._position + size)
-        pieces = []
-        while self._position < end:
-            number = bisect.bisect_right(self._starts, self._position) - 1
-            length = min(end, self._starts[number + 1]) - self._position
-            pieces.append(self._read_segment(self._segments[number], self._position - self._starts[number], length))
-            self._position += length
-        return b"".join(pieces)
+    def read_range(self, part: range) -> memoryview:
+        pieces, position = [], part.start
+        while position < part.stop:
+            number = bisect.bisect_right(self._starts, position) - 1
+            length = min(part.stop, self._starts[number + 1]) - position
+            pieces.append(self._read_segment(self._segments[number], position - self._starts[number], length))
+            position += length
+        return memoryview(b"".join(pieces))
 
     def _read_segment(self, segment: bytes | str, offset: int, length: int) -> bytes:
         if isinstance(segment, bytes):

@@ -11,6 +11,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_trainer.agent.checkpoints.restorer import UploadPendingError
+from ciuic_trainer.agent.util.threads import run_concurrently
 from ciuic_trainer.checkpointing.repository import MAX_CONCURRENCY, CheckpointRepository
 from ciuic_trainer.storage.base import ObjectNotFoundError
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
@@ -41,7 +42,7 @@ class _Download:
         Every pod needs the files of all pods, except for ZeRO optimizer shards, which only their own rank reads. If
         several pods wrote a file of the same name, this pod's own file is preferred.
         """
-        seen = set()
+        seen, writes = set(), []
         for slot, index in sorted(enumerate(self._indexes), key=lambda item: directive.slot not in item[1].part.slots):
             has_private_shards = len(self._indexes) == nodes and index.part.slots == (slot,)
             for path, version in index.part.files.items():
@@ -52,7 +53,8 @@ class _Download:
                 if layouts.read_version(volume.root / path) != version:
                     start = index.offsets[path]
                     chunks = self._reader.read_range(slot, start, start + version.size_bytes)
-                    volume.write_file(directive.attempt, path, version, chunks)
+                    writes.append(partial(volume.write_file, directive.attempt, path, version, chunks))
+        run_concurrently(lambda write: write(), writes)
 
 
 def prepare_directory(

@@ -1,9 +1,7 @@
 """Upload of staged directory checkpoints and final outputs. Commits and retention work as for snapshots."""
 
 import logging
-import zlib
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +10,7 @@ from msgspec.structs import replace
 from ciuic_api.wire.lineage import CheckpointId, trace_lineage
 from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
 from ciuic_trainer.agent.checkpoints.uploader import Uploader
-from ciuic_trainer.checkpointing.manifest import BLOCK_BYTES, ShardRecord
+from ciuic_trainer.checkpointing.manifest import ShardRecord
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
 
 from . import layouts
@@ -73,6 +71,7 @@ class DirectoryUploader(Uploader):
             self._abandon(checkpoint)
         else:
             self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
+            self._record_throughput(sum(version.size_bytes for version in part.files.values()), started_at)
             self._queue_commit(checkpoint)
             watcher.finish_upload(checkpoint, uploaded=True)
         return True
@@ -89,10 +88,9 @@ class DirectoryUploader(Uploader):
             world_size=self._world_size,
             checkpoint=part.checkpoint,
             size_bytes=archive.size_bytes,
-            crc32s=tuple(zlib.crc32(block) for block in iter(partial(archive.read, BLOCK_BYTES), b"")),
+            crc32s=(),
             best=self._find_best(directory / part.name) if slot == 0 else None,
         )
-        archive.seek(0)
         self._repository.put_shard(record, archive)
 
     def _find_best(self, checkpoint_dir: Path) -> CheckpointId | None:

@@ -1,12 +1,20 @@
 """Helpers that connect worker threads to the agent's event loop."""
 
 import asyncio
-from collections.abc import Callable
-from concurrent.futures import Executor
+from collections.abc import Callable, Collection
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from typing import TypeVar
 
+Item = TypeVar("Item")
 Result = TypeVar("Result")
+MAX_THREADS = 16
+
+
+def run_concurrently(function: Callable[[Item], Result], items: Collection[Item]) -> list[Result]:
+    """Apply a function to each item in threads. The first item's error is raised once no call is running."""
+    with ThreadPoolExecutor(MAX_THREADS, "shards") as pool:
+        return list(pool.map(function, items))
 
 
 async def run_in_thread(threads: Executor, function: Callable[[], Result]) -> Result | Exception:
