@@ -6,8 +6,11 @@ from typing import Annotated
 from pydantic import ConfigDict, Field
 
 from ciuic_api.schema import Quantity, Schema, bounded, cel, rules
+from ciuic_api.wire.agent_config import TRANSFER_CONCURRENCY
 
 S3_URI_PATTERN = "s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?"
+PVC_SCHEME = "pvc://"
+CHECKPOINT_URI_PATTERN = f"({S3_URI_PATTERN}|{PVC_SCHEME}[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)"
 
 
 class Resume(enum.StrEnum):
@@ -85,15 +88,15 @@ class Checkpoint(Schema):
             max_length=1024,
             json_schema_extra=rules(
                 cel(
-                    f"self.matches('^{S3_URI_PATTERN}$')",
+                    f"self.matches('^{CHECKPOINT_URI_PATTERN}$')",
                     "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters;"
-                    " for example, use s3://my-bucket/deepseek-ckpts",
+                    " for example, use s3://my-bucket/deepseek-ckpts. For a volume, use pvc://my-claim/deepseek-ckpts",
                 )
             ),
         ),
     ] = None
-    """The checkpoint location, as `s3://bucket/prefix`. The store must support conditional writes (`If-None-Match` and
-    `If-Match`), which is checked when the job starts. You can also set it with the annotation ciuic.io/checkpoint-path."""
+    """The checkpoint location: `s3://bucket/prefix` for an S3-compatible store, or `pvc://claim/directory` for a
+    PersistentVolumeClaim that all pods can mount. You can also set it with the annotation ciuic.io/checkpoint-path."""
     run: Annotated[
         str | None,
         Field(
@@ -135,5 +138,9 @@ class Checkpoint(Schema):
     s3: S3 = S3()
     every_steps: Annotated[int, bounded("checkpoint.everySteps", 1, 10**9, "1000 is common")] = 100
     """The number of optimizer steps between checkpoints in S3."""
+    transfer_concurrency: Annotated[int, bounded("checkpoint.transferConcurrency", 1, 512, "64 is common")] = (
+        TRANSFER_CONCURRENCY
+    )
+    """The number of parts that each pod uploads or downloads at the same time. Each needs up to 8 MiB of memory."""
     memory: MemoryTier = MemoryTier()
     keep: RetentionPolicy = RetentionPolicy()

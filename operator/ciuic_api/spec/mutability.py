@@ -69,7 +69,7 @@ IMMUTABLE = (
 """The fields that cannot change after a job is created."""
 
 MUTABLE_WHILE_SUSPENDED = (
-    *("image", "podTemplate", "startupHook", "checkpoint.everySteps"),
+    *("image", "podTemplate", "startupHook", "checkpoint.everySteps", "checkpoint.transferConcurrency"),
     *(
         f"training.{name}"
         for field, info in Training.model_fields.items()

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from ciuic_api import names
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.checkpoint import S3_URI_PATTERN, Checkpoint
+from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3, Checkpoint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
@@ -69,6 +69,9 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         problems += [problem] if problem else []
         if (path := _find_s3_input(spec)) and (checkpoint is None or checkpoint.path is None):
             message = f"reading {path} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
+            problems.append((Reason.INVALID_SPEC, message))
+        if checkpoint is not None and not path and _has_unused_s3_settings(checkpoint):
+            message = f"checkpoint.s3 and checkpoint.secretName have no effect with {checkpoint.path}; remove them"
             problems.append((Reason.INVALID_SPEC, message))
     problems += [(Reason.INVALID_SPEC, error) for error in find_setting_errors(spec)]
     pod_error = " | ".join(pod_errors)
@@ -151,8 +154,8 @@ def _resolve_checkpoint(
     checkpoint = spec.checkpoint
     problem: str | None = None
     if path is not None:
-        if not re.fullmatch(S3_URI_PATTERN, path):
-            problem = f"annotation {key} is {path!r}; use an S3 URL such as s3://my-bucket/deepseek-ckpts"
+        if not re.fullmatch(CHECKPOINT_URI_PATTERN, path):
+            problem = f"annotation {key} is {path!r}; use an S3 URL such as s3://my-bucket/deepseek-ckpts, or pvc://my-claim/dir"
         elif checkpoint is not None and checkpoint.path not in (None, path):
             problem = (
                 f"annotation {key} is {path!r} but spec.checkpoint.path is {checkpoint.path!r};"
@@ -179,6 +182,11 @@ def _check_device_count(spec: JobSpec) -> Problem | None:
         f" device; set ranksPerNode: {count} and remove {resource} from podTemplate"
     )
     return Reason.INVALID_SPEC, message
+
+
+def _has_unused_s3_settings(checkpoint: Checkpoint) -> bool:
+    is_volume = (checkpoint.path or "").startswith(PVC_SCHEME)
+    return is_volume and (checkpoint.secret_name is not None or checkpoint.s3 != S3())
 
 
 def _find_s3_input(spec: JobSpec) -> str | None:

@@ -9,7 +9,7 @@ from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.plurals import format_count
 from ciuic_api.schema import quantity_bytes, without_nulls
-from ciuic_api.spec.checkpoint import Checkpoint
+from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint
 from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
 from ciuic_api.training import deepspeed_config
@@ -94,7 +94,7 @@ def find_memory_tier_error(job: Job) -> str | None:
 def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> StoreConfig | None:
     if checkpoint is None or checkpoint.path is None:
         return None
-    bucket, _, prefix = checkpoint.path.removeprefix("s3://").partition("/")
+    bucket, _, prefix = checkpoint.path.partition("://")[2].partition("/")
     run = checkpoint.run or names.default_run(namespace, name)
     return StoreConfig(
         bucket=bucket,
@@ -102,6 +102,8 @@ def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> St
         endpoint=checkpoint.s3.endpoint,
         region=checkpoint.s3.region,
         path_style=checkpoint.s3.path_style,
+        directory=agent_config.STORE_VOLUME_PATH if checkpoint.path.startswith(PVC_SCHEME) else None,
+        concurrency=checkpoint.transfer_concurrency,
     )
 
 
@@ -171,6 +173,7 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
     pod = merge_template(pod, without_nulls(job.spec.pod_template or {}))
     if pod["spec"].get("hostNetwork"):  # The node's DNS server cannot resolve the operator's Service.
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
+    _add_store_volume(job, pod)
     _add_default_tolerations(pod)
     _add_to_memory_limit(pod, tier)
     _request_memory_tier(job, pod)
@@ -237,6 +240,24 @@ def _add_store_keys(job: Job, pod: PodBody) -> None:
         items = [{"key": name, "path": name} for name in STORE_KEYS]
         source = {"secret": {"secretName": secret, "items": items, "optional": True}}
         _mount(pod, "store-keys", STORE_KEYS_PATH, source)
+
+
+def _add_store_volume(job: Job, pod: PodBody) -> None:
+    """Mount the checkpoint claim. A volume from the pod template is reused, because a pod that lists a claim twice may hang.
+
+    No fsGroup is set, because the kubelet would change the group of every file on the pod's shared volumes.
+    """
+    store = store_config(job.namespace, job.name, job.spec.checkpoint)
+    if store is None or store.directory is None:
+        return
+    volumes = pod["spec"]["volumes"]
+    for volume in volumes:
+        if volume.get("persistentVolumeClaim", {}).get("claimName") == store.bucket:
+            break
+    else:
+        volume = {"name": "ciuic-checkpoints", "persistentVolumeClaim": {"claimName": store.bucket}}
+        volumes.append(volume)
+    _get_trainer_container(pod)["volumeMounts"].append({"name": volume["name"], "mountPath": store.directory})
 
 
 def _mark_secret_env(container: dict[str, Any]) -> None:
