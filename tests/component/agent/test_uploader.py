@@ -297,7 +297,7 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
     finally:
         tracemalloc.stop()
     assert (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00000").stat().st_size == 2 * in_flight_bytes
-    assert PART_BYTES < peak_bytes < 1.5 * in_flight_bytes
+    assert 0 < peak_bytes < PART_BYTES, "no part is copied"
     shutil.rmtree(tmp_path)  # pytest would keep it
 
 
