@@ -66,6 +66,17 @@ correlatedFailures:
   # The total backoff per job. After it, the restart limits and crash-loop detection apply again. 0 turns this off.
   maxBackoffSeconds: 1800
 
+# Setting `enabled` or `defrag` installs a DaemonSet that changes the file of that name in /sys/kernel/mm/transparent_hugepage
+# and restores it when removed. This affects every workload on the selected nodes. See docs/huge-pages.md.
+transparentHugePages:
+  # always, madvise or never.
+  enabled: ""
+  # always, defer, defer+madvise, madvise or never.
+  defrag: ""
+  nodeSelector: {}
+  tolerations:
+    - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+
 # Allows users with exec access to training pods to inject faults with `kubectl deepseek chaos`. Use this only in test
 # clusters. A change applies only to new pods.
 chaos:

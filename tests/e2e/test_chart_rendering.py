@@ -39,6 +39,14 @@ def test_lint() -> None:
     assert result.returncode == 0, result.stdout
 
 
+def test_huge_pages_daemon_set_is_opt_in_and_separate_from_the_operator() -> None:
+    assert "DaemonSet" not in kinds(render())
+    documents = {document["kind"]: document for document in render("transparentHugePages.defrag=defer+madvise")}
+    pod = documents["DaemonSet"]["spec"]["template"]
+    assert pod["spec"]["containers"][0]["args"][-2:] == ["--enabled=", "--defrag=defer+madvise"]
+    assert not documents["Service"]["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
+
+
 def test_uninstall_keeps_crd_and_policies() -> None:
     """Jobs outlive the operator, so their definition and its rules do."""
     kept = {
