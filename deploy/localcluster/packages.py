@@ -16,7 +16,7 @@ from localcluster.output import Failure, print_message, progress
 
 CNI_DIRS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
 
-# Each package maps to something it provides: a command, a CNI plugin ("cni:") or a Python module ("python:").
+# Each package maps to something it provides: a command, a path, a CNI plugin ("cni:") or a Python module ("python:").
 CLUSTER_PACKAGES = {
     "runc": "runc",
     "containernetworking-plugins": "cni:bridge",
@@ -62,17 +62,26 @@ def ensure(layout: Layout, required: dict[str, str]) -> None:
 
 def extract(layout: Layout, package: AptPackage, destination: Path) -> None:
     """Download a package and move its executables into `destination`. apt verifies the download."""
-    with (
-        locking.exclusive(layout, "apt.lock"),
-        progress(f"Downloading {package.name}"),
-        tempfile.TemporaryDirectory(dir=destination) as extracted,
-    ):
-        _run_apt(layout, "update")
-        _run_apt(layout, "download", package.name, cwd=extracted)
-        (archive,) = Path(extracted).glob("*.deb")
+    update_index(layout)
+    with tempfile.TemporaryDirectory(dir=destination) as extracted:
+        archive = download(layout, package.name, Path(extracted))
         subprocess.run(["dpkg-deb", "--extract", archive, extracted], check=True)
         for name in package.executables:
             Path(extracted, "usr/bin", name).rename(destination / name)
+
+
+def download(layout: Layout, name: str, directory: Path) -> Path:
+    """Download a package into `directory` and return its archive. Call `update_index` first."""
+    with locking.exclusive(layout, "apt.lock"), progress(f"Downloading {name}"):
+        _run_apt(layout, "download", name, cwd=str(directory))
+    (archive,) = directory.glob(f"{name}_*.deb")
+    return archive
+
+
+def update_index(layout: Layout) -> None:
+    """Refresh apt's list of available packages."""
+    with locking.exclusive(layout, "apt.lock"):
+        _run_apt(layout, "update")
 
 
 def _run_apt(layout: Layout, *arguments: str, cwd: str | None = None) -> None:
@@ -94,6 +103,8 @@ def find_cni_directory() -> Path:
 
 
 def _is_available(provided: str) -> bool:
+    if provided.startswith("/"):
+        return Path(provided).exists()
     if provided.startswith("cni:"):
         return any((directory / provided[4:]).exists() for directory in CNI_DIRS)
     if provided.startswith("python:"):

@@ -1,0 +1,98 @@
+"""Runs a Python module in a virtual machine with Debian's kernel, which has Soft-RoCE and cgroup v2.
+
+The guest sees the host's files read-only, below a writable layer in memory, and has no network device. The CPU is
+emulated, so results say nothing about speed.
+"""
+
+import json
+import platform
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from localcluster import locking, packages
+from localcluster.layout import Layout
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGES = {
+    "qemu-system-x86": "qemu-system-x86_64",
+    "cpio": "cpio",
+    "kmod": "depmod",
+    "iproute2": "rdma",
+    "ibverbs-providers": "/etc/libibverbs.d/rxe.driver",
+}
+BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
+KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests no_timer_check nowatchdog lpj=4000000"
+"""Timer checks and calibration are skipped, because they fail when a busy host pauses the guest."""
+TIMEOUT_SECONDS = 2400
+
+
+def is_supported() -> bool:
+    """Return whether this host can download the guest's kernel and share its own programs with the guest."""
+    return platform.machine() == "x86_64" and platform.freedesktop_os_release()["ID"] == "debian"
+
+
+def run_module(module: str, directory: Path, *arguments: str, memory_mib: int = 1024) -> dict[str, Any]:
+    """Boot a guest, run a module in it as root, and return the JSON that it prints. Logs are kept in `directory`."""
+    system = install_system(Layout.from_environment())
+    python_path = ":".join(str(ROOT / name) for name in ("operator", "trainer_image", "deploy", "."))
+    command = ["/usr/bin/env", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", f"PYTHONPATH={python_path}", sys.executable]
+    initramfs = _build_initramfs(system, directory, [*command, "-m", module, *arguments])
+    console, output = directory / "console.log", directory / "output.json"
+    qemu = [
+        "qemu-system-x86_64", "-accel", "tcg", "-cpu", "Nehalem", "-m", str(memory_mib),
+        "-nodefaults", "-display", "none", "-no-reboot", "-serial", f"file:{console}", "-serial", f"file:{output}",
+        "-kernel", str(next(system.glob("boot/vmlinuz-*"))), "-initrd", str(initramfs), "-append", KERNEL_OPTIONS,
+        "-virtfs", "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",
+    ]  # fmt: skip
+    try:
+        subprocess.run(qemu, stdin=subprocess.DEVNULL, check=True, timeout=TIMEOUT_SECONDS)
+        return dict(json.loads(output.read_text()))
+    finally:
+        if console.exists():
+            print(console.read_text(errors="replace"))
+
+
+def install_system(layout: Layout) -> Path:
+    """Install QEMU, and return a cached directory with the kernel and BusyBox. The kernel is not installed on the host."""
+    packages.ensure(layout, PACKAGES)
+    system = layout.cache / "vm"
+    with locking.exclusive(layout, "vm.lock"), tempfile.TemporaryDirectory(dir=layout.cache) as temporary:
+        if system.exists():
+            return system
+        downloads, staging = Path(temporary), Path(temporary, "system")
+        packages.update_index(layout)
+        kernel = _run(
+            "dpkg-deb", "--field", packages.download(layout, "linux-image-amd64", downloads), "Depends"
+        ).split()[0]
+        for name in (kernel, "busybox-static"):
+            _run("dpkg-deb", "--extract", packages.download(layout, name, downloads), staging)
+        for name in ("bin", "lib"):  # Debian 13 has moved these directories.
+            if not (staging / name).exists():
+                (staging / name).symlink_to(f"usr/{name}")
+        _run("depmod", "--basedir", staging, kernel.removeprefix("linux-image-"))
+        return staging.rename(system)
+
+
+def _build_initramfs(system: Path, directory: Path, command: list[str]) -> Path:
+    tree, archive = directory / "initramfs", directory / "initramfs.cpio"
+    tree.mkdir()
+    shutil.copy(system / "bin/busybox", tree)
+    shutil.copy(Path(__file__).with_name("guest") / "init", tree)
+    version = next(system.glob("lib/modules/*")).name
+    steps = _run("modprobe", "-d", system, "-S", version, "--show-depends", "--all", *BOOT_MODULES).splitlines()
+    modules = dict.fromkeys(Path(step.split()[1]) for step in steps if step.startswith("insmod"))
+    for index, module in enumerate(modules):
+        shutil.copy(module, tree / f"module-{index:02d}-{module.name}")
+    (tree / "settings").write_text(f"SYSTEM={shlex.quote(str(system))}\nset -- {shlex.join(command)}\n")
+    names = "\n".join(file.name for file in tree.iterdir())
+    subprocess.run(["cpio", "-o", "--quiet", "-H", "newc", "-O", archive], input=names, text=True, cwd=tree, check=True)
+    return archive
+
+
+def _run(*command: str | Path) -> str:
+    return subprocess.check_output(command, text=True)
