@@ -52,11 +52,11 @@ spec:
       everySteps: 20000 # permanently keep one checkpoint per 20,000 steps
 
   network:
-    interface: ib0 # the node's interface for NCCL and Gloo; see hostNetwork below
+    interface: ib0 # the node's interface for NCCL and Gloo
     rdma:
-      mode: SharedDevice # uses the RDMA shared device plugin
-      resourceName: rdma/hca_shared_devices_a
-      count: 1
+      mode: HostNetwork # exposes the node's ib0; see docs/rdma.md for the other modes
+      resourceName: rdma/hca_shared_devices_a # from the RDMA shared device plugin
+      require: true # never train over TCP
 
   memory:
     shm: 64Gi # NCCL's and the data loader's shared memory
@@ -76,16 +76,12 @@ spec:
 
   podTemplate: # merged into the pods that the operator builds
     spec:
-      hostNetwork: true # exposes the node's ib0; alternatively, attach an interface with network.rdma.networks
       tolerations:
         - key: nvidia.com/gpu
           operator: Exists
           effect: NoSchedule
       containers:
         - name: trainer
-          env:
-            - name: NCCL_DEBUG
-              value: WARN
           resources:
             requests:
               cpu: "64"

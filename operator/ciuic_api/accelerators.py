@@ -57,6 +57,8 @@ VENDORS: dict[str, Vendor] = {
 }
 """The built-in accelerator vendors. The `=` prefix makes NCCL and HCCL match an interface name exactly; without it, `ib1`
 also matches `ib10`. Gloo always matches exactly."""
+TRANSPORT_BACKENDS = ("nccl", "gloo")
+"""These backends use RDMA only through libibverbs, so the agent can check it. Others may use a NIC on the accelerator."""
 CUSTOM = "custom"
 """The value of `spec.accelerator` for jobs that define their own vendor settings."""
 

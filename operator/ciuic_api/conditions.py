@@ -50,6 +50,7 @@ class ConditionKind(enum.StrEnum):
         "Within the last 128 steps, the trainer skipped a step or lowered the learning rate.",
     )
     PRECISION_UNAVAILABLE = "PrecisionUnavailable", "The job is training in a different precision than requested."
+    TRANSPORT_DEGRADED = "TransportDegraded", "The job requested RDMA, but its pods communicate over TCP sockets."
     SPEC_IGNORED = "SpecIgnored", "Part of the spec or an annotation is not applied. The message explains why."
     UNKNOWN_RECEIVER = "UnknownReceiver", "spec.alerts names a receiver that this namespace cannot use."
     SPARE_NOT_READY = (
@@ -94,6 +95,7 @@ WARNINGS = (
     ConditionKind.SPEC_IGNORED,
     ConditionKind.STALLED,
     ConditionKind.STEPS_SKIPPED,
+    ConditionKind.TRANSPORT_DEGRADED,
     ConditionKind.UNKNOWN_RECEIVER,
 )
 """These conditions are True when a job has a problem that its state does not show."""

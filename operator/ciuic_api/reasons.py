@@ -163,6 +163,10 @@ class Reason(enum.StrEnum):
         "PrecisionUnavailable",
         "The devices do not support the requested precision. The message names the precision used instead.",
     )
+    TRANSPORT_DEGRADED = (
+        "TransportDegraded",
+        "The job requested RDMA, but its pods communicate over TCP sockets. With network.rdma.require, it fails.",
+    )
     CHECKPOINT_UNUSED = "CheckpointUnused", "The script saves no checkpoints that the job can restore after a failure."
     CHECKPOINT_IGNORED = "CheckpointIgnored", "The script did not load the restored checkpoint and started from step 0."
     CHECKPOINT_INCOMPLETE = (

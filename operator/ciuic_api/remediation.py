@@ -43,6 +43,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.AGENT_UNREACHABLE: Remediation(_ALL_LOGS),
     Reason.PREFLIGHT_FAILED: Remediation(_ALL_LOGS),
     Reason.WAITING_FOR_STORE: Remediation(_ALL_LOGS),
+    Reason.TRANSPORT_DEGRADED: Remediation("kubectl deepseek doctor {job} {n}"),
     Reason.CHECKPOINT_UNUSED: Remediation(_ALL_LOGS),
     Reason.CHECKPOINT_IGNORED: Remediation(_ALL_LOGS),
     Reason.WAITING_FOR_CHECKPOINT: Remediation(_ALL_LOGS),

@@ -135,6 +135,18 @@ REFUSED: dict[str, tuple[Json, str]] = {
         job(checkpoint={"path": "s3://ckpt/tests", "directory": "/output"}),
         "checkpoint.directory cannot be combined with training",
     ),
+    "SR-IOV without a network": (
+        job(network={"rdma": {"mode": "SRIOV", "resourceName": "example.com/vf"}}),
+        "network.rdma.resourceName and networks are required with mode SRIOV",
+    ),
+    "DRA without a claim": (
+        job(network={"rdma": {"mode": "DRA"}}),
+        "network.rdma.resourceClaimTemplateName and mode DRA require each other",
+    ),
+    "rdma required without a mode": (
+        job(network={"rdma": {"require": True}}),
+        "network.rdma.require and runAsRoot have no effect with mode None",
+    ),
     "rdma without resource": (
         job(network={"rdma": {"mode": "SharedDevice"}}),
         "network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource",

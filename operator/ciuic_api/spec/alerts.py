@@ -25,6 +25,8 @@ class AlertKind(enum.StrEnum):
     """A custom script saves nothing to the job's checkpoint path."""
     CHECKPOINT_IGNORED = "CheckpointIgnored"
     """A custom script started from step 0 although a checkpoint was restored."""
+    TRANSPORT_DEGRADED = "TransportDegraded"
+    """The job requested RDMA but uses TCP sockets, or uses RDMA again."""
     STALLED = "Stalled"
     """Training has stopped making progress, or has resumed."""
     LOG_RULE_TRIGGERED = "LogRuleTriggered"

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
+from ciuic_api.spec.pod.rdma import find_rdma_errors
 from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
 from ciuic_api.training.spec import DATA_REQUIRED
 
@@ -66,6 +67,7 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
         errors.append(
             f"spec.image is {spec.image}, but spec.podTemplate sets the trainer's image to {template_image}; remove one of them"
         )
+    errors += find_rdma_errors(spec.network.rdma, template, spec.vendor.backend)
     # Settings that can change at any time are not copied into pods, and must not block replacing a pod.
     spec_bytes = len(spec.model_dump_json(exclude_none=True, exclude={"watchdog", "alerts", "run_policy"}).encode())
     if spec_bytes * spec.nodes > MAX_TOTAL_POD_BYTES:

@@ -9,7 +9,7 @@ from pydantic.alias_generators import to_camel
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.spec.watchdog import MAX_RESTARTS
-from ciuic_api.wire.messages import FailureKind, Tier
+from ciuic_api.wire.messages import FailureKind, Tier, Transport
 from ciuic_api.wire.phases import Phase
 
 from .goodput import Goodput, Stages
@@ -437,6 +437,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
     launch_mode: LaunchMode | None = None
     """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first starts."""
+    transport: Transport | None = None
+    """How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown or with one pod."""
     ready: str = ""
     """Pods with a connected agent out of all rank pods, such as `7/8`."""
     spares: str | None = None

@@ -75,6 +75,9 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The size limit of the cache volume. With 0, only the disk size limits it."""
     interface: str | None = None
     disable_transparent_huge_pages: bool = False
+    rdma: bool = False
+    """Whether the job has requested RDMA devices."""
+    require_rdma: bool = False
     prefork: bool = True
     """Whether ranks are forked from a process that has already imported PyTorch, instead of being started with exec."""
     startup_hook: bool = True

@@ -347,6 +347,21 @@ class PeerHealth(Message, frozen=True, kw_only=True, omit_defaults=True):
     """How long the peer has not answered heartbeats, or 0 if it answered the last one."""
 
 
+class Transport(enum.StrEnum):
+    """How collective operations move data between pods."""
+
+    RDMA = "RDMA"
+    SOCKET = "Socket"
+
+
+class TransportUse(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """The transport that this pod's ranks use in the current attempt."""
+
+    transport: Transport
+    cause: str = ""
+    """Explains why the ranks use sockets although RDMA was requested, and what to do."""
+
+
 class Launch(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Describes how a custom command has started its own workers in this pod."""
 
@@ -368,6 +383,7 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     ranks: tuple[RankState, ...] = ()
     failure: AgentFailure | None = None
     launch: Launch | None = None
+    transport: TransportUse | None = None
     local_checkpoints: tuple[CheckpointId, ...] = ()
     """The snapshots in this pod's memory tier that are complete and verified for all of its ranks."""
     replica_checkpoints: tuple[CheckpointId, ...] = ()

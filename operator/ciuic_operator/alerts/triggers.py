@@ -43,6 +43,7 @@ CONDITIONS = (
     AlertKind.CHECKPOINT_STALE,
     AlertKind.CHECKPOINT_UNUSED,
     AlertKind.CHECKPOINT_IGNORED,
+    AlertKind.TRANSPORT_DEGRADED,
     AlertKind.STALLED,
     AlertKind.LOG_RULE_TRIGGERED,
     AlertKind.GPU_FAULT,

@@ -57,6 +57,7 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         status_unreadable = format_validation_error("status", error)
         problems.append((Reason.INVALID_SPEC, status_unreadable))
     pod_errors = find_pod_errors(spec)
+    uses_trainer_image = not pod_errors and _uses_trainer_image(spec, default_image)
     if spec.image is None and not pod_errors:
         # The recorded image comes before the default, so that a chart upgrade does not mix images within a job.
         if image := find_trainer_container(spec.pod_template or {}).get("image") or status.image or default_image:
@@ -93,6 +94,7 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         status=status,
         watchdog=watchdog,
         agent_image=status.agent_image or agent_image,
+        uses_trainer_image=uses_trainer_image,
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
         restart_request=annotations.get(names.ANNOTATION_RESTART, "")[:64],
@@ -114,6 +116,12 @@ def parse_without_spec(body: Mapping[str, Any], message: str) -> ParsedJob:
     parsed = parse({"metadata": metadata, "status": body.get("status"), "spec": {}})
     job = replace(parsed.job, problems=((Reason.INVALID_SPEC, message),))
     return replace(parsed, job=job, spec_unreadable=message)
+
+
+def _uses_trainer_image(spec: JobSpec, default_image: str) -> bool:
+    """Return whether a spec names no image, or exactly the default one. Another tag may be a user's own build."""
+    image = spec.image or find_trainer_container(spec.pod_template or {}).get("image")
+    return not image or image == default_image
 
 
 def _parse_spec(raw_spec: Any) -> tuple[JobSpec, str]:

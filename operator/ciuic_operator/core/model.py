@@ -45,6 +45,8 @@ class Job:
     """True if the watchdog label or a spec.watchdog block enables automatic restarts."""
     agent_image: str = ""
     """New pods get their agent from this image: the one recorded in the status, or else the operator's current one."""
+    uses_trainer_image: bool = False
+    """Whether the job runs the chart's trainer image, as opposed to a custom image."""
     take_over: str = ""
     """The annotation ciuic.io/take-over-run gives this UID of the job whose checkpoints may be taken over."""
     avoid_nodes: tuple[str, ...] = ()

@@ -28,7 +28,7 @@ from .recovery import (
     rollback,
     script_drain,
 )
-from .reporting import progress, recovery_times
+from .reporting import progress, recovery_times, transport
 
 Rule = Callable[[World], Plan | None]
 
@@ -88,6 +88,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         launch_mode.check_launch,
         # Once the final checkpoint is committed, a fault must not cause a restart.
         completion.complete_job,
+        transport.enforce_required_rdma,
         # Specific causes come before the generic rank failures that they lead to.
         rollback.handle_divergence,
         lost_pod.handle_lost_pods,

@@ -11,6 +11,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.schema import quantity_bytes, without_nulls
 from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint
 from ciuic_api.spec.job import Prefork, StartupHook
+from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.compatibility import build_compatibility_key
@@ -28,6 +29,7 @@ TERMINATION_GRACE_SECONDS = 60
 TOLERATION_SECONDS = 10
 TOKEN_SECONDS = 3600
 STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
+RDMA_CLAIM = "ciuic-rdma"
 MEMORY_BUFFERS = 3
 """Each rank has three snapshot buffers: two are written alternately, and one is pinned during an upload."""
 PEER_BUFFERS = 2
@@ -170,6 +172,8 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
     _add_deepspeed(job, pod)
     _add_cache(job, pod)
     _add_rdma(job, pod)
+    if _needs_root(job):
+        container.setdefault("securityContext", {})["runAsUser"] = 0
     pod = merge_template(pod, without_nulls(job.spec.pod_template or {}))
     if pod["spec"].get("hostNetwork"):  # The node's DNS server cannot resolve the operator's Service.
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
@@ -209,7 +213,7 @@ def _build_resources(job: Job, accelerator: str | None) -> dict[str, Any]:
     if accelerator is not None and not _requests_fractional_device(job, accelerator):
         amounts[accelerator] = str(job.spec.ranks_per_node)
     rdma = job.spec.network.rdma
-    if rdma.mode is RdmaMode.SHARED_DEVICE and rdma.resource_name:
+    if rdma.resource_name:
         amounts[rdma.resource_name] = str(rdma.count)
     return {"limits": amounts} if amounts else {}  # Requests default to the limits, even if podTemplate overrides them.
 
@@ -306,8 +310,27 @@ def _add_rdma(job: Job, pod: PodBody) -> None:
         pod["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] = rdma.networks
     if rdma.mode is RdmaMode.NONE:
         return
-    # RDMA locks registered memory. IPC_LOCK works only for root; other users need a higher memlock limit on the node.
-    pod["spec"]["containers"][0]["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
+    trainer = _get_trainer_container(pod)
+    if rdma.mode is RdmaMode.HOST_NETWORK:
+        pod["spec"]["hostNetwork"] = True
+    if rdma.mode is RdmaMode.DRA:
+        pod["spec"]["resourceClaims"] = [
+            {"name": RDMA_CLAIM, "resourceClaimTemplateName": rdma.resource_claim_template_name}
+        ]
+        trainer["resources"]["claims"] = [{"name": RDMA_CLAIM}]
+    if rdma.run_as_root is not False:  # RDMA locks registered memory.
+        trainer["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
+
+
+def _needs_root(job: Job) -> bool:
+    """Return whether to run the trainer as root. A custom image's user is only changed on request."""
+    rdma, cache = job.spec.network.rdma, job.spec.cache
+    if rdma.run_as_root is not None:
+        return rdma.run_as_root
+    if not job.uses_trainer_image or selects_non_root_user(job.spec.pod_template or {}):
+        return False
+    # IPC_LOCK has no effect for other users, and the kubelet creates host directories that only root can write.
+    return rdma.mode is not RdmaMode.NONE or (cache is not None and cache.medium is CacheMedium.HOST_PATH)
 
 
 def _add_default_tolerations(pod: PodBody) -> None:
@@ -459,6 +482,8 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         and LaunchMode.PER_NODE not in (spec.launch_mode, job.status.launch_mode),
         startup_hook=spec.startup_hook is StartupHook.ENABLED,
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.NEVER,
+        rdma=spec.network.rdma.mode is not RdmaMode.NONE,
+        require_rdma=spec.network.rdma.require,
         grace_seconds=grace_seconds(job),
         chaos=platform.chaos,
     )

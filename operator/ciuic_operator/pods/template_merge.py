@@ -12,8 +12,8 @@ LIST_KEYS = {
     "imagePullSecrets": "name",
 }
 """These pod lists are merged by the given key, as in a strategic merge patch. Other lists are replaced by default."""
-APPENDED_LISTS = ("add",)
-"""Capabilities from the template are appended to those that the operator adds."""
+APPENDED_LISTS = ("add", "claims", "resourceClaims")
+"""Capabilities and resource claims from the template are appended to those that the operator adds."""
 
 
 def merge_template(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,9 @@ from ciuic_api.schema import Quantity, Schema, bounded, cel, rules
 class RdmaMode(enum.StrEnum):
     NONE = "None"
     SHARED_DEVICE = "SharedDevice"
+    SRIOV = "SRIOV"
+    HOST_NETWORK = "HostNetwork"
+    DRA = "DRA"
 
 
 class Rdma(Schema):
@@ -19,25 +22,54 @@ class Rdma(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
             cel(
-                "!has(self.mode) || self.mode == 'None' || has(self.resourceName)",
+                "self.mode != 'SharedDevice' || has(self.resourceName)",
                 "network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,"
                 " for example rdma/hca_shared_devices_a",
             ),
             cel(
-                "(has(self.mode) && self.mode != 'None') || !has(self.resourceName)",
-                "network.rdma.resourceName has no effect with mode None; set mode: SharedDevice or remove it",
+                "self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)",
+                "network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the virtual"
+                " functions and their NetworkAttachmentDefinition",
+            ),
+            cel(
+                "!(self.mode in ['None', 'DRA']) || !has(self.resourceName)",
+                "network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove it",
+            ),
+            cel(
+                "has(self.resourceName) || self.count == 1",
+                "network.rdma.count has no effect without resourceName; remove it",
+            ),
+            cel(
+                "(self.mode == 'DRA') == has(self.resourceClaimTemplateName)",
+                "network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither",
+            ),
+            cel(
+                "self.mode != 'HostNetwork' || !has(self.networks)",
+                "network.rdma.networks has no effect with mode HostNetwork; remove it",
+            ),
+            cel(
+                "self.mode != 'None' || !self.require && !has(self.runAsRoot)",
+                "network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them",
             ),
         )
     )
 
     mode: RdmaMode = RdmaMode.NONE
-    """`SharedDevice` requests a resource from the RDMA shared device plugin and adds the capability to lock memory."""
+    """How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions through Multus, in the
+    node's network namespace, or through dynamic resource allocation. See docs/rdma.md."""
     resource_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """Name of the device plugin's resource, for example rdma/hca_shared_devices_a."""
     count: Annotated[int, bounded("network.rdma.count", 1, 64, "1 is enough for a shared device")] = 1
     """The number of units of the RDMA resource to request per pod."""
     networks: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation."""
+    resource_claim_template_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
+    """The ResourceClaimTemplate in the job's namespace from which each pod claims its devices in mode `DRA`."""
+    require: bool = False
+    """If true, the job fails when its pods communicate over TCP sockets. Otherwise, it raises TransportDegraded."""
+    run_as_root: bool | None = None
+    """Whether the trainer runs as root, which the IPC_LOCK capability needs. By default, the chart's trainer image runs
+    as root and other images keep their user. False also omits IPC_LOCK, so nodes need a higher memlock limit."""
 
 
 class Network(Schema):
@@ -103,7 +135,7 @@ class Cache(Schema):
 
     medium: CacheMedium = CacheMedium.EMPTY_DIR
     """The volume type of the cache. `EmptyDir` is deleted with the pod. `HostPath` is a directory on the node that
-    outlives the pod."""
+    outlives the pod. The chart's trainer image runs as root to write to it, unless podTemplate selects a user."""
     path: Annotated[
         str | None,
         Field(

@@ -24,6 +24,7 @@ from ciuic_operator.planner.placement import spares
 from ciuic_operator.pods.builder import pod_template_hash
 
 from .checkpoint_use import update_checkpoint_warnings
+from .transport import update_transport
 
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
 PRECISION_WARNINGS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
@@ -38,6 +39,7 @@ def update_warnings(world: World, plan: Plan) -> Plan:
     plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _check_log_rules(world))
     plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _check_resource_pressure(world))
     plan = update_checkpoint_warnings(world, plan)
+    plan = update_transport(world, plan)
     plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _check_gpus(world))
     plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.check_spares(world, plan.status))
     plan = with_warning(
