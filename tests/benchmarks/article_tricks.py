@@ -18,9 +18,8 @@ from pathlib import Path
 
 import numpy as np
 
-from ciuic_trainer.agent.ranks.processes import PR_SET_THP_DISABLE
-from ciuic_trainer.storage.s3 import Store
-from ciuic_trainer.system.ptrace import prctl
+from ciuic_trainer.agent.ranks.processes import PR_SET_THP_DISABLE, prctl
+from ciuic_trainer.storage.s3 import S3Store
 from tests.benchmarks import corpus, ranks
 from tests.support import benchmark_report
 from tests.support.processes.ranks import fork_server, job
@@ -106,7 +105,7 @@ def measure_huge_pages(directory: Path) -> str:
                 attempt.reach(UNTIMED_STEPS)
                 mebibytes[disabled] = read_huge_page_mebibytes(attempt.processes[0].pid)
                 ranks.wait(attempt)
-                results.append(statistics.median(step["seconds"] for step in attempt.records("step")[UNTIMED_STEPS:]))
+                results.append(statistics.median(step["milliseconds"] / 1000 for step in attempt.records("step")[UNTIMED_STEPS:]))
     if mebibytes[False] <= mebibytes[True]:
         raise SystemExit("The rank got no huge pages. This needs glibc 2.35 and the THP mode always or madvise.")
     return f"""## Transparent huge pages
@@ -150,7 +149,7 @@ def measure_sample_latency(directory: Path) -> str:
     path = s3.bucket_path / "shard"
     path.write_bytes(os.urandom(SHARD_BYTES))
     os.environ.update(s3.environment())
-    store = Store(s3.config())
+    store = S3Store(s3.config())
 
     def read_from_s3(offset: int) -> bytes:
         return b"".join(store.read_ranges([(path.name, range(offset, offset + SAMPLE_BYTES))], lambda: True))
