@@ -26,6 +26,7 @@ from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.informer import Store, Watch
 from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_node, parse_pod
 from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.telemetry.gpu_metrics import GpuSeries
 from ciuic_operator.telemetry.metrics import Metrics
 from ciuic_operator.telemetry.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
 
@@ -158,6 +159,7 @@ def build_components(
         "nodes", nodes, parse_node, functools.partial(kube.pages, NODES), functools.partial(kube.watch, NODES)
     )
     ages = {"pods": pod_watch.age, "nodes": node_watch.age, "jobs": resync.age}
+    metrics.registry.register(GpuSeries(lambda: (parsed.job for parsed in jobs.all()), agent_server.agents))
     metrics.register_sources(jobs=lambda: (p.job for p in jobs.all()), agents=lambda: agent_server.connected, ages=ages)
 
     def check_reconcile_loops() -> str:

@@ -105,7 +105,9 @@ def measure_huge_pages(directory: Path) -> str:
                 attempt.reach(UNTIMED_STEPS)
                 mebibytes[disabled] = read_huge_page_mebibytes(attempt.processes[0].pid)
                 ranks.wait(attempt)
-                results.append(statistics.median(step["milliseconds"] / 1000 for step in attempt.records("step")[UNTIMED_STEPS:]))
+                results.append(
+                    statistics.median(step["milliseconds"] / 1000 for step in attempt.records("step")[UNTIMED_STEPS:])
+                )
     if mebibytes[False] <= mebibytes[True]:
         raise SystemExit("The rank got no huge pages. This needs glibc 2.35 and the THP mode always or madvise.")
     return f"""## Transparent huge pages

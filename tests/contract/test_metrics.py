@@ -6,6 +6,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from ciuic_api.status.goodput import STAGES, Stages
 from ciuic_api.status.job import Condition, FailureRecord, JobStatus, RestartCounts, SlowRank, State
+from ciuic_api.wire.messages import GpuUsage, Throttle
+from ciuic_operator.core.model import Agent
+from ciuic_operator.telemetry.gpu_metrics import GpuSeries
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support import ROOT, builders
 
@@ -13,6 +16,17 @@ DOCS = ROOT / "docs/metrics.md"
 
 
 FAILED = FailureRecord(at="", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=9, attempt=1)
+
+
+def make_agents(_job_uid: str) -> dict[str, Agent]:
+    gpus = (
+        GpuUsage(busy_percent=90, used_bytes=3, total_bytes=8, temperature_celsius=91, throttle=Throttle.THERMAL),
+        GpuUsage(busy_percent=50, power_watts=300),
+        GpuUsage(),
+    )
+    agent = Agent(pod_uid="", report=builders.training_report(0, gpus=gpus), connected=True, heartbeat_age_seconds=0)
+    spare = replace(agent, report=builders.training_report(0, gpus=gpus, ranks=()))
+    return {"training": agent, "stale": replace(agent, heartbeat_age_seconds=60), "spare": spare}
 
 
 def make_metrics() -> Metrics:
@@ -39,6 +53,7 @@ def make_metrics() -> Metrics:
     )
     jobs = [replace(builders.job(), status=running), replace(builders.job(), name="other")]
     metrics.register_sources(jobs=lambda: jobs, agents=lambda: 2, ages={"pods": lambda: 1.5})
+    metrics.registry.register(GpuSeries(lambda: jobs[:1], make_agents))
     metrics.record_reconcile("Training")
     metrics.record_error(ValueError())
     metrics.record_rejection("malformed")
@@ -96,6 +111,16 @@ def test_job_metrics_reflect_the_job_status() -> None:
     assert not any(line.startswith('deepseekjob_job_ettr_ratio{name="other"') for line in samples), (
         "unknown is not zero"
     )
+
+
+def test_gpu_metrics_omit_spares_stale_reports_and_unknown_values() -> None:
+    labels = 'name="tiny",namespace="team"'
+    assert {
+        f"deepseekjob_job_gpus{{{labels}}} 3.0",
+        f"deepseekjob_job_gpu_utilization_ratio{{{labels}}} 0.7",
+        f"deepseekjob_job_gpu_min_utilization_ratio{{{labels}}} 0.5",
+        f'deepseekjob_job_gpus_throttled{{{labels},reason="thermal"}} 1.0',
+    } <= lines(make_metrics())
 
 
 def test_recovery_is_counted_once_on_completion() -> None:

@@ -150,6 +150,12 @@ class JobSpec(Schema):
                 " to use an emptyDir volume",
             ),
             cel(
+                "!has(self.training) || self.training.accumulation.mode != 'Dynamic' || self.accelerator == 'nvidia'"
+                " || has(self.training.accumulation.prometheus)",
+                "training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set"
+                " training.accumulation.prometheus",
+            ),
+            cel(
                 "(self.accelerator == 'custom') == has(self.customAccelerator)",
                 "customAccelerator and accelerator: custom must be used together; set both or neither",
             ),

@@ -286,6 +286,8 @@ class SlowRank(Schema):
     """Whether the rank has been slow for at least a minute, which sets the SlowRank condition."""
     load_percent: int = 0
     """The node's load average per CPU, in percent, when the straggler was reported."""
+    gpu: Annotated[str | None, Truncated(256)] = None
+    """The metrics of the rank's GPU compared with the other GPUs, when the straggler was reported."""
 
 
 class Condition(Schema):
@@ -390,6 +392,8 @@ class InternalState(Schema):
     correlated_failure: CorrelatedFailure | None = None
     phase_durations: Annotated[tuple[PhaseDuration, ...], Truncated(16)] = ()
     """The measured phase durations from which hang timeouts are computed."""
+    longest_pause_seconds: int | None = None
+    """The longest known save or evaluation. It limits how far the learned step timeout can shrink."""
     phase_durations_hash: str = ""
     """Hash of the settings that the phase durations were measured with, such as the model, world size and image."""
     diagnostics_request_id: int = 0

@@ -82,8 +82,8 @@ class Accumulation(Schema):
                 "training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages",
             ),
             cel(
-                "has(self.prometheus) == (self.mode == 'Dynamic')",
-                "training.accumulation.prometheus and mode Dynamic must be used together; add or remove one",
+                "!has(self.prometheus) || self.mode == 'Dynamic'",
+                "training.accumulation.prometheus has no effect without mode Dynamic; set it, or remove prometheus",
             ),
         )
     )
@@ -95,7 +95,8 @@ class Accumulation(Schema):
     stages: Annotated[tuple[Stage, ...], Field(max_length=16)] = _DEFAULT_STAGES
     """The gradient accumulation schedule for the ByStep mode."""
     prometheus: LoadQueries | None = None
-    """The Prometheus queries that measure GPU load for the Dynamic mode. Each must return a single number."""
+    """The Prometheus queries that measure GPU load for the Dynamic mode. By default, the load is read from the NVIDIA
+    driver."""
     rate_scaling: RateScaling = RateScaling.NONE
     """Scales the learning rate when a step has f times as many micro-steps as gradientAccumulation. `Linear` multiplies
     it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW."""

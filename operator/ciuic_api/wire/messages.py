@@ -30,6 +30,7 @@ rereading its token each time.
 REPORT_INTERVAL_SECONDS = 1.0
 DELETION_CONFIRMATION_SECONDS = 5.0
 """The agent in slot 0 deletes old checkpoints only if the operator confirmed its attempt within this time."""
+MAX_GPUS = 64
 MAX_REPORT_BYTES = 256 * 1024
 
 
@@ -92,6 +93,8 @@ class PhaseTime(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The largest number of duration samples that any rank of the pod has recorded."""
     p99_seconds: Seconds
     """The p99 phase duration of the pod's slowest rank."""
+    pause_seconds: Seconds = 0.0
+    """The longest recent save or evaluation. For steps, it is the longest single slow step between two normal ones."""
 
 
 class Collective(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -293,6 +296,36 @@ class GpuFault(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the GPU driver has not responded for 10 seconds. If so, the GPU index is meaningless."""
 
 
+class Throttle(enum.StrEnum):
+    """The reason why a GPU runs below its maximum clock speed."""
+
+    THERMAL = "thermal"
+    POWER_BRAKE = "power_brake"
+    HARDWARE = "hardware"
+    CLOCK_SETTING = "clock_setting"
+    POWER_CAP = "power_cap"
+    """The GPU is at its power limit, which is normal under a heavy load."""
+
+
+class GpuUsage(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest metrics of one GPU. A value that the driver does not provide is None."""
+
+    busy_percent: Int64 | None = None
+    used_bytes: Int64 | None = None
+    total_bytes: Int64 | None = None
+    temperature_celsius: Int64 | None = None
+    power_watts: Int64 | None = None
+    clock_mhz: Int64 | None = None
+    throttle: Throttle | None = None
+    """The most serious reason for which the GPU is throttled."""
+    uncorrected_errors: Int64 | None = None
+    """The number of uncorrected ECC errors since the driver was loaded."""
+    idle_seconds: Seconds = 0.0
+    """How long every sample has shown almost no utilization."""
+    busy_seconds: Seconds = 0.0
+    """How long every sample has shown almost full utilization."""
+
+
 class LogPattern(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The part of a rule in spec.watchdog.logRules that an agent needs to match log lines."""
 
@@ -406,6 +439,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     resource_pressure: tuple[str, ...] = ()
     """Warnings that the pod is low on memory or disk. Each is worded to follow the pod's name in a sentence."""
     gpu_faults: tuple[GpuFault, ...] = ()
+    gpus: Annotated[tuple[GpuUsage, ...], msgspec.Meta(max_length=MAX_GPUS)] = ()
+    """The metrics of the pod's GPUs, in index order. They are omitted while the driver does not respond."""
     load: float = 0.0
     """The node's one-minute load average per CPU."""
     metrics: Metrics | None = None

@@ -300,7 +300,7 @@ def _render_pod(slot: Json) -> Text | None:
     facts = [_format_gpu_fault(fault) for fault in slot.get("gpus", ())]
     if gpus := [gpu for gpu in slot.get("gpu_use", ()) if gpu["total_bytes"]]:
         least, most = (f"{pick(gpu['used_bytes'] for gpu in gpus) / GIB:.1f}" for pick in (min, max))
-        busy = sorted(gpu["busy_percent"] for gpu in gpus)
+        busy = sorted(gpu["busy_percent"] or 0 for gpu in gpus)
         total = gpus[0]["total_bytes"] / GIB
         facts.append(f"its GPUs used {least}-{most} of {total:.1f} GiB and were {busy[0]}-{busy[-1]}% busy")
     if used := memory.get("used_bytes"):

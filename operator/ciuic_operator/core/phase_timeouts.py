@@ -4,7 +4,8 @@ Evaluation, checkpointing, compilation and data loading each have their own time
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Iterable, Mapping, Sequence
 
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Timeouts
@@ -22,6 +23,11 @@ MIN_SAMPLES = 20
 """A rank must complete a phase this many times before its p99 duration is used to compute the timeout."""
 MIN_GROWTH_FACTOR = 1.1
 """A stored p99 phase duration is updated only when it grows by this factor, which limits status writes."""
+MIN_SHRINK_SAMPLES = 512
+"""The step timeout shrinks only after this many steps of one attempt, which is the window of the reported p99 duration."""
+MIN_SHRINK_FACTOR = 1.5
+PAUSE_MULTIPLIER = 2.0
+"""The step timeout never shrinks below this multiple of the longest known save or evaluation."""
 DEFAULT_TIMEOUT_SECONDS: Mapping[Phase, float] = {
     Phase.INIT: 600.0,
     Phase.COMPILE: 1800.0,
@@ -68,7 +74,7 @@ def find_silence_timeout(rank: RankState, timeouts: Timeouts) -> float | None:
 
 
 def update_phase_durations(stored: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tuple[PhaseDuration, ...]:
-    """Update the stored p99 duration of each phase from the slowest pod's report. Stored durations never decrease."""
+    """Raise the stored p99 duration of each phase to that of the slowest pod's report."""
     counts: dict[Phase, int] = {}
     slowest: dict[Phase, float] = {}
     for report in reports:
@@ -81,6 +87,29 @@ def update_phase_durations(stored: tuple[PhaseDuration, ...], reports: Iterable[
         if count >= MIN_SAMPLES and p99_milliseconds > MIN_GROWTH_FACTOR * durations.get(phase, -1.0):
             durations[phase] = p99_milliseconds
     return tuple(PhaseDuration(phase=phase, p99_milliseconds=durations[phase]) for phase in sorted(durations))
+
+
+def update_longest_pause(stored_seconds: int | None, reports: Iterable[Report], *, custom_script: bool) -> int | None:
+    """Return the seconds of the longest known save or evaluation. Only a custom script can hide one inside a step."""
+    timings = (timing for report in reports for timing in report.phase_times)
+    pauses = [timing.pause_seconds for timing in timings if custom_script or timing.phase is not Phase.STEP]
+    return math.ceil(max([stored_seconds or 0, *pauses])) or None
+
+
+def shrink_step_duration(
+    stored: tuple[PhaseDuration, ...], reports: Sequence[Report], pause_seconds: int | None
+) -> tuple[PhaseDuration, ...]:
+    """Lower the stored step duration once a slow period has ended. `reports` must include every pod of the job."""
+    timings = [timing for report in reports for timing in report.phase_times if timing.phase is Phase.STEP]
+    if not timings or any(timing.count < MIN_SHRINK_SAMPLES for timing in timings):
+        return stored
+    floor_seconds = (pause_seconds or 0) * PAUSE_MULTIPLIER / P99_MULTIPLIER
+    milliseconds = round(1000 * max(floor_seconds, *(timing.p99_seconds for timing in timings)))
+    lowered = PhaseDuration(phase=Phase.STEP, p99_milliseconds=milliseconds)
+    return tuple(
+        lowered if entry.phase is Phase.STEP and entry.p99_milliseconds > MIN_SHRINK_FACTOR * milliseconds else entry
+        for entry in stored
+    )
 
 
 def hash_timing_fields(spec: JobSpec) -> str:

@@ -12,6 +12,7 @@ from ciuic_api.wire.messages import RankState, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import World
 
+from .gpu_usage import find_idle_suspect, may_be_computing
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
 from .hang_detection import Stall, find_configured_timeout, is_phase_unknown
 
@@ -29,10 +30,12 @@ class Verdict:
 
 
 def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict:
-    """Weigh the stack traces of a stalled job. The first rule that applies decides."""
+    """Weigh the stack traces and GPU metrics of a stalled job. The first rule that applies decides."""
     suspect = find_suspect(stacks, {rank.rank: (rank.step, rank.micro_step) for rank in world.ranks})
     longest_seconds = UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds
     usual = Verdict(suspect, longest_seconds if suspect is None else stall.limit_seconds)
+    if suspect is None and (idle := find_idle_suspect(world.attempt_reports, stall.seconds)) is not None:
+        usual = Verdict(idle, stall.limit_seconds)  # Utilization is too weak a signal for any of the shortcuts below.
     if world.job.spec.training is not None:
         return usual
     if any(map(is_stopped, stacks)):
@@ -52,6 +55,8 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
         return Verdict(suspect, math.inf)
     if any(map(is_phase_unknown, on_defaults)):
         return Verdict(suspect, math.inf if suspect is None else longest_seconds)
+    if suspect is not None and may_be_computing(world.attempt_reports, suspect.rank):
+        return usual
     if suspect is not None and _is_blocked_in_step(suspect, running, stacks) and not _is_repeat(world, suspect):
         return Verdict(suspect, 0.0)
     return usual

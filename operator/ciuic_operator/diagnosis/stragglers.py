@@ -1,6 +1,6 @@
 """These pure functions detect stragglers by comparing the compute time per micro-step across ranks.
 
-Only the built-in trainer measures compute time. Stragglers are reported but not restarted.
+Only the built-in trainer measures compute time.
 """
 
 import statistics
@@ -10,6 +10,8 @@ from datetime import datetime
 from ciuic_api.status.job import SlowRank
 from ciuic_api.wire.messages import Report
 from ciuic_operator.core.status import seconds_since, timestamp
+
+from .gpu_usage import describe_slow_gpu, map_ranks_to_gpus
 
 DETECTION_RATIO = 1.3
 """A rank becomes a straggler when its compute time reaches this multiple of the median of the other ranks."""
@@ -49,7 +51,10 @@ def detect_straggler(previous: SlowRank | None, reports: Sequence[Report], now: 
     if seconds_since(previous.since, now) < SUSTAINED_SECONDS:
         return previous
     load = next(report.load for report in reports if any(rank.rank == slowest for rank in report.ranks))
-    return previous.model_copy(update={"sustained": True, "percent": percent, "load_percent": round(100 * load)})
+    gpu = describe_slow_gpu(map_ranks_to_gpus(reports), slowest)
+    return previous.model_copy(
+        update={"sustained": True, "percent": percent, "load_percent": round(100 * load), "gpu": gpu}
+    )
 
 
 def _compute_slowdown(compute_seconds: Mapping[int, float], target_rank: int) -> float:
@@ -65,4 +70,8 @@ def describe_straggler(straggler: SlowRank | None) -> str:
         return ""
     load = straggler.load_percent / 100
     load_note = f"; its node has {load:.1f} runnable processes per CPU" if load >= HIGH_LOAD_PER_CPU else ""
-    return f"takes {straggler.percent / 100:.1f} times as long to compute as the other ranks and slows down the job{load_note}"
+    gpu_note = f"; {straggler.gpu}" if straggler.gpu else ""
+    return (
+        f"takes {straggler.percent / 100:.1f} times as long to compute as the other ranks and slows down the job"
+        f"{gpu_note}{load_note}"
+    )

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.messages import GpuFault, Report
+from ciuic_api.wire.messages import GpuFault, Report, Throttle
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce, start_ranks
 from tests.support import FAKES, c_library
@@ -107,6 +107,17 @@ async def test_gpu_state_is_included_in_failure_diagnostics(
     await eventually("the file is written", file.exists)
     diagnostics = json.loads(file.read_text())
     assert diagnostics["gpus"][0] == {"gpu": 0, "xid": 95, "recovery": 1, "unresponsive": False}
-    assert diagnostics["gpu_use"] == [
-        {"used_bytes": 3 << 30, "total_bytes": 80 << 30, "busy_percent": 97, "uncorrected_errors": 2}
-    ]
+    (usage,) = diagnostics["gpu_use"]
+    expected = {"used_bytes": 3 << 30, "total_bytes": 80 << 30, "busy_percent": 97, "uncorrected_errors": 2}
+    assert usage.items() >= expected.items()
+
+
+async def test_heartbeats_carry_gpu_metrics(agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path) -> None:
+    new_agent(accelerator="nvidia", environment=set_driver_state(driver, "hot 0", "idle 0"))
+    report = await agent_server.wait_for_report(
+        0, "a second sample", lambda report: any(gpu.idle_seconds for gpu in report.gpus)
+    )
+    hot, idle = report.gpus
+    assert (hot.temperature_celsius, hot.power_watts, hot.clock_mhz, hot.throttle) == (91, 350, 1410, Throttle.THERMAL)
+    assert (idle.busy_percent, idle.clock_mhz, idle.throttle) == (0, None, None)
+    assert hot.busy_seconds == idle.idle_seconds and hot.idle_seconds == idle.busy_seconds == 0

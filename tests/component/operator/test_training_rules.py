@@ -127,7 +127,11 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ),
         (
             {"accumulation": {"mode": "Dynamic"}},
-            "training.accumulation.prometheus and mode Dynamic must be used together",
+            "training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only",
+        ),
+        (
+            {"accumulation": {"prometheus": {"url": "http://prometheus", "utilization": "x", "freeMemory": "y"}}},
+            "training.accumulation.prometheus has no effect without mode Dynamic",
         ),
         (
             {"deepspeed": {}, "deepspeedConfigMap": {"name": "x"}},

@@ -1,8 +1,10 @@
 """Tests that accumulated, distributed gradients equal those of a single process on the full batch."""
 
+import ctypes
 import importlib
 import itertools
 import json
+import os
 import re
 from functools import partial
 from multiprocessing.context import ForkServerContext
@@ -12,6 +14,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
+from tests.component.agent.test_gpu_monitor import install_driver, set_driver_state
 from tests.component.train.patches import with_fp16
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
@@ -162,3 +165,28 @@ def test_dynamic_accumulation_is_consistent_across_ranks_and_restarts(
         assert [record["micro_steps"] for record in resumed.records("step", rank)] == counts[6:]
     assert resumed.losses() == {step: loss for step, loss in attempt.losses().items() if step > 6}
     assert [record["micro_steps"] for record in attempt.records("accumulation")] == [2, 4, 2]
+
+
+def use_fake_gpus(driver: Path, environment: dict[str, str]) -> None:
+    """Give each rank a GPU of the fake NVML library, and poll it often."""
+    os.environ.update(environment)
+    pynvml: Any = importlib.import_module("pynvml")
+    pynvml.nvmlLib = ctypes.CDLL(str(driver / "libnvidia-ml.so.1"))
+    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
+    device.Device.get_nvml_uuid = lambda _self: f"GPU-{os.environ['RANK']}"
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer.LoadMonitor = partial(trainer.LoadMonitor, poll_seconds=0.005)
+
+
+def test_dynamic_accumulation_averages_the_gpus_of_all_ranks(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
+    install_driver(tmp_path)
+    patch = partial(use_fake_gpus, tmp_path, set_driver_state(tmp_path, "0 0", "idle 0"))
+    fields = training(data, steps=6, gradientAccumulation=1, accumulation={"mode": "Dynamic"}, eval={"everySteps": 0})
+    with job(context, tmp_path, fields) as running:
+        attempt = running.start(1, patch=patch)
+        assert attempt.wait() == (0, 0), attempt.outputs()
+    for rank in range(2):
+        change = attempt.records("accumulation", rank)[0]
+        assert (change["micro_steps"], change["utilization_percent"], change["free_memory_percent"]) == (2, 48.5, 96.25)

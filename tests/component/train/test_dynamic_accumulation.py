@@ -5,6 +5,7 @@ import subprocess
 import threading
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import pairwise
 from pathlib import Path
@@ -12,7 +13,12 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.training.accumulation import LoadQueries
-from ciuic_trainer.train.optim.dynamic_accumulation import AccumulationState, LoadMonitor, update_accumulation
+from ciuic_trainer.train.optim.dynamic_accumulation import (
+    AccumulationState,
+    LoadMonitor,
+    read_prometheus_load,
+    update_accumulation,
+)
 from localcluster import packages
 from localcluster.layout import Layout
 from tests.support.processes.api_server import free_ports
@@ -89,7 +95,11 @@ def exporter(tmp_path: Path) -> Iterator[tuple[Exporter, str]]:
 async def test_accumulation_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
     devices, url = exporter
     warnings: list[str] = []
-    monitor = LoadMonitor(LoadQueries.model_validate(QUERIES | {"url": url}), warnings.append, poll_seconds=0.1)
+    monitor = LoadMonitor(
+        partial(read_prometheus_load, LoadQueries.model_validate(QUERIES | {"url": url})),
+        warnings.append,
+        poll_seconds=0.1,
+    )
     state = AccumulationState()
 
     def follows(factor: float) -> bool:
@@ -113,6 +123,8 @@ async def test_accumulation_follows_prometheus(exporter: tuple[Exporter, str]) -
 async def test_query_errors_are_reported_once(exporter: tuple[Exporter, str]) -> None:
     warnings: list[str] = []
     queries = {"url": exporter[1], "utilization": "DCGM_FI_DEV_GPU_UTIL", "freeMemory": "vector(50)"}
-    monitor = LoadMonitor(LoadQueries.model_validate(queries), warnings.append, poll_seconds=0.05)
+    monitor = LoadMonitor(
+        partial(read_prometheus_load, LoadQueries.model_validate(queries)), warnings.append, poll_seconds=0.05
+    )
     await eventually("a query with two results is reported", lambda: ".0], not one number" in "".join(warnings))
     assert monitor.take() is None and all(previous != current for previous, current in pairwise(warnings))

@@ -6,6 +6,8 @@
  *   hangs   after the Xid, driver calls block until the file changes
  *   fails   the driver returns an unknown error
  *   absent  this GPU returns an error from the start
+ *   idle    the GPU has no work
+ *   hot     the GPU is throttled by its temperature and its power limit
  */
 #include <stdio.h>
 #include <stdlib.h>
@@ -52,7 +54,19 @@ int nvmlDeviceGetMemoryInfo(void *device, unsigned long long total_free_used[3])
     total_free_used[0] = 80ull << 30, total_free_used[1] = 77ull << 30, total_free_used[2] = 3ull << 30;
     return 0;
 }
-int nvmlDeviceGetUtilizationRates(void *device, unsigned gpu_memory[2]) { gpu_memory[0] = 97, gpu_memory[1] = 40; return 0; }
+static int is(void *device, const char *action) { return !strcmp(gpus[number(device)].action, action); }
+int nvmlDeviceGetHandleByUUID(const char *uuid, void **device) { return nvmlDeviceGetHandleByIndex_v2(atoi(uuid + 4), device); }
+int nvmlDeviceGetUtilizationRates(void *device, unsigned gpu_memory[2]) {
+    gpu_memory[0] = is(device, "idle") ? 0 : 97, gpu_memory[1] = 40;
+    return 0;
+}
+int nvmlDeviceGetTemperature(void *device, int sensor, unsigned *celsius) { *celsius = is(device, "hot") ? 91 : 60; return 0; }
+int nvmlDeviceGetPowerUsage(void *device, unsigned *milliwatts) { *milliwatts = 350200; return 0; }
+int nvmlDeviceGetClockInfo(void *device, int type, unsigned *mhz) { *mhz = 1410; return is(device, "idle") ? 3 : 0; }
+int nvmlDeviceGetCurrentClocksThrottleReasons(void *device, unsigned long long *bits) {
+    *bits = is(device, "hot") ? 0x4c : is(device, "idle");
+    return 0;
+}
 int nvmlDeviceGetTotalEccErrors(void *device, int uncorrected, int since_ever, unsigned long long *errors) {
     *errors = uncorrected && !since_ever ? 2 : 99;
     return 0;

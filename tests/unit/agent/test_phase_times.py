@@ -1,5 +1,6 @@
 """Tests of how ranks measure phase durations and how the agent summarizes them."""
 
+import mmap
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -101,3 +102,15 @@ def test_summary_takes_the_maximum_over_ranks() -> None:
 @pytest.mark.parametrize(("count", "expected"), [(1, 1), (2, 2), (99, 99), (100, 99), (101, 100), (200, 198)])
 def test_percentile(count: int, expected: int) -> None:
     assert percentile(range(1, count + 1), 0.99) == expected
+
+
+@pytest.mark.parametrize(("slow_steps", "pause_seconds"), [(1, 300.0), (30, 0.0)], ids=["save", "slow period"])
+def test_only_an_isolated_slow_step_is_a_pause(slow_steps: int, pause_seconds: float) -> None:
+    """The slow steps enter and leave a full ring buffer."""
+    pauses, fast = [], [1.0] * (phase_durations.MAX_SAMPLES + 5)
+    with mmap.mmap(-1, phase_durations.size_bytes(1)) as ring:
+        for seconds in (*fast, *[300.0] * slow_steps, *fast):
+            phase_durations.add(ring, 0, 0, seconds)
+            (time,) = summarize_phase_times([{Phase.STEP: phase_durations.read(ring, 0, 1)[0]}])
+            pauses.append(time.pause_seconds)
+    assert max(pauses) == pause_seconds

@@ -62,6 +62,7 @@ class Reporter:
             log=ranks.log.get_states(),
             resource_pressure=self._resource_pressure.warnings,
             gpu_faults=runner.gpus.faults,
+            gpus=runner.gpus.usage,
             load=round(os.getloadavg()[0] / (os.cpu_count() or 1), 1),
             metrics=ranks.read_metrics(now),
             rollback=ranks.rollback,

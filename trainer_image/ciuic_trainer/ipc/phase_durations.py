@@ -26,12 +26,14 @@ def add(mapping: mmap.mmap, offset: int, phase: int, seconds: float) -> None:
 
 
 def read(mapping: mmap.mmap, offset: int, phases: int) -> Mapping[int, tuple[int, tuple[float, ...]]]:
-    """Return, for each phase index, the total sample count and the most recent durations in seconds, unordered."""
+    """Return, for each phase index, the total sample count and the most recent durations in seconds, oldest first."""
     durations = {}
     for phase in range(phases):
         start = offset + phase * _PHASE_BYTES
         (count,) = _COUNT.unpack_from(mapping, start)
         if count:
             sample_count = min(count, MAX_SAMPLES)
-            durations[phase] = count, struct.unpack_from(f"<{sample_count}f", mapping, start + _COUNT.size)
+            samples = struct.unpack_from(f"<{sample_count}f", mapping, start + _COUNT.size)
+            oldest = count % sample_count
+            durations[phase] = count, samples[oldest:] + samples[:oldest]
     return durations

@@ -220,7 +220,7 @@ class ProgressReader:
         return Activity(*_ACTIVITY.unpack_from(self._map, _ACTIVITY_OFFSET_BYTES))
 
     def read_phase_durations(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
-        """Return, for each phase, the total sample count and the most recent durations in seconds, unordered."""
+        """Return, for each phase, the total sample count and the most recent durations in seconds, oldest first."""
         durations = phase_durations.read(self._map, _DURATIONS_OFFSET_BYTES, len(_PHASES))
         return {_PHASES[phase]: samples for phase, samples in durations.items()}
 

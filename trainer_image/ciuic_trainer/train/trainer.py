@@ -46,7 +46,14 @@ from ciuic_trainer.train.model.moe_balance import ExpertBalance
 from ciuic_trainer.train.model.precision import choose_precision
 from ciuic_trainer.train.model.weight_files import open_weights
 from ciuic_trainer.train.model.zero_partition import full_shape
-from ciuic_trainer.train.optim.dynamic_accumulation import GpuLoad, LoadMonitor, update_accumulation
+from ciuic_trainer.train.optim.dynamic_accumulation import (
+    GpuLoad,
+    LoadMonitor,
+    combine_loads,
+    read_nvml_load,
+    read_prometheus_load,
+    update_accumulation,
+)
 from ciuic_trainer.train.optim.guards import advance_past_skips, apply_rollbacks, reset_spike_baseline
 from ciuic_trainer.train.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
@@ -227,9 +234,11 @@ class Trainer:
         self.usage = UsageMeter(self.training, self.precision.dtype, self.device, self.env.world_size)
         self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.progress, self.log)
         self.load_monitor: LoadMonitor | None = None
-        queries = self.training.accumulation.prometheus
+        queries, warn = self.training.accumulation.prometheus, partial(self._warn, "LoadUnknown")
         if queries is not None and self.env.rank == 0:
-            self.load_monitor = LoadMonitor(queries, partial(self._warn, "LoadUnknown"))
+            self.load_monitor = LoadMonitor(partial(read_prometheus_load, queries), warn)
+        elif queries is None and self.training.accumulation.mode is AccumulationMode.DYNAMIC:
+            self.load_monitor = LoadMonitor(partial(read_nvml_load, self.device.get_nvml_uuid()), warn)
 
     def _setup_checkpoints(self) -> None:
         self.metadata = RunMetadata(
@@ -303,14 +312,20 @@ class Trainer:
             self.log.record("lr-reduced", step=state.step, factor=factor)
             self.log.info(f"step {state.step}: the loss has plateaued; the learning rate factor is now {factor:.3g}")
 
+    def _exchange_load(self) -> GpuLoad | None:
+        """Return the job's GPU load, which is equal on all ranks, or None unless rank 0 has a new reading."""
+        readers = 1 if self.training.accumulation.prometheus else self.env.world_size
+        values = torch.zeros(readers, 2, device=self.device.torch)
+        if self.load_monitor is not None:
+            reading = self.load_monitor.take() if self.env.rank == 0 else self.load_monitor.latest
+            values[self.env.rank] = torch.tensor(reading or (math.nan, math.nan))
+        torch.distributed.all_reduce(values)
+        return combine_loads([GpuLoad(*row) for row in values.tolist()])
+
     def _adjust_accumulation(self) -> None:
-        """Broadcast rank 0's latest GPU load reading, so that all ranks choose the same number of micro-steps."""
-        reading = self.load_monitor.take() if self.load_monitor is not None else None
-        values = torch.tensor(reading or (math.nan, math.nan), device=self.device.torch)
-        torch.distributed.broadcast(values, 0)
-        if bool(values.isnan().any()):
+        state, load = self.state, self._exchange_load()
+        if load is None:
             return
-        state, load = self.state, GpuLoad(*values.tolist())
         previous_factor = state.dynamic_accumulation.factor
         state.dynamic_accumulation = update_accumulation(state.dynamic_accumulation, load)
         if state.dynamic_accumulation.factor != previous_factor:

@@ -24,7 +24,7 @@ from ciuic_operator.core.status import (
     transition_condition,
     update_status,
 )
-from ciuic_operator.diagnosis import gpu_faults, hang_attribution
+from ciuic_operator.diagnosis import gpu_faults, gpu_usage, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
 from ciuic_operator.diagnosis.hang_confirmation import Verdict, assess_stall, describe_ended_rank
 from ciuic_operator.diagnosis.hang_detection import Stall, find_stall
@@ -166,7 +166,8 @@ def _describe_stall(world: World, stall: Stall) -> str:
     summary = f"No rank has made progress for {seconds} s (phase {stall.phase}, {timeout}, step {step})."
     if stall.phase is Phase.SCRIPT:
         summary = f"No rank has written output or shown other activity for {seconds} s ({timeout})."
-    return f"{summary} {describe_ended_rank(world)}".strip()
+    sentences = (summary, gpu_usage.describe_idle_gpus(world.attempt_reports), describe_ended_rank(world))
+    return " ".join(filter(None, sentences))
 
 
 def _describe_verdict(verdict: Verdict) -> str:

@@ -10,7 +10,12 @@ from ciuic_api.status.job import TERMINAL, Condition, Failure, JobStatus, Observ
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Report, Tier
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
-from ciuic_operator.core.phase_timeouts import hash_timing_fields, update_phase_durations
+from ciuic_operator.core.phase_timeouts import (
+    hash_timing_fields,
+    shrink_step_duration,
+    update_longest_pause,
+    update_phase_durations,
+)
 from ciuic_operator.core.status import (
     find_active_condition,
     set_condition,
@@ -182,9 +187,15 @@ def _select_newest_checkpoint(
 
 
 def _update_phase_durations(world: World, status: JobStatus, reports: list[Report]) -> JobStatus:
-    key = hash_timing_fields(world.job.spec)
-    previous = status.phase_durations if status.phase_durations_hash == key else ()
-    return update_status(status, phase_durations=update_phase_durations(previous, reports), phase_durations_hash=key)
+    spec = world.job.spec
+    key = hash_timing_fields(spec)
+    if status.phase_durations_hash != key:
+        status = update_status(status, phase_durations=(), longest_pause_seconds=None, phase_durations_hash=key)
+    pause_seconds = update_longest_pause(status.longest_pause_seconds, reports, custom_script=spec.training is None)
+    durations = update_phase_durations(status.phase_durations, reports)
+    if len(reports) == spec.nodes:
+        durations = shrink_step_duration(durations, reports, pause_seconds)
+    return update_status(status, phase_durations=durations, longest_pause_seconds=pause_seconds)
 
 
 def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:

@@ -423,7 +423,7 @@ def test_phase_durations_are_learned_and_reset_when_the_spec_changes() -> None:
     assert learn_durations(status(), 19, 3.0) == {}, "samples of different slots are not added up"
     assert learn_durations(status(), 20, 3.0) == {"step": 3000}
     assert learn_durations(status(), 20, 0.0) == {"step": 0}, "a duration of zero is recorded"
-    assert learn_durations(learned(), 20, 1.0)["step"] == 2000, "a learned duration never shrinks"
+    assert learn_durations(learned(), 20, 1.0)["step"] == 2000, "a few fast steps do not lower a duration"
     assert learn_durations(learned(), 20, 2.1)["step"] == 2000, "small increases are ignored"
     assert learn_durations(learned(), 20, 3.0)["step"] == 3000
     assert learn_durations(status(phase_durations=DURATIONS, phase_durations_hash="another"), 20, 1.0) == {"step": 1000}

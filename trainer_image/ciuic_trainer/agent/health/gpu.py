@@ -1,4 +1,4 @@
-"""Monitoring of the pod's NVIDIA GPUs. The agent only reports faults; the operator decides how to react."""
+"""Monitoring of the pod's NVIDIA GPUs. The agent only reports faults and metrics; the operator decides how to react."""
 
 import logging
 import math
@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 from pynvml import NVMLError
 
-from ciuic_api.wire.messages import GpuFault
+from ciuic_api.wire.messages import MAX_GPUS, GpuFault, GpuUsage
 
 from .nvml import LOST_XID, GpuState, Nvml, Xid
 
@@ -21,11 +21,24 @@ DRIVER_TIMEOUT_SECONDS = 10.0
 """The GPU driver is unresponsive if a query takes longer than this. Initialization may be slower and is not timed."""
 XID_RETENTION_SECONDS = 1800.0
 """An XID error is no longer reported after this time, because it is unlikely to explain a later failure."""
+MAX_SAMPLE_AGE_SECONDS = 3 * POLL_SECONDS
+IDLE_PERCENT, BUSY_PERCENT = 2, 90
 Result = TypeVar("Result")
 
 
+def track_activity(previous: GpuUsage, sample: GpuUsage, elapsed_seconds: float) -> GpuUsage:
+    """Return the sample with the time for which its GPU has been continuously idle or busy."""
+    if previous.busy_percent is None or sample.busy_percent is None:
+        return sample
+    if max(previous.busy_percent, sample.busy_percent) <= IDLE_PERCENT:
+        return replace(sample, idle_seconds=round(previous.idle_seconds + elapsed_seconds, 1))
+    if min(previous.busy_percent, sample.busy_percent) >= BUSY_PERCENT:
+        return replace(sample, busy_seconds=round(previous.busy_seconds + elapsed_seconds, 1))
+    return sample
+
+
 class GpuMonitor:
-    """Polls NVML for GPU faults in a dedicated thread, because a hung driver blocks its caller forever."""
+    """Polls NVML for GPU faults and metrics in a dedicated thread, because a hung driver blocks its caller forever."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         """Create the monitor. `on_change` is called in its thread whenever the GPU faults change."""
@@ -34,6 +47,8 @@ class GpuMonitor:
         """The time of each XID, by GPU. All are retained, because a harmless error may follow a serious one."""
         self._faults: tuple[GpuFault, ...] = ()
         self._states: tuple[GpuState, ...] = ()
+        self._usage: tuple[GpuUsage, ...] = ()
+        self._sampled_at = -math.inf
         self._query_started_at = math.inf
         """The monotonic start time of the pending driver query, or infinity if there is none."""
 
@@ -43,11 +58,16 @@ class GpuMonitor:
         is_unresponsive = time.monotonic() - self._query_started_at > DRIVER_TIMEOUT_SECONDS
         return (*self._faults, GpuFault(gpu=0, unresponsive=True)) if is_unresponsive else self._faults
 
+    @property
+    def usage(self) -> tuple[GpuUsage, ...]:
+        """The latest metrics of each GPU. The result is empty if they are out of date."""
+        return self._usage if time.monotonic() - self._sampled_at <= MAX_SAMPLE_AGE_SECONDS else ()
+
     def get_diagnostics(self) -> dict[str, Any]:
         """Return the GPU faults and the last sampled usage counters, which usually predate a rank's exit."""
         return {
             "gpus": [asdict(fault) for fault in self.faults],
-            "gpu_use": [vars(state.usage) for state in self._states],
+            "gpu_use": [asdict(usage) for usage in self._usage],
         }
 
     def start(self) -> None:
@@ -63,6 +83,7 @@ class GpuMonitor:
             nvml = Nvml()
             states = self._run_query(nvml.read_states)
             while True:
+                self._update_usage(states)
                 self._update_faults(states)
                 started_at = time.monotonic()
                 event = self._run_query(lambda: nvml.wait_for_xid(int(POLL_SECONDS * 1000)))
@@ -85,6 +106,14 @@ class GpuMonitor:
     def _record_xid(self, event: Xid) -> None:
         logger.warning("GPU %s: XID %s", event.gpu, event.number)
         self._errors.setdefault(event.gpu, {})[event.number] = time.monotonic()
+
+    def _update_usage(self, states: tuple[GpuState, ...]) -> None:
+        now, previous = time.monotonic(), dict(enumerate(self.usage))
+        self._usage = tuple(
+            track_activity(previous.get(gpu, GpuUsage()), state.usage, now - self._sampled_at)
+            for gpu, state in enumerate(states[:MAX_GPUS])
+        )
+        self._sampled_at = now
 
     def _update_faults(self, states: tuple[GpuState, ...]) -> None:
         self._states = states

@@ -5,15 +5,26 @@ These queries do not create a CUDA context. Any of them can block while the driv
 
 import ctypes
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import pynvml
 from pynvml import NVMLError
 
+from ciuic_api.wire.messages import GpuUsage, Throttle
+
 LOST_XID = 79
 """The driver reports this XID when a GPU has fallen off the bus."""
 UNAVAILABLE_GPU_ERRORS = (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED, pynvml.NVML_ERROR_UNKNOWN)
+THROTTLE_MASKS = {
+    Throttle.THERMAL: pynvml.nvmlClocksThrottleReasonSwThermalSlowdown
+    | pynvml.nvmlClocksThrottleReasonHwThermalSlowdown,
+    Throttle.POWER_BRAKE: pynvml.nvmlClocksThrottleReasonHwPowerBrakeSlowdown,
+    Throttle.HARDWARE: pynvml.nvmlClocksThrottleReasonHwSlowdown,
+    Throttle.CLOCK_SETTING: pynvml.nvmlClocksThrottleReasonApplicationsClocksSetting,
+    Throttle.POWER_CAP: pynvml.nvmlClocksThrottleReasonSwPowerCap,
+}
+"""The NVML bits of each throttle reason, most serious first."""
 
 
 @dataclass(frozen=True)
@@ -25,21 +36,10 @@ class Xid:
 
 
 @dataclass(frozen=True, kw_only=True)
-class GpuUsage:
-    """The usage counters of one GPU. A counter that the driver does not provide is 0."""
-
-    used_bytes: int = 0
-    total_bytes: int = 0
-    busy_percent: int = 0
-    uncorrected_errors: int = 0
-    """The number of uncorrected ECC errors since the driver was loaded."""
-
-
-@dataclass(frozen=True, kw_only=True)
 class GpuState:
     """The health and usage of one GPU."""
 
-    usage: GpuUsage = GpuUsage()
+    usage: GpuUsage = field(default_factory=GpuUsage)
     lost: bool = False
     recovery: int = 0
     """The action required before the GPU is usable again (`nvmlDeviceGpuRecoveryAction_t`), or 0 if none is known."""
@@ -104,7 +104,7 @@ def _read_state(device: Any) -> GpuState:
 
 
 def _read_usage(device: Any) -> GpuUsage:
-    counters: dict[str, int] = {}
+    counters: dict[str, Any] = {}
     with suppress(NVMLError):
         memory = pynvml.nvmlDeviceGetMemoryInfo(device)
         counters.update(used_bytes=memory.used, total_bytes=memory.total)
@@ -114,4 +114,13 @@ def _read_usage(device: Any) -> GpuUsage:
         counters["uncorrected_errors"] = pynvml.nvmlDeviceGetTotalEccErrors(
             device, pynvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, pynvml.NVML_VOLATILE_ECC
         )
+    with suppress(NVMLError):
+        counters["temperature_celsius"] = pynvml.nvmlDeviceGetTemperature(device, pynvml.NVML_TEMPERATURE_GPU)
+    with suppress(NVMLError):
+        counters["power_watts"] = round(pynvml.nvmlDeviceGetPowerUsage(device) / 1000)
+    with suppress(NVMLError):
+        counters["clock_mhz"] = pynvml.nvmlDeviceGetClockInfo(device, pynvml.NVML_CLOCK_SM)
+    with suppress(NVMLError):  # The newer name of this query is missing in drivers before 535.
+        bits = pynvml.nvmlDeviceGetCurrentClocksThrottleReasons(device)
+        counters["throttle"] = next((reason for reason, mask in THROTTLE_MASKS.items() if bits & mask), None)
     return GpuUsage(**counters)

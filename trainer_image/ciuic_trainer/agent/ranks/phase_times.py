@@ -1,12 +1,14 @@
 """Statistics of training phase durations, from which the operator derives its stall timeouts."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from ciuic_api.wire.messages import PhaseTime
 from ciuic_trainer.ipc.progress import Phase
 
 PhaseDurations = Mapping[Phase, tuple[int, tuple[float, ...]]]
-"""For each phase of one rank, the number of completions and the most recent durations in seconds."""
+"""For each phase of one rank, the number of completions and the most recent durations in seconds, oldest first."""
+PAUSE_RATIO = 2.0
+"""A step that takes this many times as long as both of its neighbors may contain an unreported save or evaluation."""
 
 
 def summarize_phase_times(ranks: Iterable[PhaseDurations]) -> tuple[PhaseTime, ...]:
@@ -16,14 +18,31 @@ def summarize_phase_times(ranks: Iterable[PhaseDurations]) -> tuple[PhaseTime, .
     """
     counts: dict[Phase, int] = {}
     slowest_seconds: dict[Phase, float] = {}
+    pauses: dict[Phase, float] = {}
     for durations in ranks:
         for phase, (count, seconds) in durations.items():
             counts[phase] = max(counts.get(phase, 0), count)
             slowest_seconds[phase] = max(slowest_seconds.get(phase, 0.0), percentile(seconds, 0.99))
+            pauses[phase] = max(pauses.get(phase, 0.0), _find_longest_pause(phase, seconds))
     return tuple(
-        PhaseTime(phase=phase, count=counts[phase], p99_seconds=round(slowest_seconds[phase], 2))
+        PhaseTime(
+            phase=phase,
+            count=counts[phase],
+            p99_seconds=round(slowest_seconds[phase], 2),
+            pause_seconds=round(pauses[phase], 2),
+        )
         for phase in sorted(counts)
     )
+
+
+def _find_longest_pause(phase: Phase, seconds: Sequence[float]) -> float:
+    """Return the duration of the longest save or evaluation among the samples. Consecutive slow steps do not count."""
+    if phase in (Phase.CHECKPOINT, Phase.EVAL):
+        return max(seconds)
+    if phase is not Phase.STEP:
+        return 0.0
+    triples = zip(seconds, seconds[1:], seconds[2:], strict=False)
+    return max((step for before, step, after in triples if step > PAUSE_RATIO * max(before, after)), default=0.0)
 
 
 def percentile(values: Iterable[float], fraction: float) -> float:

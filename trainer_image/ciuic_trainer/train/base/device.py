@@ -48,6 +48,14 @@ class Device:
         """Whether torch.compile pays off. It saves kernel launches on accelerators, but costs more than it saves on a CPU."""
         return not self.is_cpu
 
+    def get_nvml_uuid(self) -> str:
+        """Return the ID of this GPU in NVML, whose indexes can differ from CUDA's. Raises ConfigurationError without CUDA."""
+        if self.torch.type != "cuda":
+            raise ConfigurationError(
+                f"the load of a {self.torch.type} device cannot be read; set training.accumulation.prometheus"
+            )
+        return f"GPU-{self.module.get_device_properties(self.torch).uuid}"
+
     def copy_from_host(self, tokens: Any) -> Any:
         """Copy a host tensor to the device without waiting for queued kernels."""
         return tokens if self.is_cpu else tokens.pin_memory().to(self.torch, non_blocking=True)

@@ -1,6 +1,6 @@
-"""Adjusts gradient accumulation to the GPU load that Prometheus reports.
+"""Adjusts gradient accumulation to the GPU load that the NVIDIA driver or Prometheus reports.
 
-Rank 0 queries Prometheus and broadcasts the reading, so all ranks compute the same number of micro-steps.
+The ranks exchange their readings, so they all compute the same number of micro-steps.
 """
 
 import json
@@ -9,11 +9,12 @@ import threading
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from http.client import HTTPException
 from typing import Any, NamedTuple
 
 import msgspec
+import pynvml
 
 from ciuic_api.training.accumulation import LoadQueries
 
@@ -53,19 +54,28 @@ def update_accumulation(state: AccumulationState, load: GpuLoad) -> Accumulation
     return AccumulationState(factor=min(2 * state.factor, MAX_FACTOR))
 
 
-class LoadMonitor:
-    """Polls Prometheus for the GPU load on a background thread, so that training never waits for it."""
+def combine_loads(loads: Sequence[GpuLoad]) -> GpuLoad | None:
+    """Return the mean utilization and the lowest free memory, or None if any reading is missing (NaN)."""
+    utilization = sum(load.utilization_percent for load in loads) / len(loads)
+    return None if math.isnan(utilization) else GpuLoad(utilization, min(load.free_memory_percent for load in loads))
 
-    def __init__(self, queries: LoadQueries, warn: Callable[[str], None], poll_seconds: float = POLL_SECONDS) -> None:
-        self._queries = queries
+
+class LoadMonitor:
+    """Polls the GPU load on a background thread, so that training never waits for it."""
+
+    def __init__(
+        self, read: Callable[[], GpuLoad], warn: Callable[[str], None], poll_seconds: float = POLL_SECONDS
+    ) -> None:
+        self._read = read
         self._warn = warn
         self._poll_seconds = poll_seconds
-        self._load: GpuLoad | None = None
+        self.latest: GpuLoad | None = None
+        """The newest reading, or None if it failed or has been taken."""
         threading.Thread(target=self._poll, name="load", daemon=True).start()
 
     def take(self) -> GpuLoad | None:
         """Return the newest GPU load reading, or None if there is no new one. Each reading is returned only once."""
-        load, self._load = self._load, None
+        load, self.latest = self.latest, None
         return load
 
     def _poll(self) -> None:
@@ -73,21 +83,37 @@ class LoadMonitor:
         while True:
             problem = ""
             try:
-                self._load = GpuLoad(self._query(self._queries.utilization), self._query(self._queries.free_memory))
-            except (OSError, ValueError, HTTPException) as error:
-                problem = f"Cannot read the GPU load from Prometheus, so gradient accumulation is unchanged: {error}."
+                self.latest = self._read()
+            except (OSError, ValueError, HTTPException, pynvml.NVMLError) as error:
+                self.latest = None
+                source = "the NVIDIA driver" if isinstance(error, pynvml.NVMLError) else "Prometheus"
+                problem = f"Cannot read the GPU load from {source}, so gradient accumulation is unchanged: {error}."
             if problem and problem != last_problem:
                 self._warn(problem)
             last_problem = problem
             time.sleep(self._poll_seconds)
 
-    def _query(self, query: str) -> float:
-        url = f"{self._queries.url.rstrip('/')}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
-        with urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as response:
-            values = parse_query_values(json.load(response))
-        if len(values) != 1 or not math.isfinite(values[0]):
-            raise ValueError(f"{query} returned {values}, not one number; correct training.accumulation.prometheus")
-        return values[0]
+
+def read_nvml_load(uuid: str) -> GpuLoad:
+    """Read the load of the GPU with this NVML UUID. Raises NVMLError, for example for a MIG instance."""
+    pynvml.nvmlInit()  # Repeated calls only increase a reference count.
+    device = pynvml.nvmlDeviceGetHandleByUUID(uuid)
+    memory = pynvml.nvmlDeviceGetMemoryInfo(device)
+    return GpuLoad(pynvml.nvmlDeviceGetUtilizationRates(device).gpu, 100 * memory.free / memory.total)
+
+
+def read_prometheus_load(queries: LoadQueries) -> GpuLoad:
+    """Query the load of the whole job. Raises OSError, HTTPException or ValueError."""
+    return GpuLoad(_query(queries.url, queries.utilization), _query(queries.url, queries.free_memory))
+
+
+def _query(server: str, query: str) -> float:
+    url = f"{server.rstrip('/')}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
+    with urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as response:
+        values = parse_query_values(json.load(response))
+    if len(values) != 1 or not math.isfinite(values[0]):
+        raise ValueError(f"{query} returned {values}, not one number; correct training.accumulation.prometheus")
+    return values[0]
 
 
 def parse_query_values(response: Any) -> list[float]:
