@@ -83,6 +83,19 @@ class Case:
     """The logged reason for falling back to exec; empty if the ranks must be forked."""
 
 
+def build_compiler_case(compiler: str, script: str = "", *, is_preloaded: bool = False) -> Case:
+    """Return a case in which a stub of torch's compiler, with the source `compiler`, is imported after `script` has run."""
+    files = {
+        "site/deepspeed.py": "import torch._inductor.config",
+        "site/torch/__init__.py": "from unittest.mock import Mock\ncuda = default_generator = Mock(is_initialized=bool)",
+        "site/torch/_inductor/config.py": "",
+        "site/torch/_inductor/compile_fx.py": f"import os, threading\npid = os.getpid()\n{compiler}",
+        "app/engine.py": "from torch._inductor.compile_fx import pid, value",
+    }
+    check = f"assert (pid != os.getpid()) == ({is_preloaded} and open('/proc/self/comm').read().startswith('rank-'))"
+    return Case(script=f"import os, deepspeed\n{script}\nfrom engine import pid, value\n{check}", files=files)
+
+
 CASES = {
     "numpy-rng-and-threads": Case(script=NUMPY),
     "numpy-thread-override": Case(script=NUMPY, environ={"OPENBLAS_NUM_THREADS": "1"}),
@@ -131,6 +144,14 @@ CASES = {
         files=DATASETS,
     ),
     "thread-ends-preloading": Case(library=THREAD_THEN_SLOW_IMPORT, exec_reason="has 2 threads"),
+    "compiler": build_compiler_case("value = 1", is_preloaded=True),
+    "compiler-setting": build_compiler_case(
+        "value = os.getenv('TORCHINDUCTOR_X')", "os.environ['TORCHINDUCTOR_X'] = '1'"
+    ),
+    "compiler-reads-rank": build_compiler_case("value = os.getenv('RANK')"),
+    "compiler-starts-thread": build_compiler_case(
+        "value = threading.Thread(target=threading.Event().wait, daemon=True).start()"
+    ),
     "safe-path": Case(environ={"PYTHONSAFEPATH": "1"}),
 }
 

@@ -16,7 +16,7 @@ HERE = str(Path(sys.executable).parent)
     ("text", "modules"),
     [
         ("import torch\n", ("torch",)),
-        ("import torch.nn as nn, deepspeed\n", ("torch.nn", "deepspeed")),
+        ("import torch.nn as nn, deepspeed\n", ("torch.nn", "deepspeed", "torch._inductor.compile_fx")),
         ("from transformers.models import llama\n", ("transformers.models.llama",)),
         ("from torch import *\nfrom transformers import A, B\n", ("torch", "transformers.A", "transformers.B")),
         ("def main():\n    import numpy\n", ()),

@@ -15,6 +15,7 @@ import json
 import os
 import pkgutil
 import runpy
+import signal
 import socket
 import sys
 import time
@@ -30,7 +31,7 @@ from ciuic_trainer.hook import startup
 from ciuic_trainer.ipc import fault_injection, flight_recorder, rank_env
 from ciuic_trainer.system import ptrace
 
-from .script_imports import ImportInputs
+from .script_imports import COMPILER_MODULE, ImportInputs
 
 MAX_MESSAGE_BYTES = 1 << 20
 TRAINER_MODULES = ("ciuic_trainer.train.warm_imports",)
@@ -105,17 +106,45 @@ def _preload(channel: socket.socket, names: Sequence[str]) -> ImportInputs:
             exit_on(inputs.find_scan_conflict() or _check_threads())
 
     inputs = ImportInputs(check_script_imports)
-    with inputs.record():
-        for name in names:
+    for name in names:
+        if name == COMPILER_MODULE and not _can_preload_compiler():
+            continue
+        with inputs.record():
             try:
                 pkgutil.resolve_name(name)
-            except Exception as error:  # noqa: BLE001, PERF203 - the rank repeats the import and reports the traceback
+            except Exception as error:  # noqa: BLE001 - the rank repeats the import and reports the traceback
                 exit_on(f"{name} could not be preloaded: {error!r:.500}")
     check_script_imports()
     exit_on(_check_fork_safety())
     # Every rank would inherit buffered output and print it again.
     sys.stdout.flush()
     return inputs
+
+
+def _can_preload_compiler() -> bool:
+    """Return whether the compiler can be imported ahead of time without affecting the ranks.
+
+    Some versions of torch start a worker pool during this import, so it is tried in a child process first.
+    """
+    # The config module reads the compiler's settings from the environment, which must not happen earlier than usual.
+    if "torch._inductor.config" not in sys.modules or COMPILER_MODULE in sys.modules or _check_fork_safety():
+        return False
+    child = os.fork()
+    if child:
+        _, status = os.waitpid(child, 0)
+        with suppress(ProcessLookupError):
+            os.killpg(child, signal.SIGKILL)
+        return status == 0
+    is_safe = False
+    try:
+        os.setsid()
+        environ, inputs = dict(os.environ), ImportInputs(lambda: None)
+        with inputs.record():
+            __import__(COMPILER_MODULE)
+        conflict = inputs.find_scan_conflict() or inputs.find_variable_conflict(("RANK", "LOCAL_RANK", "WORLD_SIZE"))
+        is_safe = not conflict and environ == dict(os.environ) and not _check_fork_safety()
+    finally:
+        os._exit(0 if is_safe else 1)
 
 
 def _check_threads() -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,8 +16,12 @@ from typing import Any
 
 PRELOADABLE_PACKAGES = ("torch", "deepspeed", "transformers", "accelerate", "datasets", "numpy")
 """Packages that are slow to import and known to survive a fork. Any other package may hold per-process state."""
-ENVIRONMENT_SCANNERS = frozenset({"tqdm", "fsspec", "ctypes", "platform", "subprocess"})
+ENVIRONMENT_SCANNERS = frozenset({"tqdm", "fsspec", "networkx", "ctypes", "platform", "subprocess"})
 """Packages that iterate over the environment only to find their own prefix or to start a helper program."""
+COMPILER_MODULE = "torch._inductor.compile_fx"
+"""`deepspeed.initialize` imports this module for the Muon optimizer, used or not. That would take half of each restart."""
+COMPILER_USE = re.compile(rb"compile|inductor|triton|networkx", re.IGNORECASE)
+"""A script with one of these words may configure the compiler or its dependencies before they are imported."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +37,8 @@ class Preload:
 def find_preload(script: Path, environ: Mapping[str, str]) -> Preload:
     """Return the preloadable imports that precede all user code in the script. No code is executed."""
     try:
-        tree = ast.parse(script.read_bytes())
+        source = script.read_bytes()
+        tree = ast.parse(source)
     except (OSError, SyntaxError, ValueError, RecursionError, MemoryError) as error:
         return Preload((), f"the script cannot be parsed: {error}")
     importlib.invalidate_caches()
@@ -50,6 +56,8 @@ def find_preload(script: Path, environ: Mapping[str, str]) -> Preload:
             action = f"imports {package}" if package else "runs code"
             stop_reason = f"line {line} {action}, which may affect later imports"
             break
+    if any(name.partition(".")[0] == "deepspeed" for name in names) and not COMPILER_USE.search(source):
+        names.append(COMPILER_MODULE)
     return Preload(tuple(dict.fromkeys(names)), stop_reason)
 
 
@@ -119,13 +127,19 @@ class ImportInputs:
             return f"{self._environment_scanner} reads the whole environment at import time"
         return ""
 
+    def find_variable_conflict(self, changed_variables: Iterable[str]) -> str:
+        """Return which of these variables the imports have used, or an empty string."""
+        if used := sorted(self._variables.intersection(changed_variables)):
+            return f"a preloaded module uses {', '.join(used)} at import time"
+        return ""
+
     def find_conflict(self, directory: str, changed_variables: Iterable[str]) -> str:
         """Return why the imports could turn out differently in a rank, or an empty string if they cannot.
 
         `directory` contains the script. `changed_variables` differ between this process and the rank.
         """
-        if used := sorted(self._variables.intersection(changed_variables)):
-            return f"a preloaded module uses {', '.join(used)} at import time"
+        if conflict := self.find_variable_conflict(changed_variables):
+            return conflict
         importlib.invalidate_caches()
         for name in sorted(self._modules):
             local = PathFinder.find_spec(name, [directory])
