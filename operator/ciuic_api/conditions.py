@@ -43,7 +43,7 @@ class ConditionKind(enum.StrEnum):
         "A rule in watchdog.logRules matched a log line, or an expected line did not appear.",
     )
     GPU_FAULT = "GpuFault", "The NVIDIA driver requires a GPU reset or node reboot, or is unresponsive."
-    SLOW_RANK = "SlowRank", "One rank (a straggler) is delaying the others. Stragglers are reported but not replaced."
+    SLOW_RANK = "SlowRank", "One rank (a straggler) is delaying the others. See watchdog.replaceStragglers."
     RESOURCE_PRESSURE = "ResourcePressure", "A pod is running out of memory or disk space."
     STEPS_SKIPPED = (
         "StepsSkipped",

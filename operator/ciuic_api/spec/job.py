@@ -156,6 +156,11 @@ class JobSpec(Schema):
                 " training.accumulation.prometheus",
             ),
             cel(
+                "has(self.training) || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)",
+                "watchdog.replaceStragglers has no effect with command, because only the built-in trainer detects"
+                " stragglers; remove it",
+            ),
+            cel(
                 "(self.accelerator == 'custom') == has(self.customAccelerator)",
                 "customAccelerator and accelerator: custom must be used together; set both or neither",
             ),

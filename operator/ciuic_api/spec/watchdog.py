@@ -87,6 +87,18 @@ class Timeouts(Schema):
         return configured
 
 
+class ReplaceStragglers(Schema):
+    """Moves the pod of a persistent straggler to another node, in any watchdog mode. Training continues until the new pod
+    is ready. Without this field, stragglers are only reported."""
+
+    after_seconds: Annotated[
+        int, bounded("watchdog.replaceStragglers.afterSeconds", 60, 10**7, "600 is 10 minutes")
+    ] = 600
+    """How long a rank must be slow before its pod is replaced."""
+    max_per_day: Annotated[int, bounded("watchdog.replaceStragglers.maxPerDay", 1, 8, "2 is the default")] = 2
+    """The maximum number of nodes that are excluded for stragglers within 24 hours."""
+
+
 class Watchdog(Schema):
     """Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog: "true", enables
     automatic restarts."""
@@ -108,6 +120,7 @@ class Watchdog(Schema):
     log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MAX_LOG_RULES)] = ()
     """Rules that detect failures in the ranks' logs, in addition to the built-in rules for fatal CUDA, NCCL and CANN
     errors."""
+    replace_stragglers: ReplaceStragglers | None = None
     restarts: Restarts = Restarts()
     spares: Annotated[int, bounded("watchdog.spares", 0, 64, "1 or 2 are common")] = 0
     """The number of warm standby pods in addition to `nodes`. A spare has pulled the image, imported the training

@@ -229,6 +229,7 @@ class ExclusionReason(enum.StrEnum):
     PREFLIGHT_FAILED = "PreflightFailed"
     POD_NOT_STARTED = "PodNotStarted"
     POD_LOST = "PodLost"
+    STRAGGLER = "Straggler"
     TERMINATING = "Terminating"
 
 

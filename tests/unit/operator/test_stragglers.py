@@ -1,4 +1,4 @@
-"""Tests that sustained stragglers are reported but not restarted."""
+"""Tests that sustained stragglers are reported, and replaced only on request."""
 
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -6,11 +6,14 @@ from datetime import timedelta
 import pytest
 
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import ReplaceStragglers, Watchdog
+from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.messages import RankState, Report
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import EmitEvent, Plan
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
+from ciuic_operator.planner.placement.node_exclusion import exclude_node
 from tests.support.builders import NOW, PODS, JobStatus, job, status, training_report, world
 
 
@@ -27,9 +30,12 @@ def make_report(slot: int, *seconds: float, load: float = 0.5) -> Report:
 @dataclass
 class Scenario:
     status: JobStatus = field(default_factory=status)
+    policy: ReplaceStragglers | None = None
 
     def at(self, seconds: float, *reports: Report) -> Plan:
-        spec = job().spec.model_copy(update={"ranks_per_node": len(reports[0].ranks)})
+        spec = job().spec.model_copy(
+            update={"ranks_per_node": len(reports[0].ranks), "watchdog": Watchdog(replace_stragglers=self.policy)}
+        )
         observed = world(replace(job(self.status), spec=spec), PODS, dict(enumerate(reports)))
         plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds)))
         self.status = JobStatus.model_validate(plan.status.to_json())
@@ -115,3 +121,29 @@ def test_no_straggler_without_compute_times() -> None:
     for seconds in (0, SUSTAINED_SECONDS):
         scenario.at(seconds, training_report(0), training_report(1))
     assert scenario.status.slow_rank is None
+
+
+def list_excluded(scenario: Scenario, seconds: float, *compute_seconds: float) -> list[str]:
+    scenario.at(seconds, *(make_report(slot, duration) for slot, duration in enumerate(compute_seconds)))
+    return [entry.node for entry in scenario.status.excluded_nodes]
+
+
+def test_straggler_is_not_replaced_by_default() -> None:
+    scenario = Scenario()
+    assert list_excluded(scenario, 0, 1, 2) == list_excluded(scenario, 9000, 1, 2) == []
+
+
+def test_node_of_a_persistent_straggler_is_excluded_until_it_recovers() -> None:
+    scenario = Scenario(policy=ReplaceStragglers())
+    assert list_excluded(scenario, 0, 1, 2) == list_excluded(scenario, 599, 1, 2) == []
+    assert list_excluded(scenario, 600, 1) == [], "an old measurement is not enough"
+    assert list_excluded(scenario, 601, 1, 2) == ["node1"]
+    assert list_excluded(scenario, 700, 2, 1) == list_excluded(scenario, 1400, 2, 1) == ["node1"], "one move at a time"
+    assert list_excluded(scenario, 1500, 1, 1) == []
+
+
+def test_straggler_replacements_are_limited_per_day() -> None:
+    earlier = exclude_node(world(job(), PODS, {}), status(), "old", ExclusionReason.STRAGGLER, "")
+    scenario = Scenario(earlier, ReplaceStragglers(max_per_day=1))
+    assert list_excluded(scenario, 0, 1, 2) == list_excluded(scenario, 9000, 1, 2) == ["old"]
+    assert list_excluded(scenario, 90000, 1, 2) == ["node1"]

@@ -21,6 +21,7 @@ from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines,
 from ciuic_operator.diagnosis.stragglers import describe_straggler
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import spares
+from ciuic_operator.planner.placement.stragglers import describe_replacement
 from ciuic_operator.pods.builder import pod_template_hash
 
 from .checkpoint_use import update_checkpoint_warnings
@@ -196,10 +197,7 @@ def _check_straggler(world: World, status: JobStatus) -> Notice:
     slot = straggler.rank // world.job.spec.ranks_per_node
     pod = world.current_pods.get(slot)
     location = pod.location if pod is not None else f"slot {slot}"
-    message = (
-        f"Rank {straggler.rank} ({location}) {description}. Stragglers are not replaced automatically."
-        " To exclude its node, run `kubectl deepseek avoid-node`."
-    )
+    message = f"Rank {straggler.rank} ({location}) {description}. {describe_replacement(world)}"
     return Notice(message, slot, straggler.rank)
 
 

@@ -30,6 +30,7 @@ from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS, find_termina
 from ciuic_operator.planner.checkpoints.selection import find_usable_snapshots, merge_attempts
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import refresh_exclusions
+from ciuic_operator.planner.placement.stragglers import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
 
 MAX_METRIC_VALUE = 1e15
@@ -59,6 +60,7 @@ def aggregate_reports(world: World) -> JobStatus:
         status,
         slow_rank=detect_straggler(status.slow_rank, current_reports, world.now) if status.ranks_started else None,
     )
+    status = update_straggler_exclusions(world, status)
     all_connected = connected == world.job.spec.nodes
     if not all_connected and world.server_uptime_seconds < RECONNECT_SECONDS:
         return status  # Agents are still reconnecting after an operator restart.
