@@ -5,7 +5,7 @@ from io import TextIOWrapper
 
 import typer
 
-from .commands import chaos, convert, diagnostics, lifecycle, logs, lr, status, submit
+from .commands import chaos, convert, diagnostics, lifecycle, logs, lr, selftest, status, submit
 from .common.console import print_error
 from .common.errors import CliError
 
@@ -26,6 +26,7 @@ app.command("suspend")(lifecycle.suspend_job)
 app.command("resume")(lifecycle.resume_job)
 app.command("restart")(lifecycle.restart_job)
 app.command("avoid-node")(lifecycle.avoid_node)
+app.command("selftest")(selftest.run_selftest)
 app.command("chaos")(chaos.inject_fault)
 app.command("lr")(lr.plot_learning_rate)
 

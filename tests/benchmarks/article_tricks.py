@@ -47,7 +47,8 @@ def describe_difference(values: list[float], baseline: list[float], unit: str = 
     differences = [value - other for value, other in zip(values, baseline, strict=True)]
     mean, margin = statistics.mean(differences), T_QUANTILE * statistics.stdev(differences) / len(differences) ** 0.5
     verdict = "significant" if abs(mean) > margin else "not significant"
-    return f"{mean:+.3f}{unit} (95% confidence interval: {mean - margin:+.3f} to {mean + margin:+.3f}).\n**The difference is {verdict}.**"
+    interval = f"{mean - margin:+.3f} to {mean + margin:+.3f}"
+    return f"{mean:+.3f}{unit} (95% confidence interval: {interval}).\n**The difference is {verdict}.**"
 
 
 def format_runs(values: list[float]) -> str:
@@ -75,8 +76,9 @@ def measure_warmup(directory: Path) -> str:
 
 {describe_run("warmup")}
 
-The Tiny model (3 layers) trains for {TRAINING_STEPS} steps of 512 tokens, with {WARMUP_STEPS} warmup steps and the Cosine schedule. Runs with
-the same seed have the same initial weights and samples. The table shows the final held-out loss; lower is better.
+The Tiny model (3 layers) trains for {TRAINING_STEPS} steps of 512 tokens, with {WARMUP_STEPS} warmup steps
+and the Cosine schedule. Runs with the same seed have the same initial weights and samples.
+The table shows the final held-out loss; lower is better.
 
 | warmup | seed 1 | seed 2 | seed 3 | mean |
 | --- | --- | --- | --- | --- |
@@ -114,8 +116,9 @@ def measure_huge_pages(directory: Path) -> str:
 
 {describe_run("huge-pages")}
 
-One CPU rank trains the Tiny model, widened to a hidden size of {WIDE_MODEL["hiddenSize"]}. For "on", malloc requests huge pages, which
-approximates the node setting `always`. "Off" uses the same system call as `transparentHugePages: Never`; the rank keeps
+One CPU rank trains the Tiny model, widened to a hidden size of {WIDE_MODEL["hiddenSize"]}.
+For "on", malloc requests huge pages, which approximates the node setting `always`.
+"Off" uses the same system call as `transparentHugePages: Never`; the rank keeps
 the huge pages that it inherits from the fork server. The runs alternate. Each shows the median of {TIMED_STEPS} steps in seconds.
 
 | huge pages | MiB in huge pages | run 1 | run 2 | run 3 | mean |
@@ -177,9 +180,9 @@ def measure_sample_latency(directory: Path) -> str:
 
 {describe_run("sample-latency")}
 
-Each row reads {SAMPLES} random samples of {SAMPLE_BYTES // 4} tokens from a shard of {SHARD_BYTES // 2**20} MiB. Local shards are memory-mapped, as in the
-trainer, and are normally in the page cache after their download. The S3 server runs on the same host, so a real store adds
-its network latency.
+Each row reads {SAMPLES} random samples of {SAMPLE_BYTES // 4} tokens from a shard of {SHARD_BYTES // 2**20} MiB.
+Local shards are memory-mapped, as in the trainer, and are normally in the page cache after their download.
+The S3 server runs on the same host, so a real store adds its network latency.
 
 | source | p50 in ms | p99 in ms |
 | --- | --- | --- |

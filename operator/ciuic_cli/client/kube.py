@@ -130,6 +130,9 @@ class Cluster:
         # A warning header is `299 - "text"`.
         return response.status == 201, tuple(w.split('"', 1)[-1].rstrip('"') for w in warnings)
 
+    def delete_job(self, name: str) -> None:
+        self._call("DELETE", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}", {}).drain_conn()
+
     def suspend(self, job: Json, suspended: bool) -> None:
         """Set the job's `spec.runPolicy.suspend` field."""
         self._patch_job(job, {"spec": {"runPolicy": {"suspend": suspended}}})

@@ -1,0 +1,111 @@
+"""The `selftest` subcommand, which checks training and recovery with a small job."""
+
+import secrets
+from collections import Counter
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.table import Table
+from rich.text import Text
+
+from ciuic_api.names import default_run
+from ciuic_api.spec.job import Accelerator
+from ciuic_cli.client import kube
+from ciuic_cli.common.console import out, print_hint, print_warning
+from ciuic_cli.common.errors import ApiRejectedError, CliError
+from ciuic_cli.selftest.checks import Outcome, Result, SelfTest
+from ciuic_cli.selftest.job import build_job
+
+from .options import Context, Kubeconfig, Namespace, format_options, read_file
+from .submit import explain_rejection, parse_submission
+
+STYLES = {Outcome.PASS: "green", Outcome.WARN: "yellow", Outcome.FAIL: "bold red", Outcome.SKIP: "dim"}
+DEADLINE_TIMEOUTS = 4
+"""The test job ends by itself after this multiple of --timeout."""
+
+
+def run_selftest(
+    *,
+    file: Annotated[
+        Path | None, typer.Option("--from", "-f", help="Job file to copy pod, network and storage settings from.")
+    ] = None,
+    nodes: Annotated[int, typer.Option(min=1, help="Number of pods.")] = 2,
+    ranks_per_node: Annotated[
+        int | None, typer.Option(min=1, help="GPUs per pod (default: from the file, or 1).")
+    ] = None,
+    accelerator: Annotated[Accelerator | None, typer.Option(help="Vendor (default: from the file, or nvidia).")] = None,
+    image: Annotated[str | None, typer.Option(help="Trainer image (default: from the file or the chart).")] = None,
+    timeout: Annotated[int, typer.Option(min=1, help="Seconds to wait for each stage.")] = 900,
+    keep: Annotated[bool, typer.Option("--keep", help="Do not delete the job afterward.")] = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Test the network, training and recovery with a small job.
+
+    Exits with code 1 if a check fails.
+    """
+    template = _read_template(file) if file is not None else {}
+    cluster = kube.connect(kubeconfig, context, namespace or template.get("metadata", {}).get("namespace"))
+    name = f"selftest-{secrets.token_hex(3)}"
+    overrides = {"nodes": nodes, "ranksPerNode": ranks_per_node, "accelerator": accelerator, "image": image}
+    job = build_job(name, template, overrides, DEADLINE_TIMEOUTS * timeout)
+    try:
+        cluster.apply(job)
+    except ApiRejectedError as error:
+        raise CliError(explain_rejection(error, job)) from error
+    results: dict[str, Result] = {}
+    try:
+        print_hint(f"Created job {name} in namespace {cluster.namespace}. The test takes a few minutes.")
+        for check, result in SelfTest(cluster, job, timeout, lambda message: print_hint(f"  {message}")).run():
+            results[check] = result
+            print_hint(f"{check}: {result.outcome}")
+        _print_report(job, results)
+    finally:
+        _clean_up(cluster, job, keep)
+    if results["preflight"].outcome is Outcome.FAIL:
+        print_hint("To change the test job, use --image, --nodes, --accelerator or --from.")
+    if any(result.outcome is Outcome.FAIL for result in results.values()):
+        raise CliError("the self-test failed" + ("" if keep else "; to inspect its job and logs, run it with --keep"))
+
+
+def _read_template(file: Path) -> kube.Json:
+    submission = parse_submission(read_file(file), str(file))
+    if len(submission.jobs) > 1:
+        raise CliError(f"{file} contains {len(submission.jobs)} jobs; pass a file with one job")
+    for warning in submission.warnings:
+        print_warning(warning)
+    if len(submission.documents) > 1:
+        print_warning(f"the Secrets and ConfigMaps in {file} are not applied; they must already exist")
+    return submission.jobs[0]
+
+
+def _print_report(job: kube.Json, results: dict[str, Result]) -> None:
+    table = Table("CHECK", "RESULT", "DETAILS", box=None, pad_edge=False)
+    for check, result in results.items():
+        table.add_row(check, Text(result.outcome, style=STYLES[result.outcome]), Text(result.detail))
+    out.print(table)
+    counts = Counter(result.outcome for result in results.values())
+    out.print(
+        f"\n{counts[Outcome.PASS]} passed, {counts[Outcome.WARN]} with warnings, {counts[Outcome.FAIL]} failed,"
+        f" {counts[Outcome.SKIP]} skipped."
+    )
+    if job["spec"].get("accelerator") == Accelerator.CPU:
+        out.print("This test ran on CPUs. GPUs, NCCL and RDMA were not tested.")
+
+
+def _clean_up(cluster: kube.Cluster, job: kube.Json, keep: bool) -> None:
+    name = job["metadata"]["name"]
+    if path := job["spec"]["checkpoint"].get("path"):
+        print_hint(
+            f"You can delete the test's checkpoints in {path.rstrip('/')}/{default_run(cluster.namespace, name)}/."
+        )
+    if not keep:
+        try:
+            cluster.delete_job(name)
+        except CliError as error:
+            print_warning(f"cannot delete job {name}: {error}")
+        else:
+            return
+    print_hint(f"To delete the job and release its nodes:  kubectl delete deepseekjob {name}{format_options(cluster)}")

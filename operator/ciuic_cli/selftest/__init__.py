@@ -1,0 +1,1 @@
+"""A small job that checks training and recovery on a cluster."""

@@ -1,0 +1,58 @@
+"""Builds the job that the self-test runs."""
+
+from copy import deepcopy
+from typing import Any
+
+from ciuic_api import API_VERSION, KIND
+from ciuic_api.names import ANNOTATION_AVOID, ANNOTATION_CHECKPOINT_PATH, CONTAINER, LABEL_JOB
+from ciuic_api.schema import without_nulls
+
+Json = dict[str, Any]
+HANG_TIMEOUT_SECONDS = 30
+RESTART_WINDOW_SECONDS = 60
+INHERITED_FIELDS = ("ranksPerNode", "accelerator", "customAccelerator", "image", "network", "memory", "podTemplate")
+INHERITED_STORE_FIELDS = ("path", "secretName", "s3")
+"""`checkpoint.run` is not inherited, so the self-test never touches the checkpoints of a real run."""
+
+
+def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int) -> Json:
+    """Return a job that trains the Tiny model with the hardware, network and storage settings of the job `template`.
+
+    `overrides` holds spec fields that take precedence unless they are None.
+    """
+    template = without_nulls(deepcopy(template))
+    source, annotations = template.get("spec", {}), template.get("metadata", {}).get("annotations", {})
+    spec = _select(source, INHERITED_FIELDS)
+    pod = spec.setdefault("podTemplate", {}).setdefault("spec", {})
+    if "command" in source or overrides.get("image"):  # The image of a custom script lacks the built-in trainer.
+        spec.pop("image", None)
+        for container in pod.get("containers", ()):
+            if container.get("name") == CONTAINER:
+                container.pop("image", None)
+    same_node = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {LABEL_JOB: name}}}
+    anti_affinity = pod.setdefault("affinity", {}).setdefault("podAntiAffinity", {})
+    preferences = anti_affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", [])
+    preferences.append({"weight": 100, "podAffinityTerm": same_node})
+    store = _select(source.get("checkpoint", {}), INHERITED_STORE_FIELDS)
+    if ANNOTATION_CHECKPOINT_PATH in annotations:
+        store.setdefault("path", annotations[ANNOTATION_CHECKPOINT_PATH])
+    spec |= without_nulls(overrides)
+    # A snapshot must outlive a heartbeat interval to appear in the status, and steps on GPUs are fast.
+    snapshot_steps = 5 if spec.get("accelerator") == "cpu" else 50
+    spec |= {
+        "training": {"steps": 10**6, "eval": {"everySteps": 0}, "learningRate": {"peak": 0.002}},
+        "checkpoint": store | {"memory": {"everySteps": snapshot_steps}},
+        "preflight": {"benchmark": True, "maxReplacements": 0},
+        "watchdog": {
+            "timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds"), HANG_TIMEOUT_SECONDS),
+            "restarts": {"windowSeconds": RESTART_WINDOW_SECONDS},
+        },
+        # These release the GPUs even if the command is killed before it can delete the job.
+        "runPolicy": {"activeDeadlineSeconds": deadline_seconds, "ttlSecondsAfterFinished": 86400},
+    }
+    metadata = {"name": name, "annotations": _select(annotations, (ANNOTATION_AVOID,))}
+    return {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}
+
+
+def _select(fields: Json, names: tuple[str, ...]) -> Json:
+    return {name: fields[name] for name in names if name in fields}

@@ -1,0 +1,98 @@
+"""Tests the self-test's job, and that its report fails when the cluster misbehaves."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from ciuic_api.names import LABEL_SLOT
+from ciuic_cli.__main__ import app
+from ciuic_cli.client import kube
+from ciuic_cli.commands.submit import validate_job
+from ciuic_cli.selftest.job import Json, build_job
+
+
+class FakeCluster:
+    """Runs a job that recovers immediately. `changes` overrides fields of its status."""
+
+    namespace, options = "team", ""
+
+    def __init__(self, changes: Json) -> None:
+        self.changes = changes
+        self.jobs: dict[str, Json] = {}
+        self.attempt = 1
+        self.failure: Json = {}
+
+    def apply(self, job: Json) -> None:
+        self.jobs[job["metadata"]["name"]] = job
+
+    def delete_job(self, name: str) -> None:
+        del self.jobs[name]
+
+    def get_job(self, name: str) -> Json:
+        checkpoint = {"step": 20, "attempt": self.attempt}
+        status = {
+            "state": "Running",
+            "attempt": self.attempt,
+            "internal": {"ranksStarted": True},
+            "preflight": {"benchmark": {"allReduceMegabitsPerSecond": 900}},
+            "transport": "RDMA",
+            "progress": {"step": 20, "loss": "5.0"},
+            "checkpoints": {"lastCheckpoint": checkpoint, "restored": checkpoint},
+            "lastFailure": self.failure,
+        }
+        spec = self.jobs[name]["spec"] | {"network": {"rdma": {"mode": "HostNetwork"}}}
+        return {"metadata": {"name": name, "namespace": "team"}, "spec": spec, "status": status | self.changes}
+
+    def list_pods(self, _job: Json) -> list[Json]:
+        return [
+            {
+                "metadata": {"name": slot, "uid": slot, "labels": {LABEL_SLOT: slot}},
+                "spec": {"nodeName": slot},
+                "status": {"phase": "Running"},
+            }
+            for slot in "01"
+        ]
+
+    def execute(self, pod: str, command: Sequence[str], _seconds: float) -> tuple[int, str]:
+        self.attempt += 1
+        self.failure = {"reason": "Hang" if "SIGSTOP" in command else "RankKilled", "rank": int(pod)}
+        return 0, ""
+
+
+@pytest.mark.parametrize(
+    ("changes", "failed"),
+    [
+        ({}, []),
+        ({"reason": "InvalidSpec"}, ["preflight"]),
+        ({"internal": {}}, ["preflight"]),
+        ({"restarts": {"total": 1}, "lastFailure": {"reason": "RankFailed"}}, ["preflight"]),
+        ({"preflight": {}}, ["bandwidth"]),
+        ({"progress": {"step": 20, "loss": "nan"}}, ["train"]),
+        ({"transport": "Socket"}, ["transport"]),
+        ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1}}}, ["kill"]),
+        ({"lastFailure": {"reason": "RankKilled", "rank": 1, "message": ""}}, ["hang"]),
+    ],
+)
+def test_report_names_failed_checks_and_job_is_deleted(
+    monkeypatch: pytest.MonkeyPatch, changes: Json, failed: list[str]
+) -> None:
+    cluster = FakeCluster(changes)
+    monkeypatch.setattr(kube, "connect", lambda *_: cluster)
+    result = CliRunner().invoke(app, ["selftest", "--timeout", "1"])
+    assert [line.split()[0] for line in result.stdout.splitlines() if " FAIL " in line] == failed
+    assert (result.exit_code, cluster.jobs) == (len(failed), {})
+
+
+def test_job_inherits_the_store_but_not_the_run_or_a_script_image() -> None:
+    source: dict[str, Any] = {
+        "command": ["train"],
+        "ranksPerNode": 8,
+        "checkpoint": {"path": "s3://bucket/x", "run": "production", "directory": "/out"},
+        "podTemplate": {"spec": {"containers": [{"name": "trainer", "image": "script"}]}},
+    }
+    job = build_job("selftest", {"spec": source}, {"nodes": 2, "ranksPerNode": None}, 60)
+    assert validate_job(job, "") == []
+    assert job["spec"]["checkpoint"].keys() == {"path", "memory"} and job["spec"]["ranksPerNode"] == 8
+    assert job["spec"]["podTemplate"]["spec"]["containers"] == [{"name": "trainer"}]
