@@ -102,6 +102,13 @@ spec:
                 {} to use an emptyDir volume'
               rule: '!has(self.training) || has(self.cache) || !(has(self.training.data.sources) ? self.training.data.sources.exists(s,
                 s.path.startsWith(''s3://'')) : self.training.data.path.startsWith(''s3://''))'
+            - message: training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set
+                training.accumulation.prometheus
+              rule: '!has(self.training) || self.training.accumulation.mode != ''Dynamic'' || self.accelerator == ''nvidia''
+                || has(self.training.accumulation.prometheus)'
+            - message: watchdog.replaceStragglers has no effect with command, because only the built-in trainer detects stragglers;
+                remove it
+              rule: has(self.training) || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
               rule: (self.accelerator == 'custom') == has(self.customAccelerator)
             properties:
@@ -601,8 +608,8 @@ spec:
                     - message: training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages
                       rule: '!has(self.stages) || self.mode == ''ByStep'' || (self.stages.map(stage, stage.fromStep) == [1000,
                         5000] && self.stages.map(stage, stage.factor) == [1.5, 2.0])'
-                    - message: training.accumulation.prometheus and mode Dynamic must be used together; add or remove one
-                      rule: has(self.prometheus) == (self.mode == 'Dynamic')
+                    - message: training.accumulation.prometheus has no effect without mode Dynamic; set it, or remove prometheus
+                      rule: '!has(self.prometheus) || self.mode == ''Dynamic'''
                     properties:
                       mode:
                         type: string
@@ -647,8 +654,8 @@ spec:
                                 rule: self >= 0.001 && self <= 1000
                       prometheus:
                         type: object
-                        description: The Prometheus queries that measure GPU load for the Dynamic mode. Each must return a
-                          single number.
+                        description: The Prometheus queries that measure GPU load for the Dynamic mode. By default, the load
+                          is read from the NVIDIA driver.
                         required:
                         - url
                         - utilization
@@ -1320,14 +1327,13 @@ spec:
                 properties:
                   path:
                     type: string
-                    description: The checkpoint location, as `s3://bucket/prefix`. The store must support conditional writes
-                      (`If-None-Match` and `If-Match`), which is checked when the job starts. You can also set it with the
-                      annotation ciuic.io/checkpoint-path.
+                    description: 'The checkpoint location: `s3://bucket/prefix` for an S3-compatible store, or `pvc://claim/directory`
+                      for a PersistentVolumeClaim that all pods can mount. You can also set it with the annotation ciuic.io/checkpoint-path.'
                     maxLength: 1024
                     x-kubernetes-validations:
                     - message: checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; for
-                        example, use s3://my-bucket/deepseek-ckpts
-                      rule: self.matches('^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?$')
+                        example, use s3://my-bucket/deepseek-ckpts. For a volume, use pvc://my-claim/deepseek-ckpts
+                      rule: self.matches('^(s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?|pvc://[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)$')
                   run:
                     type: string
                     description: The name of the training run that owns the checkpoints. A run outlives the job, so a new
@@ -1390,6 +1396,14 @@ spec:
                     x-kubernetes-validations:
                     - message: checkpoint.everySteps must be from 1 to 1000000000; 1000 is common
                       rule: self >= 1 && self <= 1000000000
+                  transferConcurrency:
+                    type: integer
+                    description: The number of parts that each pod uploads or downloads at the same time. Each needs up to
+                      8 MiB of memory.
+                    default: 64
+                    x-kubernetes-validations:
+                    - message: checkpoint.transferConcurrency must be from 1 to 512; 64 is common
+                      rule: self >= 1 && self <= 512
                   memory:
                     type: object
                     description: Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts
@@ -1604,6 +1618,25 @@ spec:
                           - message: watchdog.logRules[].stopPattern must be a regular expression in RE2 syntax; for example,
                               use ^step [0-9]+
                             rule: '''''.matches(self) || !''''.matches(self)'
+                  replaceStragglers:
+                    type: object
+                    description: Moves the pod of a persistent straggler to another node, in any watchdog mode. Training continues
+                      until the new pod is ready. Without this field, stragglers are only reported.
+                    properties:
+                      afterSeconds:
+                        type: integer
+                        description: How long a rank must be slow before its pod is replaced.
+                        default: 600
+                        x-kubernetes-validations:
+                        - message: watchdog.replaceStragglers.afterSeconds must be from 60 to 10000000; 600 is 10 minutes
+                          rule: self >= 60 && self <= 10000000
+                      maxPerDay:
+                        type: integer
+                        description: The maximum number of nodes that are excluded for stragglers within 24 hours.
+                        default: 2
+                        x-kubernetes-validations:
+                        - message: watchdog.replaceStragglers.maxPerDay must be from 1 to 8; 2 is the default
+                          rule: self >= 1 && self <= 8
                   restarts:
                     type: object
                     description: Limits how often the job is restarted.
@@ -1652,21 +1685,37 @@ spec:
                     default:
                       mode: None
                       count: 1
+                      require: false
                     x-kubernetes-validations:
                     - message: network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,
                         for example rdma/hca_shared_devices_a
-                      rule: '!has(self.mode) || self.mode == ''None'' || has(self.resourceName)'
-                    - message: 'network.rdma.resourceName has no effect with mode None; set mode: SharedDevice or remove it'
-                      rule: (has(self.mode) && self.mode != 'None') || !has(self.resourceName)
+                      rule: self.mode != 'SharedDevice' || has(self.resourceName)
+                    - message: network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the
+                        virtual functions and their NetworkAttachmentDefinition
+                      rule: self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)
+                    - message: 'network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove
+                        it'
+                      rule: '!(self.mode in [''None'', ''DRA'']) || !has(self.resourceName)'
+                    - message: network.rdma.count has no effect without resourceName; remove it
+                      rule: has(self.resourceName) || self.count == 1
+                    - message: network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither
+                      rule: (self.mode == 'DRA') == has(self.resourceClaimTemplateName)
+                    - message: network.rdma.networks has no effect with mode HostNetwork; remove it
+                      rule: self.mode != 'HostNetwork' || !has(self.networks)
+                    - message: network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them
+                      rule: self.mode != 'None' || !self.require && !has(self.runAsRoot)
                     properties:
                       mode:
                         type: string
-                        description: '`SharedDevice` requests a resource from the RDMA shared device plugin and adds the capability
-                          to lock memory.'
+                        description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
+                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/rdma.md.'
                         default: None
                         enum:
                         - None
                         - SharedDevice
+                        - SRIOV
+                        - HostNetwork
+                        - DRA
                       resourceName:
                         type: string
                         description: Name of the device plugin's resource, for example rdma/hca_shared_devices_a.
@@ -1684,6 +1733,55 @@ spec:
                         description: The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation.
                         minLength: 1
                         maxLength: 1024
+                      resourceClaimTemplateName:
+                        type: string
+                        description: The ResourceClaimTemplate in the job's namespace from which each pod claims its devices
+                          in mode `DRA`.
+                        minLength: 1
+                        maxLength: 253
+                      require:
+                        type: boolean
+                        description: If true, the job fails when its pods communicate over TCP sockets. Otherwise, it raises
+                          TransportDegraded.
+                        default: false
+                      runAsRoot:
+                        type: boolean
+                        description: Whether the trainer runs as root, which the IPC_LOCK capability needs. By default, the
+                          chart's trainer image runs as root and other images keep their user. False also omits IPC_LOCK,
+                          so nodes need a higher memlock limit.
+              preflight:
+                type: object
+                description: The checks that run before the first attempt and after a pod is replaced. In-place restarts skip
+                  them.
+                default:
+                  mode: Require
+                  benchmark: false
+                  maxReplacements: 2
+                x-kubernetes-validations:
+                - message: 'preflight.benchmark has no effect with mode Off; set mode: Warn or remove it'
+                  rule: '!has(self.mode) || self.mode != ''Off'' || !has(self.benchmark) || !self.benchmark'
+                properties:
+                  mode:
+                    type: string
+                    description: With `Require`, ranks do not start while a check reports an error. `Warn` only reports findings,
+                      and `"Off"` (quote it in YAML) ignores them.
+                    default: Require
+                    enum:
+                    - Require
+                    - Warn
+                    - 'Off'
+                  benchmark:
+                    type: boolean
+                    description: Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce
+                      between pairs of pods. The image must include PyTorch.
+                    default: false
+                  maxReplacements:
+                    type: integer
+                    description: How many slow nodes the benchmark may replace during the job's lifetime, in mode Require.
+                    default: 2
+                    x-kubernetes-validations:
+                    - message: preflight.maxReplacements must be from 0 to 8; 0 only reports slow nodes
+                      rule: self >= 0 && self <= 8
               memory:
                 type: object
                 description: Memory settings of the rank pods.
@@ -1719,7 +1817,8 @@ spec:
                   medium:
                     type: string
                     description: The volume type of the cache. `EmptyDir` is deleted with the pod. `HostPath` is a directory
-                      on the node that outlives the pod.
+                      on the node that outlives the pod. The chart's trainer image runs as root to write to it, unless podTemplate
+                      selects a user.
                     default: EmptyDir
                     enum:
                     - EmptyDir
@@ -1797,7 +1896,7 @@ spec:
                       type: array
                       description: The kinds of alerts to send to this receiver. Defaults to all kinds.
                       minItems: 1
-                      maxItems: 19
+                      maxItems: 20
                       items:
                         type: string
                         enum:
@@ -1808,6 +1907,7 @@ spec:
                         - CheckpointStale
                         - CheckpointUnused
                         - CheckpointIgnored
+                        - TransportDegraded
                         - Stalled
                         - LogRuleTriggered
                         - GpuFault
@@ -1957,6 +2057,13 @@ spec:
                 - Auto
                 - PerRank
                 - PerNode
+              transport:
+                type: string
+                description: How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown
+                  or with one pod.
+                enum:
+                - RDMA
+                - Socket
               ready:
                 type: string
                 description: Pods with a connected agent out of all rank pods, such as `7/8`.
@@ -2213,6 +2320,7 @@ spec:
                       - PreflightFailed
                       - PodNotStarted
                       - PodLost
+                      - Straggler
                       - Terminating
                     message:
                       type: string
@@ -2225,6 +2333,166 @@ spec:
                       type: boolean
                       description: Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other
                         node can run the pod.
+              preflight:
+                type: object
+                description: The latest preflight results. `kubectl deepseek doctor` displays them.
+                properties:
+                  passedPodsHash:
+                    type: string
+                    description: Identifies the set of pods that has passed. They are not checked again.
+                  findings:
+                    type: array
+                    description: The problems that were found, errors first.
+                    maxItems: 8
+                    items:
+                      type: object
+                      description: A problem that a preflight check found.
+                      required:
+                      - code
+                      - severity
+                      - message
+                      - remedy
+                      properties:
+                        code:
+                          type: string
+                          description: A stable identifier of the problem. See docs/preflight.md.
+                          maxLength: 80
+                        severity:
+                          type: string
+                          description: An Error prevents the ranks from starting.
+                          enum:
+                          - Error
+                          - Warning
+                        message:
+                          type: string
+                          description: What was found, and in which pods.
+                          maxLength: 512
+                        remedy:
+                          type: string
+                          description: How to resolve the problem.
+                          maxLength: 512
+                  facts:
+                    type: array
+                    description: The versions and settings of the pods.
+                    maxItems: 24
+                    items:
+                      type: object
+                      description: One value of a property that is compared across pods.
+                      required:
+                      - name
+                      - value
+                      - pods
+                      properties:
+                        name:
+                          type: string
+                          description: The property, such as torch or MTU.
+                          maxLength: 80
+                        value:
+                          type: string
+                          description: The version or setting.
+                          maxLength: 80
+                        pods:
+                          type: integer
+                          description: The number of pods with this value.
+                        outliers:
+                          type: string
+                          description: The first pods with this value. Absent for the most common value.
+                          maxLength: 160
+                  interface:
+                    type: string
+                    description: 'The interface that `network.interface: auto` selected.'
+                    maxLength: 80
+                  interfaces:
+                    type: array
+                    description: The interfaces that were considered, starting with the selected one.
+                    maxItems: 24
+                    items:
+                      type: object
+                      description: 'A network that `network.interface: auto` considered.'
+                      required:
+                      - name
+                      - address
+                      properties:
+                        name:
+                          type: string
+                          description: The name of the interface in slot 0.
+                          maxLength: 80
+                        address:
+                          type: string
+                          description: The address and prefix length of the interface in slot 0.
+                          maxLength: 80
+                        podNetwork:
+                          type: boolean
+                          description: Whether the interface has the pod's IP address.
+                        megabitsPerSecond:
+                          type: integer
+                          description: The lowest TCP throughput between two pods, or 0 if the network is unusable.
+                        reason:
+                          type: string
+                          description: Why the interface was selected or rejected.
+                          maxLength: 160
+                  variables:
+                    type: array
+                    description: The tuning variables that the agent sets for the ranks.
+                    maxItems: 24
+                    items:
+                      type: object
+                      description: An environment variable that has a default value for the ranks.
+                      required:
+                      - name
+                      - value
+                      - reason
+                      properties:
+                        name:
+                          type: string
+                          description: The name of the variable.
+                          maxLength: 80
+                        value:
+                          type: string
+                          description: The value in slot 0.
+                          maxLength: 160
+                        reason:
+                          type: string
+                          description: Why the variable has this value.
+                          maxLength: 160
+                  benchmark:
+                    type: object
+                    description: The results of `preflight.benchmark`.
+                    required:
+                    - gigaflops
+                    properties:
+                      allReduceMegabitsPerSecond:
+                        type: integer
+                        description: The median bus bandwidth of the pairs of pods. Absent if the job has one pod.
+                      gigaflops:
+                        type: integer
+                        description: The median matrix multiplication speed of the pods.
+                      nodes:
+                        type: array
+                        description: The slowest pods.
+                        maxItems: 8
+                        items:
+                          type: object
+                          description: The benchmark results of one pod.
+                          required:
+                          - slot
+                          - gigaflops
+                          properties:
+                            slot:
+                              type: integer
+                              description: The index of the pod.
+                            node:
+                              type: string
+                              description: The node of the pod.
+                            allReduceMegabitsPerSecond:
+                              type: integer
+                              description: The bus bandwidth with the better of the pod's two partners.
+                            gigaflops:
+                              type: integer
+                              description: The matrix multiplication speed of the pod's slowest device.
+                  replacements:
+                    type: integer
+                    description: The number of slow nodes that have been replaced.
               slowRank:
                 type: object
                 description: 'A straggler: a rank that computes more slowly than the others and delays them.'
@@ -2248,6 +2516,10 @@ spec:
                   loadPercent:
                     type: integer
                     description: The node's load average per CPU, in percent, when the straggler was reported.
+                  gpu:
+                    type: string
+                    description: The metrics of the rank's GPU compared with the other GPUs, when the straggler was reported.
+                    maxLength: 256
               image:
                 type: string
                 description: The image of the rank pods. A new default in the chart takes effect only after the job is suspended
@@ -2649,6 +2921,9 @@ spec:
                           - script
                         p99Milliseconds:
                           type: integer
+                  longestPauseSeconds:
+                    type: integer
+                    description: The longest known save or evaluation. It limits how far the learned step timeout can shrink.
                   phaseDurationsHash:
                     type: string
                     description: Hash of the settings that the phase durations were measured with, such as the model, world
@@ -2787,6 +3062,15 @@ spec:
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'checkpoint.everySteps may change only while the job is suspended; set runPolicy.suspend: true and wait
             for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+          fieldPath: .spec
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency)) == (has(oldSelf.spec.checkpoint)
+            && has(oldSelf.spec.checkpoint.transferConcurrency)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency))
+            || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || (has(oldSelf.status)
+            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
+            == 'InvalidSpec'))
+          message: 'checkpoint.transferConcurrency may change only while the job is suspended; set runPolicy.suspend: true
+            and wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its
+            checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
             && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
