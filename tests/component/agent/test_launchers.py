@@ -32,6 +32,7 @@ while not (order.exists() and order.read_text()):
 exec(order.read_text())
 """
 EXIT_AFTER_SIGTERM = "while not signals: time.sleep(0.01)\nsys.exit(40 + len(signals))"
+COUNT_OPTIMIZER_STEP = "from ciuic_trainer.hook.heartbeats import heartbeats; heartbeats.count_optimizer_step(None)"
 TORCHRUN = f"{sys.executable} torchrun"
 
 
@@ -92,6 +93,16 @@ async def test_worker_failures_are_reported_while_the_launcher_still_waits(pod: 
     pod.run_in_worker(3, "raise ValueError('column text is missing')")
     failure = (await pod.wait_for(lambda r: r.failure)).failure
     assert failure is not None and (failure.rank, failure.cause) == (3, "ValueError: column text is missing")
+
+
+async def test_shell_cannot_hide_a_crash_during_training(pod: Pod) -> None:
+    await pod.start(f"{sys.executable} worker.py 2>&1 | tee train.log", per_node=False)
+    pod.run_in_worker(3, f"{COUNT_OPTIMIZER_STEP}; raise ValueError('bad batch')")
+    failure = (await pod.wait_for(lambda r: r.failure)).failure
+    assert failure is not None and (failure.rank, failure.cause) == (3, "ValueError: bad batch")
+
+    await pod.start(f"{sys.executable} -c 'import optional_tool' || true", per_node=False)
+    assert list_exit_codes(await pod.wait_for(has_exited)) == [0, 0]
 
 
 async def test_graceful_stop_sends_each_worker_one_sigterm(pod: Pod) -> None:

@@ -25,6 +25,7 @@ from ciuic_trainer.agent.prefork.fork_client import ForkServer
 from ciuic_trainer.ipc import fault_injection, messages, workers
 from ciuic_trainer.ipc.progress import Progress, ProgressReader
 from ciuic_trainer.system import cgroup_memory
+from ciuic_trainer.system.redaction import redact
 
 from .activity import ActivityTracker
 from .discovery import WorkerDiscovery
@@ -148,7 +149,25 @@ class RankGroup:
         exited = self.processes.reap(now)
         if self._discovery is not None:
             self.launch = self._discovery.describe_launch(now)
+            for rank in exited:
+                self._detect_hidden_crash(rank)
         return exited
+
+    def _detect_hidden_crash(self, rank: RankProcess) -> None:
+        """Fail a rank whose training process crashed although its command succeeded, as `python train.py | tee log` does."""
+        if rank.exit_code != 0:
+            return
+        worker = self._read_workers().get(rank.rank)
+        if (
+            worker is None
+            or worker.pid == rank.pid
+            or worker.stage is not workers.Stage.TRAINING
+            or not worker.exception
+        ):
+            return
+        logger.warning("the command of rank %s exited with code 0, but its training process had crashed", rank.rank)
+        rank.exit_code = rank.reaped_code = 1
+        rank.lines.extend(redact(worker.traceback).splitlines())
 
     def handle_message(self, message: messages.RankWarning | messages.RollbackRequested) -> None:
         """Log a rank's warning or rollback request and store it for the next report."""
@@ -176,10 +195,13 @@ class RankGroup:
         return tuple(self._observe_script(state, running.get(state.rank), now) for state in states)
 
     def _read_running_workers(self) -> dict[int, workers.Worker]:
-        """Return the live processes that the startup hook has registered, keyed by global rank."""
+        return {rank: worker for rank, worker in self._read_workers().items() if workers.is_running(worker.pid)}
+
+    def _read_workers(self) -> dict[int, workers.Worker]:
+        """Return the latest processes that the startup hook has registered, keyed by global rank."""
         registered = workers.read_workers(self._launcher.get_attempt_dir(self._attempt))
         first_rank = min(self._readers, default=0)
-        return {first_rank + index: worker for index, worker in registered.items() if workers.is_running(worker.pid)}
+        return {first_rank + index: worker for index, worker in registered.items()}
 
     def _observe_script(self, state: RankState, worker: workers.Worker | None, now: float) -> RankState:
         rank, reader = self.processes.members[state.rank], self._readers[state.rank]
