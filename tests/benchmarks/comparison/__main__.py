@@ -80,6 +80,7 @@ def load_manifest(scheme: str) -> str:
     if scheme in NEED_ENVIRONMENT:
         pod = resources[-1]["spec"]["template"]["spec"]
         environments.activate(pod, environments.install(scheme))
+        pod["securityContext"] = {"runAsUser": 0}  # The environment is mounted below root's home directory.
         # The script still uses the image's libraries, including DeepSpeed's precompiled ops.
         environments.set_variables(pod, PYTHONPATH="/opt/ciuic/venv/lib/python3.11/site-packages")
     return yaml.safe_dump_all(resources)
@@ -88,6 +89,8 @@ def load_manifest(scheme: str) -> str:
 def measure(scheme: str, namespace: str) -> Recovery:
     """Measure one recovery in a new job, so that no backoff from earlier failures applies."""
     shutil.rmtree(SHARED / scheme, ignore_errors=True)
+    (SHARED / scheme).mkdir(parents=True)
+    (SHARED / scheme).chmod(0o777)  # The image does not run as root.
     manifest = load_manifest(scheme)
     kubectl("apply", "-n", namespace, "-f", "-", stdin=manifest)
     try:

@@ -15,7 +15,14 @@ spec:
           image: ciuic/deepseek-train:latest
           imagePullPolicy: IfNotPresent
           command:
-            - dlrover-run
+            # This is dlrover-run with a default for numa_options, which torch requires and DLRover 0.6.1 does not pass.
+            - python
+            - -c
+            - |
+              from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
+              from dlrover.trainer.torch.elastic_run import main
+              SubprocessHandler.__init__.__defaults__ = (None,)
+              main()
             - --standalone
             - --nproc-per-node=2
             - --max-restarts=1000
