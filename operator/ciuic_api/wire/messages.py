@@ -64,7 +64,7 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The number of optimizer steps that the rank has completed."""
     micro_step: Int64 = 0
     stalled_seconds: Seconds = 0.0
-    """Time since the rank's last progress. For a custom script, collectives, forward passes and file I/O count too."""
+    """Time since the rank's last progress. For a custom script, collectives, forward passes and I/O count too."""
     no_output_seconds: Seconds = 0.0
     """Time since the rank last wrote output or showed activity. It is 0 for ranks that report their progress."""
     exit_code: Int64 | None = None

@@ -1,5 +1,8 @@
 """Tests which activity of a custom script resets its stall timer."""
 
+import os
+import socket
+
 import pytest
 
 from ciuic_api.wire.messages import RankState
@@ -48,3 +51,22 @@ def test_automatic_steps_below_the_restored_step_are_reported(source: Source, or
     assert MetricsTracker(restored_step=100).update(progress, 0.0) is not None
     state = add_step_origin(RankState(rank=0), progress)
     assert (state.first_step, state.relative_step) == origin
+
+
+@pytest.mark.parametrize(("message_bytes", "counts"), [(16_000, True), (60, False)], ids=["transfer", "store polling"])
+def test_only_bulk_tcp_traffic_counts(message_bytes: int, counts: bool) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+        server.accept()[0] as peer,
+    ):
+        for _ in range(100):
+            client.sendall(bytes(message_bytes))
+            peer.recv(message_bytes, socket.MSG_WAITALL)
+            peer.sendall(b"1")
+            client.recv(1)
+        connections = activity.sample_process(os.getpid()).connections
+        for end in (client, peer):
+            sample = ProcessSample(connections={1: connections[os.fstat(end.fileno()).st_ino]})
+            assert sample.count_bytes_since(ProcessSample()) // message_bytes == (100 if counts else 0)
+            assert sample.count_bytes_since(sample) == 0

@@ -1,4 +1,4 @@
-"""Observation of the work that a custom script does between its steps: collectives, forward passes and file I/O."""
+"""Observation of the work that a custom script does between its steps: collectives, forward passes and I/O."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -7,12 +7,15 @@ from msgspec.structs import replace
 
 from ciuic_api.wire.messages import RankState
 from ciuic_trainer.ipc.progress import Activity
+from ciuic_trainer.system.tcp_traffic import Traffic, read_traffic
 
 from .processes import list_descendants
 
 SAMPLE_INTERVAL_SECONDS = 1.5
 MIN_IO_BYTES_PER_SECOND = 100_000
 """Slower I/O is ignored, because loggers and metric collectors keep running in a hung process."""
+MIN_SEGMENT_BYTES = 512
+"""TCP traffic with a smaller average payload is polling or keepalives, which a large hung job can produce at any rate."""
 IO_COUNTERS = ("rchar", "wchar", "read_bytes", "write_bytes")
 """The first pair in /proc/PID/io covers all file systems. The second also covers memory-mapped files."""
 INSPECTION_SECONDS = 3.0
@@ -28,6 +31,20 @@ class ProcessSample:
 
     io_bytes: int = 0
     stopped: bool = False
+    connections: dict[int, Traffic] = field(default_factory=dict)
+
+    def count_bytes_since(self, earlier: "ProcessSample") -> int:
+        """Return the bytes of file I/O and bulk TCP transfers since an earlier sample."""
+        total = max(0, self.io_bytes - earlier.io_bytes)
+        for inode, after in self.connections.items():
+            before = earlier.connections.get(inode, Traffic())
+            for size_bytes, segments in (
+                (after.sent_bytes - before.sent_bytes, after.sent_segments - before.sent_segments),
+                (after.received_bytes - before.received_bytes, after.received_segments - before.received_segments),
+            ):
+                if size_bytes >= segments * MIN_SEGMENT_BYTES:
+                    total += size_bytes
+        return total
 
 
 @dataclass
@@ -65,7 +82,7 @@ class ActivityTracker:
 
     def _record_sample(self, sample: ProcessSample, now: float) -> None:
         if self._sample is not None and self._sampled_at >= self._ignore_io_until:
-            bytes_per_second = (sample.io_bytes - self._sample.io_bytes) / (now - self._sampled_at)
+            bytes_per_second = sample.count_bytes_since(self._sample) / (now - self._sampled_at)
             if bytes_per_second >= MIN_IO_BYTES_PER_SECOND:
                 self._active_at = now
         self._sample, self._sampled_at = sample, now
@@ -74,11 +91,12 @@ class ActivityTracker:
 def sample_process(pid: int) -> ProcessSample:
     """Read a process tree from /proc. Processes that have exited or cannot be read are left out."""
     io_bytes, stopped = 0, False
-    for member in (pid, *list_descendants(pid)):
+    members = (pid, *list_descendants(pid))
+    for member in members:
         counters = _read_fields(member, "io")
         io_bytes += sum(int(counters.get(name, 0)) for name in IO_COUNTERS)
         stopped = stopped or _read_fields(member, "status").get("State", "").startswith("T")
-    return ProcessSample(io_bytes, stopped)
+    return ProcessSample(io_bytes, stopped, read_traffic(members))
 
 
 def _read_fields(pid: int, name: str) -> dict[str, str]:
