@@ -62,15 +62,11 @@ def compute_timeout_seconds(
 def find_silence_timeout(rank: RankState, timeouts: Timeouts) -> float | None:
     """Return the configured timeout in seconds for a rank that reports no phase, or None if no timeout is set.
 
-    The rank may be in any phase, so the longest timeout applies. An instrumented rank is known to be outside its training
-    loop, where a short step timeout must not interrupt it.
+    The rank may be in any phase, so the longest timeout applies. Only an instrumented rank is known to be starting.
     """
-    longest = max(filter(None, map(timeouts.get_seconds, Phase)), default=None)
-    if longest is None or not rank.instrumented:
-        return longest
-    if rank.step == 0 and timeouts.init_seconds is not None:
+    if rank.instrumented and rank.step == 0 and timeouts.init_seconds is not None:
         return max(timeouts.init_seconds, timeouts.restore_seconds or 0, timeouts.compile_seconds or 0)
-    return max(longest, MIN_SCRIPT_TIMEOUT_SECONDS)
+    return max(filter(None, map(timeouts.get_seconds, Phase)), default=None)
 
 
 def update_phase_durations(stored: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tuple[PhaseDuration, ...]:

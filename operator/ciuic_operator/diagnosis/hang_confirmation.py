@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from ciuic_api.wire.messages import RankState, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import World
+from ciuic_operator.core.phase_timeouts import MIN_SCRIPT_TIMEOUT_SECONDS
 
 from .gpu_usage import find_idle_suspect, may_be_computing
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
@@ -55,6 +56,8 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
         return Verdict(suspect, math.inf)
     if any(map(is_phase_unknown, on_defaults)):
         return Verdict(suspect, math.inf if suspect is None else longest_seconds)
+    if _is_working_outside_steps(world, running, stacks):
+        return Verdict(suspect, max(usual.hang_seconds, MIN_SCRIPT_TIMEOUT_SECONDS))
     if suspect is not None and may_be_computing(world.attempt_reports, suspect.rank):
         return usual
     if suspect is not None and _is_blocked_in_step(suspect, running, stacks) and not _is_repeat(world, suspect):
@@ -93,6 +96,18 @@ def _is_blocked_in_step(suspect: Suspect, running: Sequence[RankState], stacks: 
     stack = next((stack for stack in stacks if stack.rank == suspect.rank), None)
     if stack is None or not all(rank.instrumented and rank.phase is Phase.STEP for rank in running):
         return False
+    return _is_asleep(stack)
+
+
+def _is_working_outside_steps(world: World, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:
+    """Return whether only a step timeout is set, and a rank is busy with something else, such as tokenizing its data."""
+    if set(filter(world.job.watchdog_config.timeouts.get_seconds, Phase)) != {Phase.STEP}:
+        return False
+    outside = {rank.rank for rank in running if rank.instrumented and is_phase_unknown(rank)}
+    return any(stack.rank in outside and not is_in_collective(stack) and not _is_asleep(stack) for stack in stacks)
+
+
+def _is_asleep(stack: Stack) -> bool:
     return stack.process_state == "S" and stack.cpu_share < MAX_IDLE_CPU_SHARE and not stack.busy_children
 
 

@@ -29,6 +29,7 @@ WAITING: Fields = {
     "cpu_share": 1.0,
 }
 ASLEEP: Fields = {"frames": ("train.py:7 read",), "process_state": "S"}
+BUSY: Fields = ASLEEP | {"cpu_share": 1.0}
 STOPPED: Fields = ASLEEP | {"process_state": "T"}
 
 
@@ -77,7 +78,9 @@ STALLS: dict[str, tuple[tuple[Fields, ...], tuple[Fields, ...], Fields, int, int
     "silent and stopped": ((SILENT, SILENT | {"stopped": True}), (ASLEEP, STOPPED), {}, 90, 90),
     "quiet startup": ((STARTING, STARTING), (ASLEEP, ASLEEP), {}, 600, None),
     "startup with a suspect": ((STARTING, STARTING), (WAITING, ASLEEP), {}, 600, 1800),
-    "step timeout in startup": ((STARTING, STARTING), (WAITING, ASLEEP), {"stepSeconds": 10}, 600, 600),
+    "step timeout in startup": ((STARTING, STARTING), (WAITING, ASLEEP), {"stepSeconds": 10}, 10, 10),
+    "busy startup": ((STARTING, STARTING), (WAITING, BUSY), {"stepSeconds": 10}, 10, 600),
+    "busy after training": ((STARTING | {"step": 9},) * 2, (WAITING, BUSY), {"checkpointSeconds": 40}, 40, 40),
     "init timeout": ((STARTING, STARTING), (WAITING, ASLEEP), {"initSeconds": 30, "evalSeconds": 99}, 30, 30),
     "exit while others wait": ((STEPPING, EXITED), (WAITING,), {}, 90, 90),
     "exit between stages": ((STARTING, EXITED), (WAITING,), {}, 90, 600),
