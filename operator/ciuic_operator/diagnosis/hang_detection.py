@@ -83,6 +83,19 @@ def find_stall(world: World) -> Stall | None:
     return stall
 
 
+def find_stalled_command(world: World) -> tuple[int, float] | None:
+    """Return a slot and the timeout in seconds if all ranks have succeeded, and all remaining commands are inactive."""
+    idle_seconds = {
+        slot: report.command_idle_seconds
+        for slot, report in world.reports.items()
+        if report.command_idle_seconds is not None
+    }
+    if not idle_seconds or sum(rank.exit_code == 0 for rank in world.ranks) < world.job.spec.world_size:
+        return None
+    timeout = find_silence_timeout(world.ranks[0], world.job.watchdog_config.timeouts) or MIN_SCRIPT_TIMEOUT_SECONDS
+    return (min(idle_seconds), timeout) if min(idle_seconds.values()) >= timeout else None
+
+
 def may_still_be_stalled(world: World) -> bool:
     """Return whether a known stall may be continuing: some reports are late, and none of the others shows progress."""
     if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.slot_agents.values()):

@@ -101,6 +101,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
         log_rules.apply_log_rules,
         hang.handle_hang,
+        hang.report_stalled_command,
         running.report_running,
     ),
 }

@@ -125,6 +125,7 @@ async def test_attempt_succeeds_only_if_the_command_and_all_workers_do(pod: Pod)
 
     await pod.start(f"{TORCHRUN} -c pass; until [ -e merge ]; do sleep 0.05; done; echo merge failed; exit 4")
     assert (await pod.wait_for(lambda r: list_exit_codes(r) == [0, 0])).state is AgentState.RUNNING
+    await pod.wait_for(lambda r: r.command_idle_seconds is not None)
     (pod.agent.directory / "merge").touch()
     failure = (await pod.wait_for(has_exited)).failure
     assert failure is not None and (failure.exit_code, failure.cause) == (4, "merge failed")

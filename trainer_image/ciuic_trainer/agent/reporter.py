@@ -48,6 +48,7 @@ class Reporter:
             ranks=ranks.read_states(now),
             failure=runner.find_failure(now),
             launch=ranks.launch,
+            command_idle_seconds=ranks.measure_command_idle_seconds(now),
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),
             run=checkpoints.scanner.run_state,

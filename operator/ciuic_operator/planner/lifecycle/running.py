@@ -54,7 +54,9 @@ def report_running(world: World) -> Plan:
 def _describe_training_ranks(world: World) -> str:
     ranks, unreachable = world.job.spec.world_size, len(find_disconnected_pods(world))
     exited = [rank.rank for rank in world.ranks if rank.exit_code == 0] if world.job.spec.training is None else []
-    if 0 < len(exited) < ranks:
+    if len(exited) == ranks:
+        return "All ranks exited successfully. Waiting for the command to finish"
+    if exited:
         return f"Rank {exited[0]} has exited with code 0. Waiting for {ranks - len(exited)} of {ranks} ranks to finish"
     if not unreachable:
         return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"

@@ -27,7 +27,7 @@ from ciuic_operator.core.status import (
 from ciuic_operator.diagnosis import gpu_faults, gpu_usage, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
 from ciuic_operator.diagnosis.hang_confirmation import Verdict, assess_stall, describe_ended_rank
-from ciuic_operator.diagnosis.hang_detection import Stall, find_stall
+from ciuic_operator.diagnosis.hang_detection import Stall, find_stall, find_stalled_command
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.planner.messages import join_sentences
 
@@ -86,6 +86,19 @@ def handle_hang(world: World) -> Plan | None:
     uri = select_diagnostics_uri(diagnostics, fault.slot)
     fault = replace(fault, seconds_ago=stall.seconds, reported_seconds_ago=known_seconds, diagnostics_uri=uri)
     return restart_or_fail(world, status, fault)
+
+
+def report_stalled_command(world: World) -> Plan | None:
+    """Report a command that is inactive after its workers succeeded. A restart could repeat finished training."""
+    if (stalled := find_stalled_command(world)) is None:
+        return None
+    slot, timeout_seconds = stalled
+    message = (
+        f"All ranks exited successfully, but the command ({world.current_pods[slot].location}) is still running and has"
+        f" had no output or I/O for {int(timeout_seconds)} s. The job is not restarted because the command may still be"
+        " working. If it hangs, run `kubectl deepseek restart`."
+    )
+    return _report_stall(world, world.job.status, message)
 
 
 def _find_stalled_gpu_fault(world: World) -> Fault | None:

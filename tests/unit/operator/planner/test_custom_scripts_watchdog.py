@@ -12,7 +12,7 @@ from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import Diagnostics, RankState, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan
-from ciuic_operator.core.status import update_status
+from ciuic_operator.core.status import find_active_condition, update_status
 from ciuic_operator.planner import plan
 from tests.support.builders import NOW, PODS, committed, job, status, training_report, world
 
@@ -167,3 +167,17 @@ def test_ettr_across_a_restart(fields: Fields, first_step: int, ettr: str, lost:
     current = train(train(current, 120, 0), 150, first_step + 1, **fields)
     current = train(current, 200, first_step + 6, **fields)
     assert (current.ettr, current.lost_steps, current.failure_history[-1].lost_steps) == (ettr, lost or 0, lost)
+
+
+def test_command_that_outlives_its_workers_is_reported_while_inactive() -> None:
+    current = status()
+    for idle_seconds, is_stalled in (((599, None), False), ((10**6, None), True), ((10**6, 1), False)):
+        reports = {
+            slot: training_report(
+                slot, current.attempt, ranks=(RankState(rank=slot, exit_code=0),), command_idle_seconds=seconds
+            )
+            for slot, seconds in enumerate(idle_seconds)
+        }
+        current = plan(world(job(current, command=["bash", "run.sh"]), PODS, reports)).status
+        assert (find_active_condition(current, "Stalled") is not None) == is_stalled
+        assert "the command" in current.message and not current.failure_history

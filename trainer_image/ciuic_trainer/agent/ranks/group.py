@@ -23,7 +23,7 @@ from ciuic_api.wire.messages import (
 from ciuic_trainer.agent.prefork import fork_client
 from ciuic_trainer.agent.prefork.fork_client import ForkServer
 from ciuic_trainer.ipc import fault_injection, messages, workers
-from ciuic_trainer.ipc.progress import Progress, ProgressReader
+from ciuic_trainer.ipc.progress import Activity, Progress, ProgressReader
 from ciuic_trainer.system import cgroup_memory
 from ciuic_trainer.system.redaction import redact
 
@@ -86,6 +86,7 @@ class RankGroup:
         self._readers: dict[int, ProgressReader] = {}
         self._activity: dict[int, ActivityTracker] = {}
         """The activity of each rank. It is empty for the built-in trainer, which reports all of its work."""
+        self._command_activity = ActivityTracker()
         self._metrics_tracker = MetricsTracker(0)
         self._startup_stage = StartupStage.LOADING
         self._memory_at_start = cgroup_memory.MemoryStats()
@@ -212,6 +213,17 @@ class RankGroup:
             return state
         state = replace(state, main_thread_ended=worker is not None and worker.ended_at is not None)
         return self._activity[state.rank].update(state, pid, reader.read_activity(), rank.last_output_at, now)
+
+    def measure_command_idle_seconds(self, now: float) -> float | None:
+        """Return how long the command has been inactive, or None unless it has outlived its successful workers."""
+        if set(self.get_exit_codes()) != {0}:
+            return None
+        last = max(self.processes.members.values(), key=lambda rank: rank.exited_at or now)
+        if last.launcher is None or (pid := last.launcher.running_pid) is None:
+            return None
+        active_at = max(last.last_output_at, last.exited_at or now)
+        state = RankState(rank=last.rank, no_output_seconds=max(0.0, now - active_at))
+        return self._command_activity.update(state, pid, Activity(), active_at, now).no_output_seconds
 
     def read_startup_stage(self) -> StartupStage:
         """Return the furthest startup stage that all local ranks have reached. Loading later batches does not reset it."""
