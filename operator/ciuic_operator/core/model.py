@@ -311,6 +311,19 @@ class World:
         """Return whether any rank is stopped by a signal, has exited successfully or has lost its main thread."""
         return any(rank.stopped or rank.exit_code == 0 or rank.main_thread_ended for rank in self.ranks)
 
+    @property
+    def has_script_stepped(self) -> bool:
+        """Return whether a custom script has completed a step in the current attempt."""
+        return (self.completed_step or 0) > max((rank.first_step or 0 for rank in self.ranks), default=0)
+
+    @property
+    def awaits_script_step(self) -> bool:
+        """Return whether a custom script reported steps in an earlier attempt, but has not yet in this one."""
+        status = self.job.status
+        if self.job.spec.training is not None or status.goodput is None:
+            return False
+        return 0 < status.goodput.attempt < status.attempt and not self.has_script_stepped
+
     def phase_timeout_seconds(self, phase: Phase) -> float:
         """Return how many seconds a rank may spend in the given phase without making progress."""
         job = self.job

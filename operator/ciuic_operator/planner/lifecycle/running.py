@@ -89,7 +89,7 @@ def _has_started_training(world: World, status: JobStatus) -> bool:
 
 def _record_recovery_time(world: World, status: JobStatus) -> JobStatus:
     failure = status.last_failure
-    if failure is None or failure.recovered_seconds is not None:
+    if failure is None or failure.recovered_seconds is not None or world.awaits_script_step:
         return status
     if status.attempt != failure.attempt + 1:
         return status  # The job was suspended in between, which is not recovery time.

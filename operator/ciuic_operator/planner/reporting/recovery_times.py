@@ -7,6 +7,7 @@ from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, FailureRecord, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
+from ciuic_api.wire.phases import Phase
 from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Plan, World, find_completed_step
 from ciuic_operator.core.status import update_status
@@ -98,7 +99,8 @@ def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
 def _count_finished_stages(world: World, after: JobStatus) -> int:
     """Return how many of the sequential recovery stages have finished."""
     reports = world.reports.values()
-    if after.state in (State.RUNNING, State.COMPLETE) and after.ranks_started:
+    is_training = after.state is State.RUNNING and not world.awaits_script_step
+    if (is_training or after.state is State.COMPLETE) and after.ranks_started:
         return len(STAGES)
     if any(report.attempt != after.attempt or report.state is AgentState.KILLING for report in reports):
         return STAGES.index("kill")
@@ -106,7 +108,7 @@ def _count_finished_stages(world: World, after: JobStatus) -> int:
         return STAGES.index("pods")
     if len(reports) < world.job.spec.nodes or any(report.state not in LAUNCHED for report in reports):
         return STAGES.index("restore")
-    if any(rank.phase in LOADING_PHASES for report in reports for rank in report.ranks):
+    if any(rank.phase in (*LOADING_PHASES, Phase.SCRIPT) for report in reports for rank in report.ranks):
         return STAGES.index("start")
     return STAGES.index("first_step")
 
@@ -144,7 +146,7 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
     failure = _find_new_failure(before, after)
     until = goodput.parse_timestamp(failure.failed_at) if failure is not None and failure.failed_at else world.now
     is_script = world.job.spec.training is None
-    if is_script and record.attempt != before.attempt and _has_script_stepped(world):
+    if is_script and record.attempt != before.attempt and world.has_script_stepped:
         record, after = _record_script_resume(world, record, after)
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
     elif not is_script or record.attempt == before.attempt:
@@ -169,11 +171,6 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         ettr=goodput.compute_ettr(record, at),
         ettr_last_hour=goodput.compute_ettr_last_hour(record, at),
     )
-
-
-def _has_script_stepped(world: World) -> bool:
-    """Return whether a custom script has completed a step in the current attempt."""
-    return (world.completed_step or 0) > max((rank.first_step or 0 for rank in world.ranks), default=0)
 
 
 def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tuple[Goodput, JobStatus]:

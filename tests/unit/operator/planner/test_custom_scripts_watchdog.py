@@ -181,3 +181,13 @@ def test_command_that_outlives_its_workers_is_reported_while_inactive() -> None:
         current = plan(world(job(current, command=["bash", "run.sh"]), PODS, reports)).status
         assert (find_active_condition(current, "Stalled") is not None) == is_stalled
         assert "the command" in current.message and not current.failure_history
+
+
+@pytest.mark.parametrize(("rank", "seconds"), [(STEPPING, 50), (SILENT, 5)])
+def test_recovery_ends_at_the_first_step_if_the_script_reports_steps(rank: Fields, seconds: int) -> None:
+    current = reconcile(reconcile(status(), SILENT, SILENT).status, rank, rank, at=10).status
+    current = restart(reconcile(current, rank, rank | {"exit_code": 1}, at=100))
+    for at, state in ((105, SILENT), (120, rank | {"first_step": 17}), (150, rank | {"first_step": 16})):
+        current = reconcile(current, state, state, at=at).status
+        assert current.failure_history[-1].recovered == (at >= 100 + seconds)
+    assert current.last_failure is not None and current.last_failure.recovered_seconds == seconds
