@@ -57,7 +57,7 @@ class ObservedCheckpoint(Schema):
     attempt: int
     """The attempt that wrote the checkpoint."""
     tier: Tier
-    """The storage tier of the checkpoint: memory or s3."""
+    """The storage tier of the checkpoint: memory, directory or s3."""
     at: str
     """When the operator first observed the checkpoint, in RFC 3339 format."""
 
@@ -169,7 +169,7 @@ class FailureRecord(Schema):
     restored: CheckpointRef | None = None
     """The checkpoint restored after the failure. If it is absent and `tier` is none, the job restarted at step 0."""
     tier: Tier | None = None
-    """The source of the restored checkpoint: memory, peer (a replica in another pod), s3 or none. Absent until the
+    """The source of the restored checkpoint: memory, directory, peer (a replica in another pod), s3 or none. Absent until the
     ranks restart.
     """
     lost_steps: int | None = None

@@ -463,7 +463,8 @@ class Tier(enum.StrEnum):
     """The storage tier that a checkpoint is restored from."""
 
     MEMORY = "memory"
-    """The pod's own copy: its memory tier, or the checkpoint directory of a custom script."""
+    DIRECTORY = "directory"
+    """The checkpoint directory of a custom script. Only the status distinguishes it from the memory tier."""
     PEER = "peer"
     S3 = "s3"
     NONE = "none"

@@ -135,8 +135,8 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
     checkpoints = []
     if job.last_committed:
         checkpoints.append(_format_checkpoint(job.last_committed, "S3", now))
-    if job.last_checkpoint and job.last_checkpoint.tier == Tier.MEMORY:
-        checkpoints.insert(0, _format_checkpoint(job.last_checkpoint, "memory", now))
+    if job.last_checkpoint and job.last_checkpoint.tier in (Tier.MEMORY, Tier.DIRECTORY):
+        checkpoints.insert(0, _format_checkpoint(job.last_checkpoint, job.last_checkpoint.tier, now))
     if checkpoints:
         table.add_row("checkpoints", _join_with_dots(checkpoints))
     return table

@@ -12,7 +12,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
 from ciuic_api.wire.phases import Phase
 
 from .phase_timeouts import compute_timeout_seconds
@@ -79,6 +79,11 @@ class Job:
     def watchdog_config(self) -> Watchdog:
         """Return spec.watchdog, or the default watchdog settings if it is not set."""
         return self.spec.watchdog or Watchdog()
+
+    @property
+    def local_tier(self) -> Tier:
+        """Return where the pods keep checkpoints before they are uploaded."""
+        return Tier.DIRECTORY if self.spec.uses_checkpoint_directory else Tier.MEMORY
 
     def restarts_on(self, detector: Detector) -> bool:
         """Return whether the given fault detector is allowed to restart ranks that are still running."""

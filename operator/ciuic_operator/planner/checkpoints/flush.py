@@ -28,7 +28,7 @@ STALE_SECONDS = 60.0
 def find_unsaved_snapshot(world: World) -> CheckpointId | None:
     """Return the job's newest snapshot if it exists only in memory and still has to be uploaded to S3."""
     job, newest = world.job, world.job.status.last_checkpoint
-    if newest is None or newest.tier != Tier.MEMORY or not job.has_store or job.status.rollback is not None:
+    if newest is None or newest.tier == Tier.S3 or not job.has_store or job.status.rollback is not None:
         return None
     return CheckpointId(newest.step, newest.attempt)
 

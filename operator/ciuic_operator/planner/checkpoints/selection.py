@@ -89,7 +89,9 @@ def _find_slot_snapshots(reports: Mapping[int, Report], nodes: int, slot: int) -
     return local | {*peer.replica_checkpoints} if peer is not None else local
 
 
-def select_checkpoint(status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool) -> Selection:
+def select_checkpoint(
+    status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool, local_tier: Tier = Tier.MEMORY
+) -> Selection:
     """Select the checkpoint to restore, or decide that the job must wait for S3 or fail.
 
     `reports` must contain one report per slot, sent after the ranks of the previous attempt exited.
@@ -112,7 +114,7 @@ def select_checkpoint(status: JobStatus, reports: dict[int, Report], nodes: int,
         if max_step is not None:
             required_step = min(required_step, max_step)
         if newest is not None and newest.step >= required_step:
-            return _start_from(newest, _describe_source(newest, reports, nodes), refused=())
+            return _start_from(newest, _describe_source(newest, reports, nodes, local_tier), refused=())
         cause = run.message if run is not None and run.message else "the agent in slot 0 has not connected to it yet"
         reason = Reason.STORE_REFUSED if store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
         message = join_sentences(f"Training cannot resume until checkpoint storage is available: {cause}")
@@ -122,7 +124,7 @@ def select_checkpoint(status: JobStatus, reports: dict[int, Report], nodes: int,
     if newest is not None:
         skipped = max_step is None and committed is not None and committed.step > newest.step
         note = "A newer checkpoint was committed but cannot be used." if skipped else ""
-        return _start_from(newest, _describe_source(newest, reports, nodes), refused, note)
+        return _start_from(newest, _describe_source(newest, reports, nodes, local_tier), refused, note)
     if (abandoned := _find_abandoned_checkpoint(manifests, status, attempts)) is not None:
         return _start_from(
             abandoned, "S3", refused, "The job had rolled back past this checkpoint, but no older one remains."
@@ -182,14 +184,14 @@ def _describe_restore_errors(status: JobStatus, run: RunState | None) -> str:
     return "; ".join([*errors, *refused]) or "S3 has no usable checkpoint"
 
 
-def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> str:
+def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int, local_tier: Tier) -> str:
     """Describe where a checkpoint is restored from. The source is "S3" if any slot has to download its shards."""
     tiers = {slot: select_tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
     if Tier.S3 in tiers.values():
         return "S3"
     peer_slots = [str(slot) for slot, source in tiers.items() if source == Tier.PEER]
     if not peer_slots:
-        return Tier.MEMORY
+        return "the checkpoint directory" if local_tier is Tier.DIRECTORY else "memory"
     slots = f"slot {peer_slots[0]}" if len(peer_slots) == 1 else f"slots {', '.join(peer_slots[:8])}"
     return f"memory, using peer replicas for {slots}"
 

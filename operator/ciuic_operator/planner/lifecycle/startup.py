@@ -176,7 +176,7 @@ def start_ranks(world: World) -> Plan:
     if job.has_store and never_ran and (run is None or run.claimed_attempt != status.attempt):
         message = "Recording in S3 that this job owns the checkpoint run."
         return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
-    selection = select_checkpoint(status, dict(reports), job.spec.nodes, job.has_store)
+    selection = select_checkpoint(status, dict(reports), job.spec.nodes, job.has_store, job.local_tier)
     if selection.verdict == Verdict.FAIL:
         return fail_job(world, status, selection.reason, selection.message)
     if selection.verdict == Verdict.WAIT:

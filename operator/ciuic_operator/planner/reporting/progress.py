@@ -184,7 +184,7 @@ def _select_newest_checkpoint(
     committed, previous = status.last_committed, status.last_checkpoint
     if snapshot is None or (committed is not None and committed.step >= snapshot.step):
         return committed
-    record = _make_checkpoint_record(snapshot, Tier.MEMORY, world)
+    record = _make_checkpoint_record(snapshot, world.job.local_tier, world)
     return previous if previous is not None and previous.model_copy(update={"at": record.at}) == record else record
 
 
