@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import AgentState
+from ciuic_api.wire.messages import AgentState, RetentionPolicy
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support import WORKLOADS
@@ -68,12 +68,18 @@ class Job:
         self.rendezvous = first.rendezvous
         return set(first.local_checkpoints) & set(second.local_checkpoints)
 
-    async def start(self, restore: CheckpointId | None = None) -> None:
+    async def start(self, restore: CheckpointId | None = None, keep_last: int = 3) -> None:
         link = attempt_link(len(self.lineage) + 1, restore.attempt if restore else None, restore)
         self.lineage += (link,)
         for slot, pod in self.pods.items():
             directive = start_directive(
-                link.attempt, self.rendezvous, slot, restore, lineage=self.lineage, parent=link.parent
+                link.attempt,
+                self.rendezvous,
+                slot,
+                restore,
+                lineage=self.lineage,
+                parent=link.parent,
+                keep=RetentionPolicy(last=keep_last),
             )
             await self.server.send_directive(pod.incarnation, directive)
 
@@ -192,3 +198,19 @@ async def test_marker_checkpoint_of_rank_zero_is_distributed_and_verified(job: J
     await job.start(CheckpointId(10, 1))
     await job.wait_for_training("{root}/step-10")
     assert read_tree(job.roots[1]) == read_tree(job.roots[0])
+
+
+async def test_retention_keeps_the_best_checkpoint_and_all_local_files(job: Job) -> None:
+    for slot in (0, 1):
+        job.create_pod(slot, PLAIN, shared=False)
+    await job.stop_ranks()
+    await job.start(keep_last=2)
+    await job.wait_for_training("")
+    for step in (10, 20, 30, 40):
+        for rank, root in job.roots.items():
+            save_trainer(root, step, rank, best="output/checkpoint-10")
+        await job.wait_for_commit(f"{step}.a1")
+    await job.pods[0].wait_for_log("deleted checkpoint 20.a1")
+    assert {name.split("/")[1] for name in job.s3.objects() if name.startswith("steps/")} == {"10.a1", "30.a1", "40.a1"}
+    for rank, root in job.roots.items():
+        assert len(list(root.glob(f"checkpoint-*/rng_state_{rank}.pth"))) == 4

@@ -10,7 +10,18 @@ from ciuic_api.wire.messages import CheckpointUse, RankState
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.core.status import find_active_condition
-from tests.support.builders import NOW, PODS, JobStatus, job, status, training_report, world
+from tests.support.builders import (
+    NOW,
+    PODS,
+    JobStatus,
+    checkpoint,
+    job,
+    quiesced_report,
+    restarting,
+    status,
+    training_report,
+    world,
+)
 
 
 def observe(before: JobStatus, step: int = 0, directory: str | None = None, **use: Any) -> tuple[JobStatus, list[str]]:
@@ -53,3 +64,11 @@ def test_ignored_checkpoint_alerts_with_the_remedy() -> None:
     after, alerts = observe(status(restored=CheckpointRef(step=20, attempt=1)), step=1, ignored=True)
     condition = find_active_condition(after, "CheckpointIgnored")
     assert alerts == ["CheckpointIgnored"] and condition and "CIUIC_RESUME_FROM" in condition.message
+
+
+def test_local_restore_names_the_checkpoint_directory() -> None:
+    script = job(restarting(), training=None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/a"})
+    reports = {slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(10),)) for slot in (0, 1)}
+    after = planner.plan(world(script, PODS, reports)).status
+    assert "from the checkpoint directory" in after.message
+    assert after.last_checkpoint is not None and after.last_checkpoint.tier == "directory"
