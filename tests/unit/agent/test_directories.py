@@ -18,7 +18,12 @@ from ciuic_trainer.agent.directories.volume import Volume
 from ciuic_trainer.agent.directories.watcher import DirectoryWatcher, WatchedAttempt
 from ciuic_trainer.hook import trainer_resume
 from ciuic_trainer.ipc import workers
-from ciuic_trainer.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, RESUME_ENV, read_trainer_info
+from ciuic_trainer.ipc.checkpoint_directory import (
+    ACKNOWLEDGMENT_FILE,
+    JOB_UID_ENV,
+    RESUME_ENV,
+    read_trainer_info,
+)
 from tests.support.checkpoint_files import read_tree, save_deepspeed, save_trainer, write_file, write_torch_file
 
 
@@ -87,30 +92,57 @@ def test_entries_in_an_unknown_format_are_not_moved(tmp_path: Path) -> None:
     assert sorted(read_tree(volume.root)) == ["checkpoint-5/own.pt", "samples-6/text"]
 
 
-def test_only_the_first_train_call_is_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in (ACKNOWLEDGMENT_FILE, "trainer_state.json"):
-        write_file(tmp_path / name)
-    for name, value in {workers.ATTEMPT_DIR: str(tmp_path), RESUME_ENV: str(tmp_path), "LOCAL_RANK": "0"}.items():
-        monkeypatch.setenv(name, value)
-    train, trainer = Mock(), SimpleNamespace(args=SimpleNamespace(output_dir=tmp_path, save_strategy="no"))
-    for _ in range(2):
-        trainer_resume._train(train, trainer)
-    assert [call.kwargs for call in train.call_args_list] == [{"resume_from_checkpoint": str(tmp_path)}, {}]
-    info = read_trainer_info(tmp_path, 0)
-    assert info is not None and info.repeated and "save_strategy" in info.problem
+class TrainerScript:
+    """Calls the hook's wrapper of `Trainer.train` in successive attempts."""
+
+    def __init__(self, base: Path, monkeypatch: pytest.MonkeyPatch, output_dir: str) -> None:
+        self.base, self.restored = base, str(base / output_dir / "checkpoint-1")
+        save_trainer(base / output_dir, 1, 0)
+        write_file(base / ACKNOWLEDGMENT_FILE)
+        environ = {workers.ATTEMPT_DIR: str(base), RESUME_ENV: self.restored, JOB_UID_ENV: "uid", "LOCAL_RANK": "0"}
+        for name, value in environ.items():
+            monkeypatch.setenv(name, value)
+
+    def restart(self) -> None:
+        (self.base / "trainer-0.json").unlink()
+
+    def is_resumed(self, output_dir: str, samples: int = 1, requested: str | None = None) -> bool:
+        train, arguments = Mock(), SimpleNamespace(output_dir=self.base / output_dir, save_strategy="no")
+        trainer = SimpleNamespace(args=arguments, train_dataset=range(samples))
+        trainer_resume._train(train, trainer, resume_from_checkpoint=requested)
+        resumed: bool = train.call_args.kwargs == {"resume_from_checkpoint": self.restored}
+        info = read_trainer_info(self.base, 0)
+        assert info is not None and info.other_stage != resumed
+        assert ("save_strategy" if resumed else "separate job") in info.problem
+        return resumed
 
 
-@pytest.mark.parametrize("stage", ["first", "second"])
-def test_changed_output_dir_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stage: str) -> None:
-    write_file(tmp_path / ACKNOWLEDGMENT_FILE)
-    save_trainer(tmp_path / "first", 1, 0)
-    monkeypatch.setenv(workers.ATTEMPT_DIR, str(tmp_path))
-    monkeypatch.setenv(RESUME_ENV, str(tmp_path / "first/checkpoint-1"))
-    monkeypatch.setenv("LOCAL_RANK", "0")
-    arguments = SimpleNamespace(output_dir=tmp_path / stage, save_strategy="steps")
-    trainer_resume._train(Mock(), SimpleNamespace(args=arguments))
-    info = read_trainer_info(tmp_path, 0)
-    assert info is not None and ("different output_dir" in info.problem) == (stage == "second")
+def test_later_stage_in_the_same_directory_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = TrainerScript(tmp_path, monkeypatch, "out")
+    assert script.is_resumed("out") and not script.is_resumed("out")
+    script.restart()
+    assert not script.is_resumed("out", samples=2), "the script skipped the finished stage"
+    script.restart()
+    assert script.is_resumed("out"), "the script runs the finished stage again"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "resumes"),
+    [
+        ("stage1", "stage2", False),
+        ("20261225-0930/1", "20261225-0945/2", False),
+        ("run-2026-12-25_09-30-00", "run-2026-12-26_10-00-07", True),
+        ("out/v0-20261225-093000", "out/v1-20261225-094500", True),
+        ("1798191000", "1798191999", True),
+    ],
+)
+def test_output_dir_may_differ_only_in_a_timestamp(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: str, after: str, resumes: bool
+) -> None:
+    script = TrainerScript(tmp_path, monkeypatch, before)
+    assert script.is_resumed(after) == resumes
+    script.restart()
+    assert script.is_resumed(after, requested=script.restored)
 
 
 def watch_directory(root: Path) -> DirectoryWatcher:

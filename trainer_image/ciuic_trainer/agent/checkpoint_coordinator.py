@@ -26,7 +26,7 @@ from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
 from ciuic_trainer.agent.peers.replicator import Replicator
 from ciuic_trainer.agent.util.threads import Wakeup, run_in_thread
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.ipc.checkpoint_directory import DIRECTORY_ENV, RESUME_ENV
+from ciuic_trainer.ipc.checkpoint_directory import DIRECTORY_ENV, JOB_UID_ENV, RESUME_ENV
 from ciuic_trainer.ipc.progress import Progress, Source
 from ciuic_trainer.storage.base import StoreRejectedError
 from ciuic_trainer.storage.factory import open_store
@@ -153,6 +153,7 @@ class CheckpointCoordinator:
             self._watcher.attempt.directory = pod.launcher.get_attempt_dir(pod.local.attempt)
             pod.launcher.checkpoint_environ = {
                 DIRECTORY_ENV: pod.config.checkpoint_directory or "",
+                JOB_UID_ENV: pod.config.job_uid,
                 RESUME_ENV: self._watcher.restored_path,
             }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,6 +11,8 @@ DIRECTORY_ENV = "CIUIC_CHECKPOINT_DIR"
 """Holds `checkpoint.directory`, or an empty string if the directory is discovered."""
 RESUME_ENV = "CIUIC_RESUME_FROM"
 """Holds the path of the restored checkpoint or an empty string. It is unset unless the job uses a directory."""
+JOB_UID_ENV = "CIUIC_JOB_UID"
+STATE_PREFIX = ".ciuic"
 ACKNOWLEDGMENT_FILE = "trainer-acknowledged"
 """The agent creates this file in the attempt's directory once it has handled a Trainer's registration."""
 
@@ -20,8 +23,15 @@ class TrainerInfo(NamedTuple):
     output_dir: str
     problem: str = ""
     """Explains why the Trainer's checkpoints cannot be used, if they cannot."""
-    repeated: bool = False
-    """Whether `train` has been called again since."""
+    other_stage: bool = False
+    """Whether the rank has begun a training stage to which the run's checkpoints do not belong."""
+
+
+def find_state_dir(root: Path, job_uid: str) -> Path:
+    """Return the directory for a job's records about a checkpoint directory. `root` must be a resolved path."""
+    # Scripts expect only their own files in the directory, but hard links cannot leave the volume.
+    fits_beside = not root.is_mount() and os.access(root.parent, os.W_OK)
+    return (root.with_name(f"{STATE_PREFIX}-{root.name}") if fits_beside else root / STATE_PREFIX) / job_uid
 
 
 def write_trainer_info(attempt_dir: Path, local_rank: int, info: TrainerInfo) -> None:
@@ -33,7 +43,7 @@ def write_trainer_info(attempt_dir: Path, local_rank: int, info: TrainerInfo) ->
 def read_trainer_info(attempt_dir: Path, local_rank: int) -> TrainerInfo | None:
     """Return a rank's registration, or None if it is missing or invalid."""
     try:
-        output_dir, problem, repeated = json.loads((attempt_dir / f"trainer-{local_rank}.json").read_text())
+        output_dir, problem, other_stage = json.loads((attempt_dir / f"trainer-{local_rank}.json").read_text())
     except (OSError, ValueError, TypeError):
         return None
-    return TrainerInfo(str(output_dir), str(problem), bool(repeated))
+    return TrainerInfo(str(output_dir), str(problem), bool(other_stage))

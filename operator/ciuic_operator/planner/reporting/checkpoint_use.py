@@ -63,4 +63,5 @@ def _describe_ignored(world: World, status: JobStatus, use: CheckpointUse) -> st
     remedy = "Continue from the step that checkpoint.load returns."
     if world.job.spec.uses_checkpoint_directory:
         remedy = "Make the script load the path in the environment variable CIUIC_RESUME_FROM."
+    remedy = use.problem or remedy  # A later training stage must not load the checkpoint.
     return f"The checkpoint of step {status.restored.step} was restored, but the script started from step 0. {remedy}"

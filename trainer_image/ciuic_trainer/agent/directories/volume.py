@@ -8,6 +8,7 @@ attempts/<n>/preparer         the pod that restores the checkpoint
 attempts/<n>/baseline.json    the files that existed before the attempt; written last, it allows ranks to start
 parts/<checkpoint>.json       a part that is complete
 parts/<checkpoint>/           hard links to its files, until they are uploaded
+finished/<hash>               the startup hook's record of the Trainer stage that has finished
 moved/<n>/                    what was moved aside before attempt n
 """
 
@@ -23,14 +24,13 @@ from pathlib import Path
 import msgspec
 
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.ipc.checkpoint_directory import STATE_PREFIX, find_state_dir
 
 from . import layouts
 from .archive import Part
 from .layouts import FileVersion
 
 logger = logging.getLogger(__name__)
-
-STATE_PREFIX = ".ciuic"
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,9 +48,7 @@ class Volume:
     def __init__(self, root: Path, job_uid: str) -> None:
         root.mkdir(parents=True, exist_ok=True)
         self.root = root = root.resolve()
-        # Scripts expect only their own files in the directory, but hard links cannot leave the volume.
-        fits_beside = not root.is_mount() and os.access(root.parent, os.W_OK)
-        self._state = (root.with_name(f"{STATE_PREFIX}-{root.name}") if fits_beside else root / STATE_PREFIX) / job_uid
+        self._state = find_state_dir(root, job_uid)
 
     # --- Attempts ---
 

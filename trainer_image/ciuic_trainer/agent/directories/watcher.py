@@ -28,11 +28,7 @@ POLL_SECONDS = (0.25, 5.0)
 """The range of the pause between scans. A directory that is slow to list is scanned less often."""
 MAX_PARTS = 3
 """Older parts are discarded, which limits the disk space that links hold while uploads are slow or failing."""
-REPEATED_FLAG = "train-repeated"
-REPEATED_PROBLEM = (
-    "The script called Trainer.train more than once, but only the first call is checkpointed and resumed."
-    " Run each training stage as a separate job."
-)
+OTHER_STAGE_FLAG = "other-stage"
 MARKER_PROBLEM = (
     "DeepSpeed checkpoints without ZeRO are not uploaded because their files do not show that all ranks have finished."
     f" Create the file {layouts.MARKER_FILE} in each checkpoint after save_checkpoint and a barrier."
@@ -104,7 +100,7 @@ class DirectoryWatcher:
             return MARKER_PROBLEM
         if trainer is None:
             return self.attempt.reset_problem
-        return REPEATED_PROBLEM if trainer.repeated else (trainer.problem or self.attempt.reset_problem)
+        return trainer.problem or self.attempt.reset_problem
 
     @property
     def priority(self) -> CheckpointId | None:
@@ -204,8 +200,8 @@ class DirectoryWatcher:
             return
         if is_allowed_root(self._config, Path(trainer.output_dir)):
             self._volume, attempt.baseline = Volume(Path(trainer.output_dir), self._config.job_uid), None
-            if trainer.repeated:  # A checkpoint of a later call would be restored into the first one.
-                self._volume.set_flag(attempt.number, REPEATED_FLAG)
+            if trainer.other_stage:  # A checkpoint of a later call would be restored into the first one.
+                self._volume.set_flag(attempt.number, OTHER_STAGE_FLAG)
             if not trainer.problem:
                 self._patterns.add(layouts.TRAINER_PATTERN)
             if self._read_baseline(self._volume) is None:
@@ -232,7 +228,7 @@ class DirectoryWatcher:
         if volume is None or (baseline := self._read_baseline(volume)) is None:
             return []
         slots = volume.list_slots(attempt.number)
-        if attempt.slot not in slots or volume.has_flag(attempt.number, REPEATED_FLAG):
+        if attempt.slot not in slots or volume.has_flag(attempt.number, OTHER_STAGE_FLAG):
             return []
         self._announcer.followed_attempt = 0 if 0 in slots else attempt.number
         if attempt.slot != slots[0]:
