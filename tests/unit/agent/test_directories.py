@@ -27,6 +27,10 @@ from ciuic_trainer.ipc.checkpoint_directory import (
 from tests.support.checkpoint_files import read_tree, save_deepspeed, save_trainer, write_file, write_torch_file
 
 
+def make_config(job_uid: str = "uid", run: str = "run", nodes: int = 2) -> Mock:
+    return Mock(job_uid=job_uid, nodes=nodes, ranks_per_node=1, store=Mock(bucket="bucket", prefix=run))
+
+
 def list_complete_steps(root: Path) -> list[int]:
     steps = []
     for step, name in layouts.list_candidates(root):
@@ -55,7 +59,7 @@ def test_checkpoints_are_complete_only_after_their_last_file(tmp_path: Path) -> 
 
 
 def stage_checkpoint(root: Path) -> ArchiveReader:
-    volume, checkpoint, name = Volume(root, "uid"), CheckpointId(1, 1), "checkpoint-1"
+    volume, checkpoint, name = Volume(root, make_config()), CheckpointId(1, 1), "checkpoint-1"
     save_trainer(root, 1, 0)
     files = layouts.list_files(root, name)
     part = Part(
@@ -84,11 +88,11 @@ def test_file_that_changes_after_staging_is_not_archived(tmp_path: Path) -> None
 
 
 def test_entries_in_an_unknown_format_are_not_moved(tmp_path: Path) -> None:
-    volume = Volume(tmp_path / "output", "uid")
+    volume = Volume(tmp_path / "output", make_config())
     assert volume.join(1, 0) and not volume.join(1, 1)
     for path in ("checkpoint-5/own.pt", "samples-6/text", "step-7/__0_0.distcp"):
         write_file(volume.root / path)
-    volume.move_incomplete_aside(2, -1, set(), nodes=2, ranks_per_node=1)
+    volume.move_incomplete_aside(2, -1, set())
     assert sorted(read_tree(volume.root)) == ["checkpoint-5/own.pt", "samples-6/text"]
 
 
@@ -169,7 +173,7 @@ def test_deepspeed_without_zero_requires_the_marker(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("shared", [True, False])
 def test_complete_checkpoints_stay_only_on_a_shared_volume(tmp_path: Path, shared: bool) -> None:
-    volume = Volume(tmp_path / "output", "uid")
+    volume = Volume(tmp_path / "output", make_config())
     for rank in range(2 if shared else 1):
         volume.join(1, rank)
         save_trainer(volume.root, 1, rank)
@@ -177,7 +181,7 @@ def test_complete_checkpoints_stay_only_on_a_shared_volume(tmp_path: Path, share
     write_file(volume.root / "step-3/.complete")
     save_trainer(volume.root, 4, 0)
     save_deepspeed(volume.root, 5, 0)
-    volume.move_incomplete_aside(2, -1, {"global_step#"}, nodes=2, ranks_per_node=1)
+    volume.move_incomplete_aside(2, -1, {"global_step#"})
     assert [step for step, _ in layouts.list_candidates(volume.root)] == ([3, 2, 1] if shared else [])
 
 
@@ -189,3 +193,32 @@ def test_step_reset_is_reported_until_uploads_continue(tmp_path: Path) -> None:
         os.utime(marker, (seconds, seconds))
         watcher._scan(ranks_exited=True)
         assert ("is not uploaded" in watcher.problem) == (step == 5)
+
+
+def start_job(root: Path, job_uid: str, run: str, nodes: int = 1) -> Volume:
+    volume = Volume(root, make_config(job_uid, run, nodes))
+    volume.join(1, 0)
+    return volume
+
+
+def test_reapplied_job_moves_only_the_truncated_checkpoint_of_its_run(tmp_path: Path) -> None:
+    root = tmp_path / "output"
+    save_trainer(root, 9, 0, truncated=True)
+    start_job(root, "deleted", "run")
+    save_trainer(root, 1, 0)
+    save_trainer(root, 2, 0, truncated=True)
+    volume = start_job(root, "reapplied", "run", nodes=2)
+    volume.move_incomplete_aside(2, -1, set())
+    assert [step for step, _ in layouts.list_candidates(root)] == [9, 1]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_checkpoint_that_another_job_may_be_writing_stays(tmp_path: Path, is_running: bool) -> None:
+    root = tmp_path / "output"
+    other, volume = watch_directory(root), start_job(root, "ours", "our-run")
+    os.utime(tmp_path / ".ciuic-output/uid/job.json", (0, 0))
+    if is_running:
+        other._poll()
+    save_trainer(root, 2, 0, truncated=True)
+    volume.move_incomplete_aside(2, -1, set())
+    assert (root / "checkpoint-2").exists() == is_running

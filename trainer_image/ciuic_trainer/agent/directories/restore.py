@@ -76,7 +76,7 @@ def prepare_directory(
         part, downloads = _locate(repository, directive.restore.checkpoint, volume, config.nodes, is_needed)
         patterns = {*patterns, layouts.get_name_pattern(part.name)}
         if volume is None or is_allowed_root(config, Path(part.root)):
-            volume = Volume(Path(part.root), config.job_uid)
+            volume = Volume(Path(part.root), config)
     if volume is None:
         return None, ""
     attempt, step = directive.attempt, part.checkpoint.step if part else -1
@@ -86,7 +86,7 @@ def prepare_directory(
         for checkpoint in volume.list_parts():
             if not is_on_lineage(checkpoint, attempt, directive.lineage):
                 volume.discard(checkpoint)
-        volume.move_incomplete_aside(attempt, step, patterns, nodes=config.nodes, ranks_per_node=config.ranks_per_node)
+        volume.move_incomplete_aside(attempt, step, patterns)
         if part is not None and layouts.has_deepspeed_files(part.name, part.files):
             (volume.root / layouts.DEEPSPEED_POINTER).write_text(part.name)
         volume.write_baseline(attempt, step)

@@ -2,7 +2,8 @@
 
 Pods that share the volume see each other's records, so pod-local and shared directories need no separate code.
 
-initial.json                  the entries that existed before this job; they are never moved
+job.json                      the job's run and size, and its heartbeat
+initial.json                  the entries that existed before this job
 attempts/<n>/slot-<k>         pod k uses this volume; exited-<k> is added when its ranks have exited
 attempts/<n>/preparer         the pod that restores the checkpoint
 attempts/<n>/baseline.json    the files that existed before the attempt; written last, it allows ranks to start
@@ -23,10 +24,11 @@ from pathlib import Path
 
 import msgspec
 
+from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.ipc.checkpoint_directory import STATE_PREFIX, find_state_dir
 
-from . import layouts
+from . import layouts, ownership
 from .archive import Part
 from .layouts import FileVersion
 
@@ -45,10 +47,12 @@ class Baseline(msgspec.Struct, frozen=True, kw_only=True):
 class Volume:
     """Reads and writes the records of one job for one directory. All methods block and may raise OSError."""
 
-    def __init__(self, root: Path, job_uid: str) -> None:
+    def __init__(self, root: Path, config: AgentConfig) -> None:
         root.mkdir(parents=True, exist_ok=True)
         self.root = root = root.resolve()
-        self._state = find_state_dir(root, job_uid)
+        self._state = find_state_dir(root, config.job_uid)
+        run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
+        self._job = ownership.JobRecord(run, config.nodes, config.nodes * config.ranks_per_node)
 
     # --- Attempts ---
 
@@ -76,9 +80,15 @@ class Volume:
             file.write(str(slot))
         if path.read_text() != str(slot) or self.is_prepared(attempt):
             return False
+        _write_json(self._state / ownership.JOB_FILE, self._job)
         if not (self._state / "initial.json").exists():
             _write_json(self._state / "initial.json", [name for _, name in layouts.list_candidates(self.root)])
         return True
+
+    def record_heartbeat(self) -> None:
+        """Show other jobs that this one may be writing to the directory."""
+        with suppress(FileNotFoundError):
+            os.utime(self._state / ownership.JOB_FILE)
 
     def is_prepared(self, attempt: int) -> bool:
         return self.has_flag(attempt, "baseline.json")
@@ -145,26 +155,28 @@ class Volume:
 
     # --- The script's files ---
 
-    def move_incomplete_aside(
-        self, attempt: int, restored_step: int, patterns: Set[str], *, nodes: int, ranks_per_node: int
-    ) -> None:
-        """Move incomplete checkpoints after the restored step out of the directory, so that no script loads them.
+    def move_incomplete_aside(self, attempt: int, restored_step: int, patterns: Set[str]) -> None:
+        """Move this run's incomplete checkpoints after the restored step aside, so that no script loads them.
 
         The newest checkpoint that is complete on all pods is restored, so later ones on a pod-local volume lack
         another pod's part. On a volume that all pods share, the files themselves show what is incomplete.
         `patterns` are the name patterns of entries that are known to be checkpoints.
         """
-        initial = msgspec.json.decode((self._state / "initial.json").read_bytes(), type=set[str])
-        previous_slots = next(filter(None, map(self.list_slots, reversed(range(attempt)))), ())
-        is_shared = len(previous_slots) == nodes
+        writers = ownership.list_writers(self._state.parent)
         for step, name in layouts.list_candidates(self.root):
-            if step <= restored_step or name in initial:
+            if step <= restored_step:
                 continue
             is_latest = layouts.read_deepspeed_tag(self.root) == name
             files = layouts.list_files(self.root, name)
+            modified_ns = max((version.modified_ns for version in files.values()), default=0)
+            owner = ownership.find_owner(
+                writers, self._job.run, name, modified_ns or _read_modified_ns(self.root / name)
+            )
+            if owner is None:
+                continue
             is_checkpoint = layouts.has_framework_files(name, files) or layouts.detect_layout(self.root, name, files)
             is_known = layouts.get_name_pattern(name) in patterns
-            if is_shared and not self._is_incomplete(name, files, nodes * ranks_per_node, is_known=is_known):
+            if owner.is_shared and not self._is_incomplete(name, files, owner.job.world_size, is_known=is_known):
                 continue
             if is_checkpoint or is_known:
                 self.move_aside(attempt, name)
@@ -223,6 +235,13 @@ class Volume:
             paths = (Path(parent, name) for name in files)
             outputs += [path for path in paths if is_output(path) and path.is_file() and path.stat().st_ctime >= since]
         return outputs
+
+
+def _read_modified_ns(path: Path) -> int:
+    try:
+        return path.stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
 
 
 def _link_or_copy(source: Path, target: Path) -> None:

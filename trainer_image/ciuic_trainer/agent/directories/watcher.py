@@ -190,16 +190,16 @@ class DirectoryWatcher:
             return
         announced = self._announcer.incoming.root
         if announced and Path(announced).is_dir() and is_allowed_root(self._config, Path(announced)):
-            self._volume = Volume(Path(announced), self._config.job_uid)
+            self._volume = Volume(Path(announced), self._config)
         elif self._config.checkpoint_directory:
-            self._volume = Volume(Path(self._config.checkpoint_directory), self._config.job_uid)
+            self._volume = Volume(Path(self._config.checkpoint_directory), self._config)
 
     def _discover_trainer(self, attempt_dir: Path) -> None:
         attempt, trainer = self.attempt, read_trainer_info(attempt_dir, 0)
         if trainer is None or trainer == attempt.trainer:
             return
         if is_allowed_root(self._config, Path(trainer.output_dir)):
-            self._volume, attempt.baseline = Volume(Path(trainer.output_dir), self._config.job_uid), None
+            self._volume, attempt.baseline = Volume(Path(trainer.output_dir), self._config), None
             if trainer.other_stage:  # A checkpoint of a later call would be restored into the first one.
                 self._volume.set_flag(attempt.number, OTHER_STAGE_FLAG)
             if not trainer.problem:
@@ -228,6 +228,8 @@ class DirectoryWatcher:
         if volume is None or (baseline := self._read_baseline(volume)) is None:
             return []
         slots = volume.list_slots(attempt.number)
+        if not ranks_exited and attempt.slot in slots[:1]:
+            volume.record_heartbeat()
         if attempt.slot not in slots or volume.has_flag(attempt.number, OTHER_STAGE_FLAG):
             return []
         self._announcer.followed_attempt = 0 if 0 in slots else attempt.number
