@@ -1,6 +1,7 @@
 """Writes checkpoint files in the layouts of training frameworks, without importing them."""
 
 import json
+import pickle
 import zipfile
 from pathlib import Path
 
@@ -24,6 +25,18 @@ def save_deepspeed(root: Path, step: int, rank: int) -> None:
         write_torch_file(root / f"global_step{step}/zero_pp_rank_{rank}_mp_rank_00_{kind}_states.pt")
     if rank == 0:
         write_file(root / "latest", f"global_step{step}")
+
+
+def save_lightning(path: Path, step: int) -> None:
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("archive/data.pkl", pickle.dumps({"epoch": 1, "global_step": step}, protocol=2))
+
+
+def save_lightning_deepspeed(path: Path, rank: int) -> None:
+    for kind in ("model", "optim"):
+        write_torch_file(path / f"checkpoint/zero_pp_rank_{rank}_mp_rank_00_{kind}_states.pt")
+    if rank == 0:
+        write_file(path / "latest", "checkpoint")
 
 
 def save_trainer(root: Path, step: int, rank: int, *, truncated: bool = False, best: str | None = None) -> None:

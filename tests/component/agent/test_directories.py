@@ -12,7 +12,14 @@ from ciuic_api.wire.messages import AgentState, RetentionPolicy
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support import WORKLOADS
-from tests.support.checkpoint_files import read_tree, save_deepspeed, save_trainer, write_file
+from tests.support.checkpoint_files import (
+    read_tree,
+    save_deepspeed,
+    save_lightning,
+    save_lightning_deepspeed,
+    save_trainer,
+    write_file,
+)
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, attempt_link, start_directive
 from tests.support.processes.runs import corrupt_file, file
@@ -214,3 +221,31 @@ async def test_retention_keeps_the_best_checkpoint_and_all_local_files(job: Job)
     assert {name.split("/")[1] for name in job.s3.objects() if name.startswith("steps/")} == {"10.a1", "30.a1", "40.a1"}
     for rank, root in job.roots.items():
         assert len(list(root.glob(f"checkpoint-*/rng_state_{rank}.pth"))) == 4
+
+
+async def test_all_pods_get_the_same_lightning_last_checkpoint(job: Job) -> None:
+    async def restart(checkpoint: CheckpointId) -> None:
+        await job.wait_for_commit(str(checkpoint))
+        await job.stop_ranks()
+        await job.start(checkpoint)
+        for pod in job.pods.values():
+            await pod.wait_for_log(f"ranks from {checkpoint}")
+
+    for slot in (0, 1):
+        job.create_pod(slot, PLAIN, shared=False)
+    await job.stop_ranks()
+    await job.start()
+    await job.wait_for_training("")
+    for attempt, name in enumerate(("last.ckpt", "last.ckpt", "step=30.ckpt"), start=1):
+        save_lightning(job.roots[0] / name, 10 * attempt)
+        saved = (job.roots[0] / name).read_bytes()
+        await restart(CheckpointId(10 * attempt, attempt))
+        assert [(root / "last.ckpt").read_bytes() for root in job.roots.values()] == [saved, saved]
+
+    for rank, root in job.roots.items():
+        save_lightning_deepspeed(root / "step=40.ckpt", rank)
+    await restart(CheckpointId(40, 4))
+    for root in job.roots.values():
+        assert (root / "last.ckpt/latest").exists() and read_tree(root / "last.ckpt") == read_tree(
+            root / "step=40.ckpt"
+        )

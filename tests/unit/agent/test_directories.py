@@ -24,7 +24,15 @@ from ciuic_trainer.ipc.checkpoint_directory import (
     RESUME_ENV,
     read_trainer_info,
 )
-from tests.support.checkpoint_files import read_tree, save_deepspeed, save_trainer, write_file, write_torch_file
+from tests.support.checkpoint_files import (
+    read_tree,
+    save_deepspeed,
+    save_lightning,
+    save_lightning_deepspeed,
+    save_trainer,
+    write_file,
+    write_torch_file,
+)
 
 
 def make_config(job_uid: str = "uid", run: str = "run", nodes: int = 2) -> Mock:
@@ -222,3 +230,13 @@ def test_checkpoint_that_another_job_may_be_writing_stays(tmp_path: Path, is_run
     save_trainer(root, 2, 0, truncated=True)
     volume.move_incomplete_aside(2, -1, set())
     assert (root / "checkpoint-2").exists() == is_running
+
+
+def test_lightning_checkpoints_are_recognized_once_complete(tmp_path: Path) -> None:
+    write_torch_file(tmp_path / "last.ckpt", truncated=True)
+    for rank in (0, 1):
+        assert list_complete_steps(tmp_path) == []
+        for name in ("epoch=0-step=7.ckpt", "last-v1.ckpt", "loss=0.25.ckpt"):
+            save_lightning_deepspeed(tmp_path / name, rank)
+    save_lightning(tmp_path / "last.ckpt", 70_000)
+    assert list_complete_steps(tmp_path) == [70_000, 7]

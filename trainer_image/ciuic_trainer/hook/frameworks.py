@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+from ciuic_trainer.ipc import workers
+from ciuic_trainer.ipc.checkpoint_directory import SAVES_LAST_FILE
 from ciuic_trainer.ipc.progress import Phase
 
 from .heartbeats import heartbeats
@@ -97,6 +101,8 @@ def _attach_lightning(module: Any) -> None:
 def _on_lightning_event(trainer: Any, hook_name: str, *_args: Any, **_kwargs: Any) -> None:
     if hook_name == "on_train_start":
         heartbeats.begin_training(trainer, trainer.global_step)
+        if any(getattr(callback, "save_last", None) for callback in getattr(trainer, "callbacks", ())):
+            Path(os.environ[workers.ATTEMPT_DIR], SAVES_LAST_FILE).touch()
     elif hook_name == "on_train_batch_end":
         heartbeats.complete_batch(trainer.global_step)
     elif hook_name in ("on_validation_batch_end", "on_test_batch_end"):

@@ -13,6 +13,8 @@ RESUME_ENV = "CIUIC_RESUME_FROM"
 """Holds the path of the restored checkpoint or an empty string. It is unset unless the job uses a directory."""
 JOB_UID_ENV = "CIUIC_JOB_UID"
 STATE_PREFIX = ".ciuic"
+SAVES_LAST_FILE = "saves-last"
+"""The startup hook creates this file in the attempt's directory if Lightning is configured to save `last.ckpt`."""
 ACKNOWLEDGMENT_FILE = "trainer-acknowledged"
 """The agent creates this file in the attempt's directory once it has handled a Trainer's registration."""
 

@@ -35,6 +35,8 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     slots: tuple[int, ...]
     """The pods that share the volume, in ascending order. The first one uploads the files."""
     files: dict[str, FileVersion]
+    saves_last: bool = False
+    """Whether the script also saves Lightning's `last.ckpt`, from which it may resume."""
 
 
 class Index(msgspec.Struct, frozen=True):

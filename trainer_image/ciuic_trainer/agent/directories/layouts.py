@@ -1,11 +1,14 @@
 """Recognizes checkpoints in a directory and decides from their files whether they are complete.
 
-A checkpoint is a direct child of the directory, and its name contains the step. Paths are relative to the directory.
+A checkpoint is a direct child of the directory, and its name contains the step, except for Lightning's `last.ckpt`.
+Paths are relative to the directory.
 """
 
 import enum
+import itertools
 import json
 import os
+import pickletools
 import re
 import stat
 import zipfile
@@ -20,6 +23,10 @@ TRAINER_STATE = "trainer_state.json"
 TRAINER_PATTERN = "checkpoint-#"
 ZERO_SHARD = re.compile(r"zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt$")
 _RNG_STATE = re.compile(r"^checkpoint-\d+/rng_state(_\d+)?\.pth$")
+LIGHTNING_LAST = "last.ckpt"
+LIGHTNING_LAST_VERSIONS = re.compile(r"last(-v[0-9]+)?\.ckpt")
+_LIGHTNING_SHARD = re.compile(r"^[^/]+\.ckpt/checkpoint/[^/]+_states\.pt$")
+_PICKLE_PREFIX_BYTES = 4096
 _TORCH_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt")
 _MAX_STEP_DIGITS = 18
 
@@ -66,13 +73,31 @@ def list_candidates(root: Path) -> list[tuple[int, str]]:
             if entry.name.startswith((".", "tmp")) or entry.name.endswith("tmp") or entry.is_symlink():
                 continue
             numbers = re.findall(r"step[-_=]?([0-9]+)", entry.name)
-            if entry.is_dir():
+            if LIGHTNING_LAST_VERSIONS.fullmatch(entry.name):
+                # A directory of this name is overwritten shard by shard, so it can mix two steps.
+                step = read_lightning_step(Path(entry.path)) if entry.is_file() else None
+                numbers = [] if step is None else [str(step)]
+            elif entry.is_dir():
                 numbers = numbers or re.findall("[0-9]+", entry.name)
             elif not entry.name.endswith(".ckpt"):
                 continue
             if numbers and len(numbers[-1]) <= _MAX_STEP_DIGITS:
                 candidates.append((int(numbers[-1]), entry.name))
     return sorted(candidates, reverse=True)
+
+
+def read_lightning_step(path: Path) -> int | None:
+    """Return `global_step` from the start of a complete Lightning checkpoint file, without unpickling it."""
+    with (
+        suppress(OSError, ValueError, RuntimeError, StopIteration, zipfile.BadZipFile),
+        zipfile.ZipFile(path) as archive,
+    ):
+        with archive.open(next(name for name in archive.namelist() if name.endswith("data.pkl"))) as file:
+            operations = pickletools.genops(file.read(_PICKLE_PREFIX_BYTES))
+        values = (value for opcode, value, _ in operations if not opcode.name.endswith(("PUT", "MEMOIZE")))
+        step = next(value for key, value in itertools.pairwise(values) if key == "global_step")
+        return step if isinstance(step, int) and step >= 0 else None
+    return None
 
 
 def get_name_pattern(name: str) -> str:
@@ -90,7 +115,10 @@ def detect_layout(root: Path, name: str, files: Files) -> Layout | None:
         return Layout.DISTRIBUTED
     if name in files:
         return Layout.LIGHTNING
-    if any(path.endswith("_model_states.pt") for path in files) and read_deepspeed_tag(root) == name:
+    is_tagged = read_deepspeed_tag(root) == name
+    if "step" in name and f"{name}/{DEEPSPEED_POINTER}" in files and any(map(_LIGHTNING_SHARD.match, files)):
+        is_tagged = bool(read_deepspeed_tag(root / name))
+    if is_tagged and any(path.endswith("_model_states.pt") for path in files):
         return Layout.DEEPSPEED_ZERO if any(ZERO_SHARD.search(path) for path in files) else Layout.DEEPSPEED
     return None
 
@@ -126,7 +154,9 @@ def is_complete(root: Path, name: str, layout: Layout, files: Files, rank_count:
 
 
 def has_framework_files(name: str, files: Files) -> bool:
-    """Return whether the Trainer or torch.distributed.checkpoint has begun to write a checkpoint in this entry."""
+    """Return whether a known framework has begun to write a checkpoint in this entry."""
+    if "step" in name and any(map(_LIGHTNING_SHARD.match, files)):
+        return True
     return any(
         _RNG_STATE.match(path) or (path.endswith(".distcp") and Path(path).parent == Path(name)) for path in files
     )

@@ -89,6 +89,10 @@ def prepare_directory(
         volume.move_incomplete_aside(attempt, step, patterns)
         if part is not None and layouts.has_deepspeed_files(part.name, part.files):
             (volume.root / layouts.DEEPSPEED_POINTER).write_text(part.name)
+        if part is not None and part.saves_last:
+            for download in downloads:
+                download.fetch(volume, directive, config.nodes, private=True)
+            volume.restore_last(attempt, part)
         volume.write_baseline(attempt, step)
     for download in downloads:
         download.fetch(volume, directive, config.nodes, private=True)

@@ -132,7 +132,8 @@ class Volume:
             for path in part.files:
                 _link_or_copy(self.root / path, staging / path)
             files = layouts.list_files(staging, part.name)  # A copy can have another modification time.
-            if layouts.list_files(self.root, part.name) == part.files:
+            is_elsewhere = part.layout is layouts.Layout.LIGHTNING and not part.files
+            if is_elsewhere or layouts.list_files(self.root, part.name) == part.files:
                 _write_json(self._get_record_path(part.checkpoint), msgspec.structs.replace(part, files=files))
                 return True
         except OSError:
@@ -198,13 +199,26 @@ class Volume:
     def move_aside(self, attempt: int, path: str) -> None:
         """Move an entry of the directory to the attempt's `moved` directory, if the entry exists."""
         source, target = self.root / path, self._state / "moved" / str(attempt) / path
-        if not source.exists():
+        if not os.path.lexists(source):
             return
         if target.exists():
             target = target.with_name(f"{target.name}.{time.time_ns()}")
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.move(source, target)
         logger.warning("moved %s to %s because it is not part of a complete checkpoint", source, target)
+
+    def restore_last(self, attempt: int, part: Part) -> None:
+        """Make `last.ckpt` a copy of the restored checkpoint. With a link, the next save would overwrite both."""
+        source, last = self.root / part.name, self.root / layouts.LIGHTNING_LAST
+        if last.resolve() == source or (last.is_file() and layouts.read_lightning_step(last) == part.checkpoint.step):
+            return
+        partial = self._get_attempt_dir(attempt) / layouts.LIGHTNING_LAST
+        if source.is_dir():
+            shutil.copytree(source, partial, dirs_exist_ok=True)
+        else:
+            shutil.copyfile(source, partial)
+        self.move_aside(attempt, layouts.LIGHTNING_LAST)
+        shutil.move(partial, last)
 
     def write_file(self, attempt: int, path: str, version: FileVersion, chunks: Iterator[memoryview]) -> None:
         """Write a restored file. An existing file of that name is moved aside."""
@@ -227,6 +241,7 @@ class Volume:
 
         def is_output(path: Path) -> bool:
             is_checkpoint = path.parent == self.root and layouts.get_name_pattern(path.name) in patterns
+            is_checkpoint = is_checkpoint and not layouts.LIGHTNING_LAST_VERSIONS.fullmatch(path.name)
             return not (is_checkpoint or path.name.startswith(STATE_PREFIX) or path.is_symlink())
 
         outputs = []

@@ -14,7 +14,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, TrainerInfo, read_trainer_info
+from ciuic_trainer.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, SAVES_LAST_FILE, TrainerInfo, read_trainer_info
 
 from . import layouts
 from .announcements import Announcement, Announcer
@@ -278,6 +278,8 @@ class DirectoryWatcher:
             # Files of an earlier attempt prove nothing about a checkpoint that is being overwritten.
             new = {path: version for path, version in files.items() if old.get(path) != version}
             layout = announced.get((step, name)) or layouts.detect_layout(root, name, new)
+            if layout is layouts.Layout.LIGHTNING:
+                files = new  # Only rank 0 updates last.ckpt, so other pods still have the restored one.
             if layouts.needs_marker(layout, self._config.nodes * self._config.ranks_per_node):
                 unmarked.add(step)
                 continue
@@ -285,11 +287,26 @@ class DirectoryWatcher:
                 if layout and layouts.is_complete(root, name, layout, new, len(slots) * self._config.ranks_per_node):
                     checkpoint = CheckpointId(step, number)
                     found.append(
-                        Part(checkpoint=checkpoint, root=str(root), name=name, layout=layout, slots=slots, files=files)
+                        Part(
+                            checkpoint=checkpoint,
+                            root=str(root),
+                            name=name,
+                            layout=layout,
+                            slots=slots,
+                            files=files,
+                            saves_last=name.endswith(".ckpt") and self._saves_last(root),
+                        )
                     )
         newest_step = found[0].checkpoint.step if found else self.attempt.newest_step
         self.attempt.unmarked_steps = {step for step in unmarked if step > newest_step}
         return found
+
+    def _saves_last(self, root: Path) -> bool:
+        """Return whether the script saves `last.ckpt`. Lightning writes it only after the first named checkpoint."""
+        attempt_dir = self.attempt.directory
+        return (root / layouts.LIGHTNING_LAST).exists() or bool(
+            attempt_dir and (attempt_dir / SAVES_LAST_FILE).exists()
+        )
 
     def _describe_step_reset(self, root: Path) -> str:
         """Return a message if a checkpoint was written after the newest staged one but has no higher step."""
@@ -302,6 +319,8 @@ class DirectoryWatcher:
         pattern, baseline = layouts.get_name_pattern(newest.name), self.attempt.baseline
         for step, name in layouts.list_candidates(root):
             if step > newest.checkpoint.step or layouts.get_name_pattern(name) != pattern:
+                continue
+            if step == newest.checkpoint.step and layouts.LIGHTNING_LAST_VERSIONS.fullmatch(name):
                 continue
             files = layouts.list_files(root, name)
             if not files or (baseline is not None and files == baseline.entries.get(name)):
