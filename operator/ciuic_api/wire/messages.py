@@ -416,6 +416,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     ranks: tuple[RankState, ...] = ()
     failure: AgentFailure | None = None
     launch: Launch | None = None
+    hook_missing: bool = False
+    """Whether a worker has loaded PyTorch without the startup hook."""
     command_idle_seconds: Seconds | None = None
     """Time since the pod's command last wrote output or did I/O, if it still runs after all of its workers succeeded."""
     transport: TransportUse | None = None

@@ -1,12 +1,15 @@
 """Tests how the startup hook loads and which processes it registers. No test here imports torch."""
 
 import json
+import subprocess
+import venv
 from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
 from ciuic_trainer.agent.ranks.launch import Launcher
+from ciuic_trainer.agent.util.site_packages import install_pth_files
 from ciuic_trainer.hook.startup import find_launcher
 from ciuic_trainer.ipc import workers
 from ciuic_trainer.ipc.progress import Phase, Source
@@ -39,6 +42,16 @@ def test_existing_sitecustomize_still_runs(attempt: HookedAttempt) -> None:
     attempt.add_module("sitecustomize.py", "print('first'); value = 7")
     assert attempt.run("import sitecustomize; print(sitecustomize.value)", LOCAL_RANK="0") == "first\n7\n"
     assert attempt.read_workers()
+
+
+@pytest.mark.parametrize("on_volume", [False, True])
+def test_hook_survives_an_overwritten_python_path(attempt: HookedAttempt, on_volume: bool) -> None:
+    prefix = attempt.directory / "venv"
+    venv.create(prefix, symlinks=True)
+    install_pth_files(f"{prefix}/bin", {"/", str(prefix) if on_volume else "/data"})
+    environ = {"PYTHONPATH": ".", "LOCAL_RANK": "0", workers.ATTEMPT_DIR: str(attempt.directory)}
+    subprocess.run([prefix / "bin/python", "-c", "pass"], env=environ, check=True)
+    assert bool(attempt.read_workers()) != on_volume
 
 
 def test_script_runs_when_the_hook_fails(attempt: HookedAttempt) -> None:

@@ -143,3 +143,12 @@ async def test_launcher_and_world_size_are_detected_with_and_without_the_hook(po
     )
     await pod.start(f"PYTHONPATH=. {sys.executable} evaluate.py")
     assert (await pod.wait_for(lambda r: r.launch)).launch == Launch(world_size=4), "a script's own launcher is ignored"
+
+
+async def test_pytorch_worker_without_the_hook_is_reported(pod: Pod) -> None:
+    (pod.agent.directory / "libtorch_python.so").write_text("library")
+    code = "import mmap, os, signal; library = mmap.mmap(os.open('libtorch_python.so', os.O_RDWR), 0); signal.pause()"
+    await pod.start(f'PYTHONPATH=. {sys.executable} -c "{code}"', per_node=False)
+    await pod.wait_for(lambda r: r.hook_missing)
+    await pod.start(f"{TORCHRUN} worker.py")
+    assert not (await pod.wait_for(has_both_steps)).hook_missing

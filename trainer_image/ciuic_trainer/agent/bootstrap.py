@@ -1,17 +1,21 @@
 """Early startup of the agent. It starts the fork server first, so that its slow imports overlap with the agent's own."""
 
+import os
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
+from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire import agent_config
 from ciuic_trainer.agent.prefork.fork_client import ForkServer
 from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.system.redaction import register_environment
 
 from .ranks import processes
-from .util import log
+from .util import log, site_packages
 
 
 @dataclass(frozen=True)
@@ -41,5 +45,9 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     memory_dir = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
     memory_dir.mkdir(parents=True, exist_ok=True)
     scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)
+    is_in_container = Path(__file__).is_relative_to(AGENT_PATH)
+    if config.command and config.startup_hook and is_in_container:
+        mount_points = {partition.mountpoint for partition in psutil.disk_partitions(all=True)}
+        site_packages.install_pth_files(environ.get("PATH", os.defpath), mount_points)
     launcher = Launcher(config, environ, memory_dir, scratch_dir)
     return AgentSetup(config, environ, memory_dir, launcher, launcher.start_fork_server())

@@ -48,6 +48,7 @@ class Reporter:
             ranks=ranks.read_states(now),
             failure=runner.find_failure(now),
             launch=ranks.launch,
+            hook_missing=pod.config.startup_hook and ranks.is_hook_missing(),
             command_idle_seconds=ranks.measure_command_idle_seconds(now),
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),

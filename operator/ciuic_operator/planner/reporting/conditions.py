@@ -99,7 +99,7 @@ def _describe_unknown_receivers(world: World) -> str:
 
 
 def _describe_ignored_spec(world: World) -> str:
-    """Describe the spec changes that cannot be applied to a running job. They never stop training."""
+    """Describe the settings that cannot be applied to a running job. They never stop training."""
     job, status = world.job, world.job.status
     if status.attempt == 0 or status.state in (*TERMINAL, State.SUSPENDED):
         return ""
@@ -107,6 +107,12 @@ def _describe_ignored_spec(world: World) -> str:
     if status.pod_template_hash is not None and status.pod_template_hash != pod_template_hash(job):
         messages.append(
             "podTemplate was changed on a running job, so only new pods use it. Suspend and resume the job to update all pods."
+        )
+    if any(report.hook_missing for report in world.attempt_reports):
+        messages.append(
+            "startupHook is not loaded, so hang detection is limited and the Trainer is not resumed. If a script sets"
+            " PYTHONPATH, keep the existing value: `export PYTHONPATH=$PYTHONPATH:.`. Use Python 3.9 or later without -I,"
+            " -E or -S."
         )
     return join_sentences(*messages[:4])
 

@@ -191,3 +191,10 @@ def test_recovery_ends_at_the_first_step_if_the_script_reports_steps(rank: Field
         current = reconcile(current, state, state, at=at).status
         assert current.failure_history[-1].recovered == (at >= 100 + seconds)
     assert current.last_failure is not None and current.last_failure.recovered_seconds == seconds
+
+
+def test_missing_startup_hook_is_reported_with_the_remedy() -> None:
+    reports = {slot: training_report(slot, hook_missing=slot == 1) for slot in (0, 1)}
+    result = plan(world(job(status(), command=["bash", "run.sh"]), PODS, reports))
+    condition = find_active_condition(result.status, "SpecIgnored")
+    assert condition is not None and "PYTHONPATH=$PYTHONPATH" in condition.message

@@ -12,7 +12,7 @@ from ciuic_api.wire.messages import Launch
 from ciuic_trainer.ipc import launchers, workers
 from ciuic_trainer.ipc.workers import Stage, Worker
 
-from .processes import list_descendants, read_executable_name
+from .processes import list_descendants, read_executable_name, read_proc_file
 
 MIN_SCAN_SECONDS, MAX_SCAN_SECONDS = 0.5, 10.0
 """The interval between scans of the pod's processes grows with the age of the attempt, within these limits."""
@@ -30,6 +30,8 @@ class WorkerDiscovery:
         self._launcher = ""
         self._world_size = 0
         self._has_trained = False
+        self.is_hook_missing = False
+        """Whether a worker has loaded PyTorch although none has registered."""
 
     def find_workers(self, now: float) -> dict[int, Worker]:
         """Return the latest worker of each local rank. It may have exited."""
@@ -37,6 +39,8 @@ class WorkerDiscovery:
         if now >= self._next_scan_at and not any(workers.is_running(worker.pid) for worker in registered.values()):
             self._next_scan_at = now + min(MAX_SCAN_SECONDS, max(MIN_SCAN_SECONDS, (now - self._started_at) / 10))
             self._scan_processes()
+        if registered or (self._launcher and not self._per_node):  # A launcher does not register as a worker.
+            self.is_hook_missing = False
         return self._scanned | registered
 
     def describe_launch(self, now: float) -> Launch | None:
@@ -60,6 +64,8 @@ class WorkerDiscovery:
                 process = psutil.Process(pid)
                 if not self._launcher and (name := find_launcher(process.cmdline())) and not _has_python_ancestor(pid):
                     self._launcher = name
+                if not self.is_hook_missing and "LOCAL_RANK" in process.environ():
+                    self.is_hook_missing = b"libtorch_python" in read_proc_file(pid, "maps")
                 parent = process.ppid()
                 if self._per_node and parent != os.getpid() and "LOCAL_RANK" not in psutil.Process(parent).environ():
                     environ = process.environ()

@@ -154,6 +154,9 @@ class RankGroup:
                 self._detect_hidden_crash(rank)
         return exited
 
+    def is_hook_missing(self) -> bool:
+        return self._discovery is not None and self._discovery.is_hook_missing
+
     def _detect_hidden_crash(self, rank: RankProcess) -> None:
         """Fail a rank whose training process crashed although its command succeeded, as `python train.py | tee log` does."""
         if rank.exit_code != 0:
