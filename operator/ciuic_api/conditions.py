@@ -33,6 +33,10 @@ class ConditionKind(enum.StrEnum):
         " NotDetectedYet and no alert is sent.",
     )
     CHECKPOINT_IGNORED = "CheckpointIgnored", "A custom script started from step 0 although a checkpoint was restored."
+    GRACE_PERIOD_TOO_SHORT = (
+        "GracePeriodTooShort",
+        "At the measured upload throughput, the final checkpoint of a drain may not fit in the pod's grace period.",
+    )
     STALLED = (
         "Stalled",
         "No rank is making progress, but a hang is not confirmed yet. When the condition is False, the reason is"
@@ -55,7 +59,7 @@ class ConditionKind(enum.StrEnum):
     UNKNOWN_RECEIVER = "UnknownReceiver", "spec.alerts names a receiver that this namespace cannot use."
     SPARE_NOT_READY = (
         "SpareNotReady",
-        "Fewer spare pods are ready than watchdog.spares requests, and user action is needed.",
+        "Fewer spare pods are ready than watchdog.spares or a planned move requires, and user action is needed.",
     )
     AGENT_UNREACHABLE = (
         "AgentUnreachable",
@@ -86,6 +90,7 @@ WARNINGS = (
     ConditionKind.CHECKPOINT_STALE,
     ConditionKind.CHECKPOINT_UNUSED,
     ConditionKind.GPU_FAULT,
+    ConditionKind.GRACE_PERIOD_TOO_SHORT,
     ConditionKind.LOG_RULE_TRIGGERED,
     ConditionKind.NETWORK_PARTITION,
     ConditionKind.PRECISION_UNAVAILABLE,

@@ -178,6 +178,14 @@ class Reason(enum.StrEnum):
         "A pod must leave its node, because the node is terminating or on request. All ranks write a checkpoint,"
         " and the job resumes from it.",
     )
+    PREPARING_MOVE = (
+        "PreparingMove",
+        "A replacement is starting for a pod that must leave its node. The old pod stays until it is ready, if possible.",
+    )
+    GRACE_PERIOD_TOO_SHORT = (
+        "GracePeriodTooShort",
+        "A drain has lost steps or may lose some, because the final checkpoint does not fit in the pod's grace period.",
+    )
     POD_DELETED = "PodDeleted", "A rank pod was deleted."
     POD_EVICTED = "PodEvicted", "A rank pod was evicted or preempted."
     STORAGE_EXCEEDED = (

@@ -32,6 +32,7 @@ from ciuic_operator.core.model import (
 )
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
+from ciuic_operator.pods.builder import termination_grace_seconds
 from tests.sim.clock import EPOCH, Clock
 from tests.sim.invariants import Cause, InvariantChecker, Violation, identity
 from tests.sim.pod import STEP_SECONDS, SimulatedPod
@@ -96,6 +97,9 @@ class Cluster:
     suspended: bool = False
     """The current value of runPolicy.suspend."""
     restart_request: str = ""
+    avoid_nodes: tuple[str, ...] = ()
+    honors_grace_period: bool = False
+    """Whether a deleted pod gets its full grace period. Otherwise it is killed within seconds."""
     watch_lag_seconds: float = 0.2
     watch_stalled_until: float = 0.0
     """Watch events are delayed until this time."""
@@ -147,6 +151,10 @@ class Cluster:
         assert self.spec.training is not None
         return self.spec.training.steps
 
+    @property
+    def replicates(self) -> bool:
+        return bool(self.spec.nodes > 1 and self.spec.checkpoint and self.spec.checkpoint.memory.peers)
+
     def _collectives(self) -> None:
         """Advance by one step each attempt whose ranks are ready in all slots."""
         groups: dict[int, dict[int, SimulatedPod]] = {}
@@ -156,7 +164,7 @@ class Cluster:
                 groups.setdefault(ranks.attempt, {})[actor.slot] = actor
         for group in groups.values():
             step = min(actor.ranks.step for actor in group.values() if actor.ranks)
-            if len(group) == self.spec.nodes and step < self.steps and self._can_communicate(group.values()):
+            if len(group) == self.spec.nodes and step < self.steps and self.can_communicate(group.values()):
                 diverges = step + 1 in self.poisoned
                 for actor in group.values():
                     if diverges and not actor.skips_step(step + 1):
@@ -165,7 +173,7 @@ class Cluster:
                         actor.completed(step + 1)
         self.clock.after(STEP_SECONDS * self.random.uniform(0.8, 1.2), self._collectives)
 
-    def _can_communicate(self, group: Iterable[SimulatedPod]) -> bool:
+    def can_communicate(self, group: Iterable[SimulatedPod]) -> bool:
         uids = {actor.uid for actor in group}
         return len(uids) < 2 or not any(partition <= uids for partition in self.network.partitions)
 
@@ -180,7 +188,7 @@ class Cluster:
         slot = self._slot_of(actor)
         near = get_peer_slots(slot, self.spec.nodes) if slot != SPARE else ()
         adjacent = [other for other in self.actors.values() if self._slot_of(other) in near]
-        return [other for other in adjacent if not other.gone and self._can_communicate((actor, other))]
+        return [other for other in adjacent if not other.gone and self.can_communicate((actor, other))]
 
     def _slot_of(self, actor: SimulatedPod) -> int:
         pod = self.pods.get(actor.uid)
@@ -240,6 +248,7 @@ class Cluster:
             spec=self.spec.model_copy(update={"run_policy": run_policy}),
             status=self.status,
             restart_request=self.restart_request,
+            avoid_nodes=self.avoid_nodes,
             watchdog=True,
         )
 
@@ -375,6 +384,9 @@ class Cluster:
         if actor is not None and uid in self.network.disconnected and not self.reachable_peers(actor):
             self.lose_pod(uid)  # its kubelet is cut off, too
             return
+        if self.honors_grace_period and actor is not None:
+            grace_seconds = grace_seconds or termination_grace_seconds(self.job())
+            pod = replace(pod, deletion_grace_seconds=int(grace_seconds))
         self.change_pod(replace(pod, deleting=True))
         if actor is not None:
             actor.terminate()
@@ -409,6 +421,8 @@ class Cluster:
         pod = self.pods.get(uid)
         if pod is not None and not pod.deleting:
             self.change_pod(replace(pod, phase="Succeeded"))
+        elif self.honors_grace_period:
+            self.clock.after(END_SECONDS[0], lambda: self._remove_pod(uid))
 
     def _remove_pod(self, uid: str) -> None:
         self.pods.pop(uid, None)

@@ -244,6 +244,17 @@ def terminate_node(cluster: Cluster) -> str | None:
     return f"{node} is terminating"
 
 
+def avoid_node(cluster: Cluster) -> str | None:
+    """Exclude a node for a while, which moves its pod if another node is free."""
+    nodes = sorted({pod.node for pod in cluster.pods.values() if pod.node is not None and not pod.deleting})
+    if not nodes:
+        return None
+    cluster.avoid_nodes = (cluster.random.choice(nodes),)
+    cluster.record_fault()
+    cluster.clock.after(cluster.random.uniform(5, 60), lambda: setattr(cluster, "avoid_nodes", ()))
+    return f"{cluster.avoid_nodes[0]} is avoided"
+
+
 def fail_other_jobs(cluster: Cluster) -> str | None:
     def clear_fault() -> None:
         cluster.correlated_failure = False
@@ -317,7 +328,7 @@ FAULTS: tuple[Fault, ...] = (
 )
 EXTERNAL_EVENTS: tuple[Fault, ...] = (
     terminate_node,
-    terminate_node,
+    avoid_node,
     fail_other_jobs,
     suspend,
     suspend,

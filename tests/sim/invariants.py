@@ -97,7 +97,8 @@ class InvariantChecker:
                 raise Violation(f"failed although {max(good)} can be restored: {plan.message}")
         if after.ranks_started and not before.ranks_started:
             self._check_selection(cluster, world, plan)
-            if any(pod.node in cluster.terminating_nodes for pod in world.current_pods.values()):
+            leaving = {*cluster.terminating_nodes, *world.job.excluded_nodes}
+            if any(pod.node in leaving for pod in world.current_pods.values()):
                 # The job restores this pod's snapshot and then drains it, which takes another restart.
                 self.causes.append(Cause(cluster.clock.now, after.attempt, frozenset()))
             self.starts.append((after.attempt, identity(after.restored)))
@@ -234,6 +235,8 @@ class InvariantChecker:
             raise Violation(f"attempt {directive.attempt} is started twice in {actor.uid}")
         if wanted is not None and wanted not in actor.memory:
             raise Violation(f"{actor.uid} starts from {wanted}, which it does not have")
+        if actor.handoff_slot not in (None, directive.slot):
+            raise Violation(f"{actor.uid} starts slot {directive.slot} with the shards of slot {actor.handoff_slot}")
         if (directive.attempt, wanted) not in self.starts:
             raise Violation(f"{actor.uid} starts {directive.attempt} from {wanted}, released were {self.starts}")
         if actor.uid in cluster.unreachable:

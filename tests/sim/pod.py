@@ -17,6 +17,7 @@ from ciuic_api.wire.messages import (
     AgentState,
     Diagnostics,
     Directive,
+    Handoff,
     Listener,
     Owner,
     PeerHealth,
@@ -85,6 +86,8 @@ class SimulatedPod:
     """Replicas of the previous slot's snapshots."""
     replicas_to_upload: set[CheckpointId] = field(default_factory=set)
     """Replicas whose upload was still pending when they were made."""
+    handoff_slot: int | None = None
+    """The slot whose final snapshot this pod began to copy as a spare."""
     started: int = 0
     """The last started attempt. It is stored in the memory tier and survives container restarts."""
     restored: CheckpointId | None = None
@@ -172,6 +175,8 @@ class SimulatedPod:
         before, ranks, directive = self.cluster.find_peer(self, -1), self.ranks, self.directive
         if before is None or ranks is None or directive is None or not before.memory:
             return
+        if before.incarnation not in {peer.incarnation for peer in directive.peers}:
+            return
         newest = max(before.memory)
 
         def copied() -> None:
@@ -194,6 +199,7 @@ class SimulatedPod:
         self.slot = directive.slot
         if self.directive is None or directive.attempt >= self.directive.attempt:
             self.directive = directive
+            self._apply_handoff(directive)
             if directive.attempt == self.local.attempt:
                 self.uploader.confirm(directive, self.cluster.clock.now)
             if self.boot_count > 1:
@@ -201,6 +207,24 @@ class SimulatedPod:
             if directive.save is not None:
                 self.uploader.save(directive.save)
         self.act()
+
+    def _apply_handoff(self, directive: Directive) -> None:
+        handoff = directive.handoff
+        slot = handoff.slot if handoff is not None else directive.slot
+        if self.handoff_slot is not None and slot not in (SPARE, self.handoff_slot):
+            self.memory, self.handoff_slot = set(), None
+        if handoff is not None and handoff.checkpoint not in self.memory:
+            self.handoff_slot = handoff.slot
+            self.later(REPLICATION_SECONDS, lambda: self._finish_handoff(handoff))
+
+    def _finish_handoff(self, handoff: Handoff) -> None:
+        source, directive = self.cluster.actors.get(handoff.source.address), self.directive
+        if source is None or source.gone or source.directive is None or directive is None:
+            return
+        is_allowed = directive.handoff == handoff and directive.token == source.directive.token
+        if is_allowed and handoff.checkpoint in source.memory and self.cluster.can_communicate((self, source)):
+            self.memory = {handoff.checkpoint}
+            self.send()
 
     def act(self) -> None:
         """Step the supervisor and apply its effects until its state is stable."""
@@ -272,6 +296,8 @@ class SimulatedPod:
         for actor, ranks in together:
             actor._write_snapshot(ranks, persist=True)
             ranks.alive, ranks.exit_code = False, 75
+            if self.cluster.replicates:
+                actor.later(REPLICATION_SECONDS, actor._replicate)
         for actor, _ in together:
             if actor is not self:
                 actor.act()
@@ -315,6 +341,8 @@ class SimulatedPod:
         wanted = directive.restore.checkpoint
         if wanted in self.memory:
             self.restored = wanted
+            if self.handoff_slot is not None and not self.started:
+                self.uploader.save(wanted)
         elif directive.restore.tier == Tier.PEER and wanted not in self.cluster.store.manifests:
             peer = self.cluster.find_peer(self, 1)  # An unreachable peer is retried.
             if peer is not None and wanted in peer.replicas:
@@ -383,7 +411,7 @@ class SimulatedPod:
     def _finish_snapshot(self, ranks: Ranks, persist: bool, last: bool) -> None:
         if ranks is self.ranks and ranks.alive:
             self._write_snapshot(ranks, persist)
-            if self.directive is not None and self.directive.token:
+            if self.cluster.replicates:
                 self.later(REPLICATION_SECONDS, self._replicate)
             if last:
                 ranks.alive, ranks.exit_code = False, 0
@@ -449,6 +477,8 @@ class SimulatedPod:
                 failure=self._failure(),
                 local_checkpoints=tuple(sorted(self.memory, reverse=True)),
                 replica_checkpoints=tuple(sorted(self.replicas, reverse=True)),
+                handoff_slot=self.handoff_slot,
+                upload_idle_seconds=self.uploader.poll_idle_seconds(),
                 run=self.run,
                 restore_failed=self.restore_failed,
                 preflight=Preflight() if self.checked else None,
@@ -457,7 +487,9 @@ class SimulatedPod:
                 diagnostics=self._diagnostics(),
                 rollback=self.ranks.rollback if self.ranks is not None else None,
                 rendezvous=f"{self.uid}:{29500 + self.local.attempt}",
-                upload=UploadState(committed=self.uploader.committed),
+                upload=UploadState(
+                    committed=self.uploader.committed, size_bytes=int(self.upload_seconds[1]), bytes_per_second=1.0
+                ),
                 uploads_done=self.uploader.done,
             ),
         )

@@ -40,6 +40,13 @@ class Uploader:
     keep: RetentionPolicy = field(default_factory=RetentionPolicy)
     confirmed_at: float = -1e9
     """When a directive last confirmed the attempt."""
+    pending_at: float | None = None
+
+    def poll_idle_seconds(self) -> float | None:
+        now = self.actor.cluster.clock.now
+        if self.pending:
+            self.pending_at = now
+        return None if self.pending_at is None else now - self.pending_at
 
     @property
     def done(self) -> bool:

@@ -133,7 +133,7 @@ def _render_metadata() -> str:
             (
                 f"`{ANNOTATION_AVOID}`",
                 "annotation",
-                "A comma-separated list of nodes on which new pods must not run. See `kubectl deepseek avoid-node`.",
+                "A comma-separated list of nodes that the job's pods must not use. See `kubectl deepseek avoid-node`.",
             ),
         ),
     )

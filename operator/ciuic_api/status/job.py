@@ -370,6 +370,15 @@ class Drain(Schema):
     """The serial number of the terminating pod."""
 
 
+class DrainDeadline(Schema):
+    """The time that the last drain was given. It is kept to explain lost steps after the pod is gone."""
+
+    attempt: int
+    """The attempt that was drained."""
+    grace_seconds: int
+    """The shortest grace period with which one of its pods was deleted."""
+
+
 class InternalState(Schema):
     """Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend on them."""
 
@@ -381,6 +390,7 @@ class InternalState(Schema):
     """The most recent attempts that led to the current one. Older ones are recorded in S3."""
     rollback: PendingRollback | None = None
     drain: Drain | None = None
+    drain_deadline: DrainDeadline | None = None
     next_incarnation: int = 0
     """The serial number of the next pod. It is persisted before the pod is created."""
     min_uptime_reached: bool = False

@@ -425,6 +425,10 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The snapshots in this pod's memory tier that are complete and verified for all of its ranks."""
     replica_checkpoints: tuple[CheckpointId, ...] = ()
     """The snapshots of the previous slot for which this pod holds a complete replica."""
+    handoff_slot: Int64 | None = None
+    """The slot whose final snapshot this pod began to copy as a spare. `local_checkpoints` then belong to that slot."""
+    importing: bool = False
+    """Whether the fork server is still importing modules, which would delay the start of the ranks."""
     run: RunState | None = None
     """The state of the run in S3. Only the agent in slot 0 reports it."""
     restore_failed: RestoreFailure | None = None
@@ -457,6 +461,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """This is reported once a custom script with a checkpoint path has been started."""
     terminating: bool = False
     """Whether the pod is terminating. The agent stops its ranks, finishes pending uploads and exits."""
+    upload_idle_seconds: Seconds | None = None
+    """The time since one of this pod's own snapshots was last waiting for upload, or None if none has been seen."""
     uploads_done: bool = False
     """Whether the ranks have exited and every pending upload has either been committed or failed permanently."""
 
@@ -481,6 +487,14 @@ class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
     """
 
 
+class Handoff(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """The final snapshot of a terminating pod, which a spare copies before it takes over the slot."""
+
+    slot: int
+    checkpoint: CheckpointId
+    source: Listener
+
+
 class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Specifies which checkpoints are retained in S3, as set in `spec.checkpoint.keep`."""
 
@@ -501,9 +515,10 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the command runs once in the pod and starts the ranks itself."""
     restore: Restore | None = None
     """The checkpoint to restore. If it is None and `run` is true, the ranks start at step 0."""
+    handoff: Handoff | None = None
     peers: tuple[Peer, ...] = ()
     token: str = ""
-    """The token with which the agents of an attempt authenticate snapshot replication. Empty if replication is off."""
+    """The token with which the agents of an attempt read each other's snapshots. Empty if the job has none."""
     lineage: tuple[Attempt, ...] = ()
     """The ancestors of the current attempt, and the attempt itself once its checkpoint has been selected."""
     claim: bool = False

@@ -71,9 +71,10 @@ def avoid_node(
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
-    """Exclude a node from scheduling for a job's new pods.
+    """Move a job's pods off a node, and keep new ones away from it.
 
-    Pods that already run on the node keep training and move at the next restart.
+    Training continues until the replacement pods are ready. Without free capacity, the watchdog or checkpoint.path,
+    pods move at the next restart.
     """
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_job(name)
@@ -95,7 +96,8 @@ def avoid_node(
     out.print(f"New pods of {name} will not run on {node}.")
     if pods := ", ".join(pod.name for pod in summary.pods if pod.node == node):
         print_hint(
-            f"{pods} will stay on the node until the next restart."
+            "With the watchdog and checkpoint.path, running pods move as soon as their replacements are ready."
+            f" Otherwise, {pods} will stay on the node until the next restart."
             f" To restart now:  kubectl deepseek restart {name}{format_options(cluster)}"
         )
 

@@ -143,6 +143,8 @@ CHINESE = Locale(
         Reason.CHECKPOINT_IGNORED: "脚本未加载已恢复的检查点，从第 0 步重新开始",
         Reason.CHECKPOINT_INCOMPLETE: "所有 rank 均正常退出，但最终检查点未完整上传到 S3，将重新训练最后几步",
         Reason.DRAINING: "Pod 因节点下线或用户请求需要迁移；所有 rank 先保存检查点，随后从该检查点恢复",
+        Reason.PREPARING_MOVE: "正在为需要迁移的 Pod 启动替代 Pod",
+        Reason.GRACE_PERIOD_TOO_SHORT: "Pod 的终止宽限期不足以保存最后一个检查点",
         Reason.POD_DELETED: "训练 Pod 被删除",
         Reason.POD_EVICTED: "训练 Pod 被驱逐或抢占",
         Reason.STORAGE_EXCEEDED: "训练 Pod 因临时存储超限被驱逐，需调大的配置项见详情",

@@ -103,8 +103,8 @@ class Pod:
     """The pod phase is Pending, Running, Succeeded, Failed or Unknown."""
     node: str | None = None
     deleting: bool = False
-    force_deleted: bool = False
-    """True if the pod is being deleted with a grace period of 0."""
+    deletion_grace_seconds: int | None = None
+    """The pod is being deleted with this grace period, which can be shorter than the one in its spec."""
     created_at: datetime | None = None
     running_since: datetime | None = None
     """The trainer container started at this time. It is None while the container is not running."""
@@ -255,6 +255,35 @@ class World:
     def spares(self) -> tuple[Pod, ...]:
         """Return the active spare pods, oldest first."""
         return tuple([pod for pod in self.active_pods if pod.slot == SPARE])
+
+    @cached_property
+    def reachable_spares(self) -> tuple[Pod, ...]:
+        """Return the spares that send heartbeats and are neither terminating nor on an excluded node."""
+        return tuple(
+            pod
+            for pod in self.spares
+            if (agent := self.agents.get(pod.uid)) is not None
+            and agent.fresh
+            and not agent.report.terminating
+            and pod.node not in self.job.excluded_nodes
+        )
+
+    @cached_property
+    def handoff_spares(self) -> Mapping[int, Pod]:
+        """Return the spares that have begun to copy the final snapshot of a vacant slot, keyed by that slot."""
+        return {
+            slot: pod
+            for pod in self.reachable_spares
+            if (slot := self.agents[pod.uid].report.handoff_slot) is not None
+            and slot in range(self.job.spec.nodes)
+            and slot not in self.current_pods
+        }
+
+    @property
+    def handoff_reports(self) -> Mapping[int, Report]:
+        """Return the reports of the spares that hold a snapshot of a vacant slot, keyed by that slot."""
+        reports = {slot: self.agents[pod.uid].report for slot, pod in self.handoff_spares.items()}
+        return {slot: report for slot, report in reports.items() if report.local_checkpoints}
 
     @cached_property
     def slot_agents(self) -> Mapping[int, Agent]:

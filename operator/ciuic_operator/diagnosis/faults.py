@@ -197,6 +197,8 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
         reason, outcome = Reason.POD_EVICTED, f"was drained from a terminating node (taint {node.termination_taint})"
     elif by_taint:
         reason, outcome = Reason.POD_EVICTED, "was evicted because of a node taint"
+    elif pod.deleting and pod.node in world.job.excluded_nodes:
+        reason, outcome = Reason.POD_DELETED, "was deleted to move it off an excluded node"
     elif pod.deleting:
         reason, outcome = Reason.POD_DELETED, "was deleted"
     elif received_sigterm(world, pod):

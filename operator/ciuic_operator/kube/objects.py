@@ -11,6 +11,7 @@ import msgspec
 
 from ciuic_api import names
 from ciuic_operator.core.model import Job, Node, Pod
+from ciuic_operator.core.termination_taints import NOTICE_SECONDS
 
 
 class _Json(msgspec.Struct, frozen=True, rename="camel"):
@@ -155,21 +156,7 @@ class NodeRecord:
 _decode_pod = msgspec.json.Decoder(_Pod).decode
 _decode_node = msgspec.json.Decoder(_Node).decode
 UNREACHABLE_TAINTS = frozenset({"node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"})
-TERMINATION_TAINTS = frozenset(
-    {
-        "ToBeDeletedByClusterAutoscaler",
-        "karpenter.sh/disrupted",
-        "karpenter.sh/disruption",  # Karpenter before v1
-        "aws-node-termination-handler/spot-itn",
-        "aws-node-termination-handler/scheduled-maintenance",
-        "aws-node-termination-handler/asg-lifecycle-termination",
-        "cloud.google.com/impending-node-termination",
-        "remediator.kubernetes.azure.com/unschedulable",
-        "aks-node-termination-handler/preempt",
-        "aks-node-termination-handler/terminate",
-    }
-)
-"""These taints are set seconds or minutes before a node is terminated. Taints that only indicate a risk are not included."""
+TERMINATION_TAINTS = frozenset(NOTICE_SECONDS)
 CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
 """Taints with this prefix reflect temporary node conditions, not which workloads the node is reserved for."""
 
@@ -201,7 +188,7 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             phase=pod.status.phase,
             node=pod.spec.node_name or None,
             deleting=meta.deletion_timestamp is not None,
-            force_deleted=meta.deletion_grace_period_seconds == 0,
+            deletion_grace_seconds=meta.deletion_grace_period_seconds,
             created_at=meta.creation_timestamp,
             running_since=container.state.running.started_at if container.state.running else None,
             waiting_reason=waiting.reason if waiting else "",

@@ -28,7 +28,7 @@ from .recovery import (
     rollback,
     script_drain,
 )
-from .reporting import progress, recovery_times, transport
+from .reporting import grace_period, progress, recovery_times, transport
 
 Rule = Callable[[World], Plan | None]
 
@@ -97,7 +97,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         failure_policy.handle_failure,
         # Planned restarts come after failures, so that they cannot hide one from the restart limits.
         failure_policy.handle_restart_request,
-        drain.drain_terminating_nodes,
+        drain.move_pods,
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
         log_rules.apply_log_rules,
         hang.handle_hang,
@@ -131,9 +131,10 @@ def plan(world: World) -> Plan:
     result = progress.clear_stale_metrics(result)
     result = spares.reconcile_spares(observed, result)
     result = validation.update_spec_valid_condition(observed, result)
-    # These two detect changes since the persisted status, so they get the original world.
+    # These steps detect changes since the persisted status, so they get the original world.
     result = update_warnings(world, result)
     result = recovery_times.update_accounting(world, result)
+    result = grace_period.report_drain_loss(world, result)
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(result.status, persisted=world.job.status)
     return replace(result, status=status, directives=build_directives(observed, status))

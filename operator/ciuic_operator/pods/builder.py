@@ -24,8 +24,10 @@ from .template_merge import merge_template
 
 GRACE_SECONDS = 30
 """Ranks get at least this long to write a final checkpoint after SIGTERM, unless the pod's grace period ends first."""
-TERMINATION_GRACE_SECONDS = 60
-"""The pod's default grace period covers writing the final checkpoint and the same time again for uploading it."""
+TERMINATION_GRACE_SECONDS = 300
+"""The default grace period of a pod with a small checkpoint. The pod exits earlier if its uploads are done."""
+ASSUMED_BYTES_PER_SECOND = 100 * 10**6
+"""A pod is assumed to upload at this rate until its throughput has been measured."""
 TOLERATION_SECONDS = 10
 TOKEN_SECONDS = 3600
 STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
@@ -109,10 +111,36 @@ def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> St
     )
 
 
-def grace_seconds(job: Job) -> int:
-    """Return the seconds that ranks get to save a checkpoint after SIGTERM: half the pod's grace period, but at least 30."""
+def assume_upload_seconds(job: Job) -> int:
+    """Return the upload time of one pod's checkpoint at the assumed rate, or 0 if the spec does not reveal its size."""
+    size_bytes = shard_bytes(job) * job.spec.ranks_per_node
+    if job.spec.training is None:
+        size_bytes = memory_tier_bytes(job) // (MEMORY_BUFFERS + PEER_BUFFERS * memory_peers(job))
+    return size_bytes // ASSUMED_BYTES_PER_SECOND
+
+
+def _get_configured_grace_seconds(job: Job) -> int | None:
     configured: int | None = ((job.spec.pod_template or {}).get("spec") or {}).get("terminationGracePeriodSeconds")
-    return max(GRACE_SECONDS, (configured or 0) // 2)
+    return configured
+
+
+def termination_grace_seconds(job: Job) -> int:
+    """Return the pods' grace period. The default has room for a regular upload in progress and for the final one."""
+    configured = _get_configured_grace_seconds(job)
+    return TERMINATION_GRACE_SECONDS + 2 * assume_upload_seconds(job) if configured is None else configured
+
+
+def grace_seconds(job: Job) -> int:
+    """Return the part of the grace period that ranks get to finish their step and save a checkpoint after SIGTERM."""
+    configured = _get_configured_grace_seconds(job)
+    if configured is None:  # A rank may have to wait for an upload to release a snapshot buffer.
+        return GRACE_SECONDS + assume_upload_seconds(job)
+    return max(GRACE_SECONDS, configured // 2)
+
+
+def drain_timeout_seconds(job: Job) -> int:
+    """Return how long a restart waits for the final checkpoint. Pods that are not terminating can outlast a short grace period."""
+    return max(termination_grace_seconds(job), 2 * GRACE_SECONDS)
 
 
 def pod_template_hash(job: Job) -> str:
@@ -154,7 +182,7 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
         "spec": {
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
-            "terminationGracePeriodSeconds": TERMINATION_GRACE_SECONDS,
+            "terminationGracePeriodSeconds": termination_grace_seconds(job),
             "containers": [container],
             "volumes": [
                 {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},

@@ -22,6 +22,7 @@ from ciuic_trainer.agent.checkpoints.uploader import MAX_MESSAGE_CHARACTERS, Upl
 from ciuic_trainer.agent.directories.uploader import DirectoryUploader
 from ciuic_trainer.agent.directories.watcher import DirectoryWatcher
 from ciuic_trainer.agent.peers.client import read_shard
+from ciuic_trainer.agent.peers.handoff import HandoffReceiver
 from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
 from ciuic_trainer.agent.peers.replicator import Replicator
 from ciuic_trainer.agent.util.threads import Wakeup, run_in_thread
@@ -56,6 +57,8 @@ class CheckpointCoordinator:
         self.restorer = Restorer(threads, on_change)
         self.replicator = Replicator(pod.config, pod.launcher)
         self.peers = PeerMonitor(tls.create_identity(), pod.launcher.address, self.replicator)
+        self.handoff = HandoffReceiver(pod.launcher, on_change)
+        self._upload_pending_at: float | None = None
         self._uploader: Uploader | None = None
         self._watcher: DirectoryWatcher | None = None
         self._ranks_started_at: float | None = None
@@ -80,6 +83,7 @@ class CheckpointCoordinator:
         if changed:
             self._scan_requested.set()
         self.replicator.apply_directive(directive)
+        self.handoff.apply_directive(directive)
         self.peers.set_peers(directive.peers)
         is_current = directive.attempt == self._pod.local.attempt
         if is_current:
@@ -124,7 +128,7 @@ class CheckpointCoordinator:
             return
         assert directive.restore is not None and checkpoint is not None
         read_from_peer = None
-        if directive.restore.tier == Tier.PEER and directive.token:  # there is no token if replication is disabled
+        if directive.restore.tier == Tier.PEER and self._pod.config.memory_peers:
             peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
             read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
         fetch = functools.partial(
@@ -140,6 +144,7 @@ class CheckpointCoordinator:
         """Return the local checkpoints that the next attempt can restore. This blocks, so run it in a worker thread."""
         if self._watcher is not None and self._pod.directive is not None:
             return self._watcher.list_restorable(self._pod.directive)
+        self.handoff.wait_until_idle()
         return pod_tier.list_verified_snapshots(self._pod.get_tiers())
 
     def is_prepared(self) -> bool:
@@ -189,6 +194,12 @@ class CheckpointCoordinator:
     def get_upload_state(self) -> UploadState:
         """Return the progress of checkpoint uploads."""
         return self._uploader.get_state() if self._uploader is not None else UploadState()
+
+    def poll_upload_idle_seconds(self, now: float) -> float | None:
+        """Return the time since a local snapshot was last seen waiting for upload, or None if none has been."""
+        if any(tier.upload_pending() for tier in self._pod.get_tiers().values()):
+            self._upload_pending_at = now
+        return None if self._upload_pending_at is None else now - self._upload_pending_at
 
     def are_uploads_done(self) -> bool:
         """Return whether the uploader has finished all work assigned to it."""

@@ -52,6 +52,8 @@ class Reporter:
             command_idle_seconds=ranks.measure_command_idle_seconds(now),
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),
+            handoff_slot=checkpoints.handoff.slot,
+            importing=ranks.is_importing(now),
             run=checkpoints.scanner.run_state,
             restore_failed=checkpoints.restorer.checkpoint_failure,
             restore_wait=checkpoints.restorer.get_delay(now),
@@ -72,6 +74,7 @@ class Reporter:
             upload=upload,
             checkpoint_use=checkpoints.assess_use(ranks.read_leader_progress(), now),
             terminating=pod.is_terminating,
+            upload_idle_seconds=checkpoints.poll_upload_idle_seconds(now),
             uploads_done=uploads_done,
         )
 
@@ -88,6 +91,8 @@ class Reporter:
             runner.setup_failure,
             runner.readiness.preflight_result,
             self._checkpoints.scanner.run_state,
+            self._checkpoints.handoff.slot,
+            self._checkpoints.handoff.received,
             self._are_uploads_done(),
             runner.diagnostics.newest,
             ranks.log.list_matched(),
@@ -100,7 +105,9 @@ class Reporter:
 
     def _list_local_checkpoints(self) -> tuple[CheckpointId, ...]:
         """Return the in-memory checkpoints: the verified ones between attempts, otherwise those in the buffer headers."""
-        readiness = self._runner.readiness
+        readiness, received = self._runner.readiness, self._checkpoints.handoff.received
+        if received and not self._pod.local.started_attempt:
+            return received  # The pod was still a spare, with no memory tier of its own, when it ran its checks.
         if self._pod.local.state is AgentState.QUIESCED and readiness.preflight_result is not None:
             return readiness.verified_snapshots
         # An empty list while verification is still running would make the checkpoints look lost.

@@ -16,7 +16,7 @@ from ciuic_operator.core.status import seconds_since
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
 from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
-from ciuic_operator.pods.builder import GRACE_SECONDS
+from ciuic_operator.pods.builder import GRACE_SECONDS, termination_grace_seconds
 
 from .selection import find_usable_snapshots, get_quarantined, merge_attempts
 
@@ -136,6 +136,7 @@ def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
         return False
     status, deleted_slots = world.job.status, {pod.slot for pod in pods}
     remaining = {slot: report for slot, report in world.reports.items() if slot not in deleted_slots}
+    remaining |= world.handoff_reports
     tip = status.attempt if status.ranks_started else status.parent
     attempts = merge_attempts(status, world.reports[0].run if 0 in world.reports else None)
     snapshots = find_usable_snapshots(status, remaining, world.job.spec.nodes)
@@ -164,8 +165,9 @@ def wait_for_flush(world: World, pods: Sequence[Pod]) -> Plan | None:
             " The pod will be replaced when the upload succeeds. Check that S3 is reachable."
         )
         return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
+    timeout_seconds = max(FIRST_CONNECT_TIMEOUT_SECONDS, termination_grace_seconds(world.job))
     if not world.reconnecting and (
-        find_uploadable_snapshot(world) is None or flush_wait_seconds(world) >= FIRST_CONNECT_TIMEOUT_SECONDS
+        find_uploadable_snapshot(world) is None or flush_wait_seconds(world) >= timeout_seconds
     ):
         return None
     message = f"Checkpoint {newest} exists only in memory. Uploading it to S3 before pod {pods[0].name} is replaced."

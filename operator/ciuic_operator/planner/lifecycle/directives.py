@@ -8,7 +8,7 @@ from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
-from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Owner, Peer, Restore, RetentionPolicy
 from ciuic_operator.core.model import World
@@ -19,8 +19,9 @@ from ciuic_operator.planner.checkpoints.flush import (
     find_terminating_agents,
     select_snapshot_to_flush,
 )
+from ciuic_operator.planner.checkpoints.handoff import assign_handoffs, uses_snapshots
 from ciuic_operator.planner.checkpoints.selection import merge_attempts, select_tier
-from ciuic_operator.pods.builder import grace_seconds, memory_peers
+from ciuic_operator.planner.recovery.drain import rank_grace_seconds
 
 from .suspend import STOP_SECONDS
 
@@ -69,7 +70,11 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
             if slot not in slots
         }
     spare_directive = Directive(attempt=status.attempt, run=False, slot=SPARE, finish=common.finish)
-    return by_pod | {pod.uid: spare_directive for pod in world.spares}
+    by_pod |= {pod.uid: spare_directive for pod in world.spares}
+    if status.ranks_started and status.state not in INACTIVE_STATES:
+        for uid, handoff in assign_handoffs(world).items():
+            by_pod[uid] = replace(spare_directive, handoff=handoff, token=common.token)
+    return by_pod
 
 
 def _is_draining_directory(world: World, status: JobStatus) -> bool:
@@ -85,6 +90,11 @@ def _should_claim_run(world: World, status: JobStatus) -> bool:
 def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     """Return the peers of each slot in the heartbeat ring."""
     current, reports, nodes = world.current_pods, world.reports, world.job.spec.nodes
+    if len(current) < nodes and world.job.status.ranks_started:
+        # A terminating pod stays in the ring, so that its final snapshot is replicated.
+        terminating = find_terminating_agents(world)
+        current = {slot: world.newest_pods[slot] for slot in terminating} | dict(current)
+        reports = {slot: agent.report for slot, agent in terminating.items()} | dict(reports)
     ring = [
         Peer(slot=slot, incarnation=pod.incarnation, listener=reports[slot].listener if slot in reports else None)
         if (pod := current.get(slot)) is not None
@@ -113,7 +123,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
     elif finish:
         grace_period_seconds = final_upload_seconds(status)
     else:
-        grace_period_seconds = grace_seconds(job)
+        grace_period_seconds = rank_grace_seconds(world)
     return Directive(
         attempt=status.attempt,
         run=status.ranks_started and not is_finished and not stopping,
@@ -137,7 +147,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
             )
             for rule in get_active_rules(job)
         ),
-        token=_derive_peer_token(world, status.attempt) if memory_peers(job) else "",
+        token=_derive_peer_token(world, status.attempt) if uses_snapshots(job) else "",
         finish=finish,
     )
 

@@ -145,14 +145,16 @@ def wait_for_quiescence(world: World) -> Plan | None:
         return make_plan(
             world, status, starting_state(status), Reason.QUIESCING, message, actions=actions, recheck_after=1.0
         )
-    pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, status.attempt)]
+    pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, slot, status.attempt)]
     if not pending_slots:
         return handle_unhealthy_pods(world)
     message = f"Waiting for slot {pending_slots[0]} to stop any old ranks and run preflight checks for attempt {status.attempt}."
     return make_plan(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
 
 
-def _is_quiesced(report: Report, attempt: int) -> bool:
+def _is_quiesced(report: Report, slot: int, attempt: int) -> bool:
+    if report.handoff_slot not in (None, slot):
+        return False  # This former spare still holds and reports the shards of another slot.
     return report.attempt == attempt and report.state is AgentState.QUIESCED and report.preflight is not None
 
 

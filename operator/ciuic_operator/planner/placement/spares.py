@@ -7,14 +7,16 @@ from dataclasses import replace
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.names import SPARE
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
-from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, PromoteSpare, World
+from ciuic_operator.core.model import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, PromoteSpare, World
 from ciuic_operator.core.plan_builders import Notice, make_plan, starting_state
 from ciuic_operator.core.status import find_active_condition, update_status
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.planner.messages import join_sentences
 
+from .moves import count_replacements, list_planned_moves
 from .pods import ACTION_REQUIRED_REASONS, explain_pending_pod, list_obsolete_pods, pod_age_seconds
 
 RECREATE_DELAY_SECONDS = 60.0
@@ -29,7 +31,12 @@ def promote_spares(world: World) -> Plan | None:
     missing = [slot for slot in range(world.job.spec.nodes) if slot not in current]
     # A spare may occupy the node that an unscheduled pod is waiting for, so it replaces that pod too.
     unscheduled = [slot for slot, pod in current.items() if pod.node is None]
-    pairs = zip((*missing, *unscheduled), _list_promotable(world), strict=False)
+    candidates = _list_promotable(world)
+    # A spare that has copied a slot's final snapshot must get that slot.
+    reserved = {slot: pod for slot, pod in world.handoff_spares.items() if pod in candidates}
+    other_slots = [slot for slot in (*missing, *unscheduled) if slot not in reserved]
+    other_spares = [pod for pod in candidates if pod not in reserved.values()]
+    pairs = (*reserved.items(), *zip(other_slots, other_spares, strict=False))
     promotions = [(slot, pod) for slot, pod in pairs if slot in missing or pod.node is not None]
     if not promotions:
         return None
@@ -53,16 +60,19 @@ def promote_spares(world: World) -> Plan | None:
 
 
 def reconcile_spares(world: World, plan: Plan) -> Plan:
-    """Create or delete spares to match the spec. This waits until the ranks have started, so that ranks get nodes first."""
-    status, desired = plan.status, world.job.watchdog_config.spares
+    """Create or delete spares for the spec and for planned moves. Ranks get nodes first, so this waits for their start."""
+    status, configured = plan.status, world.job.watchdog_config.spares
+    desired = max(configured, count_replacements(world))
     if not (desired or world.spares or status.spares):
         return plan
     is_stopping = status.state in INACTIVE_STATES
-    ready = f"{sum(_is_ready(world, pod) for pod in world.spares)}/{desired}" if desired and not is_stopping else None
+    ready_count = sum(_is_ready(world, pod) for pod in world.spares)
+    ready = f"{ready_count}/{desired}" if desired and not is_stopping else None
     status = update_status(status, spares=ready)
     if is_stopping or not status.ranks_started:
         return replace(plan, status=status)
     usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]
+    usable.sort(key=lambda pod: pod not in world.handoff_spares.values())
     surplus = [pod for pod in world.spares if pod not in usable[:desired]]
     actions: list[Action] = [
         DeletePod(name=pod.name, uid=pod.uid, message="the spare is unusable or no longer needed") for pod in surplus
@@ -75,14 +85,33 @@ def reconcile_spares(world: World, plan: Plan) -> Plan:
             DeletePod(name=pod.name, uid=pod.uid, message="it has terminated") for pod in list_obsolete_pods(world)
         ]
         status = update_status(status, next_incarnation=first + missing)
+        if desired > configured:
+            message = f"Starting {format_count(missing, 'replacement pod')} before attempt {status.attempt} ends."
+            actions.append(EmitEvent(reason=Reason.PREPARING_MOVE, message=message))
     return replace(plan, status=status, actions=(*plan.actions, *actions))
+
+
+def count_warm_spares(world: World) -> int:
+    """Return the number of spares that could start ranks without any delay."""
+    return sum(_is_ready(world, pod) and not world.agents[pod.uid].report.importing for pod in _list_promotable(world))
+
+
+def count_expected_spares(world: World) -> int:
+    """Return the number of spares that are ready, are starting without a known problem, or are about to be created."""
+    usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]
+    starting = sum(not pod.unschedulable for pod in _list_promotable(world))
+    if world.pod_rejection or _is_in_recreate_delay(world):
+        return starting
+    return starting + max(0, count_replacements(world) - len(usable))
 
 
 def check_spares(world: World, status: JobStatus) -> Notice:
     """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
     if status.state in INACTIVE_STATES:
         return Notice()
-    if len(world.spares) < world.job.watchdog_config.spares and world.pod_rejection:
+    if world.pod_rejection and len(world.spares) < max(
+        world.job.watchdog_config.spares, len(list_planned_moves(world))
+    ):
         return Notice(join_sentences(f"Cannot create a spare pod: {world.pod_rejection}"))
     pod = next((pod for pod in world.spares if _describe_problem(world, pod)), None)
     if pod is None:

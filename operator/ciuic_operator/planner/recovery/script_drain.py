@@ -12,9 +12,11 @@ from ciuic_operator.core.plan_builders import make_plan, starting_state
 from ciuic_operator.core.status import seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import Fault, classify_pod_fault, received_sigterm
 from ciuic_operator.planner.checkpoints.flush import startup_wait_seconds
+from ciuic_operator.planner.checkpoints.handoff import is_handoff_complete
 from ciuic_operator.planner.messages import join_sentences
-from ciuic_operator.pods.builder import grace_seconds
+from ciuic_operator.pods.builder import drain_timeout_seconds, grace_seconds
 
+from .drain import is_upload_active
 from .failure_policy import restart_or_fail
 
 GRACEFUL_REASONS = frozenset({Reason.POD_DELETED, Reason.POD_EVICTED, Reason.STORAGE_EXCEEDED})
@@ -34,7 +36,7 @@ def drain_script(world: World) -> Plan | None:
     pods = _list_slot_pods(world)
     if any(_should_wait_for_ranks(world, pod, elapsed_seconds) for pod in pods):
         activity = f"All ranks get SIGTERM and {grace_seconds(job)} s to exit."
-    elif any(_should_wait_for_uploads(world, pod, elapsed_seconds) for pod in pods):
+    elif _should_wait_for_uploads(world, pods, elapsed_seconds):
         activity = "Waiting for uploads to finish."
     else:
         return None if is_new else restart_or_fail(world, status, _build_fault(world, drain))
@@ -69,7 +71,7 @@ def _list_slot_pods(world: World) -> list[Pod]:
 def _detect_drain(world: World) -> Drain | None:
     """Return a new drain if a pod is terminating gracefully. Lost and force-deleted pods are replaced without one."""
     for pod in _list_slot_pods(world):
-        if pod.force_deleted or (pod.active and not received_sigterm(world, pod)):
+        if pod.deletion_grace_seconds == 0 or (pod.active and not received_sigterm(world, pod)):
             continue
         fault = classify_pod_fault(world, pod.slot, pod)
         if fault.reason in GRACEFUL_REASONS:
@@ -106,17 +108,14 @@ def _should_wait_for_ranks(world: World, pod: Pod, elapsed_seconds: float) -> bo
     if agent is not None and agent.report.state not in STATES_WITH_RANKS:
         return False
     if agent is not None and agent.fresh:
-        return elapsed_seconds <= _get_timeout_seconds(world)  # The agent itself enforces the grace period.
+        return elapsed_seconds <= 2 * grace_seconds(world.job)  # The agent itself enforces the grace period.
     return elapsed_seconds <= grace_seconds(world.job)
 
 
-def _should_wait_for_uploads(world: World, pod: Pod, elapsed_seconds: float) -> bool:
-    agent = world.agents.get(pod.uid)
-    if not world.job.has_store or agent is None or not agent.fresh:
+def _should_wait_for_uploads(world: World, pods: list[Pod], elapsed_seconds: float) -> bool:
+    job, agents = world.job, (world.agents[pod.uid] for pod in pods if pod.uid in world.agents)
+    if not job.has_store or is_handoff_complete(world) or elapsed_seconds > drain_timeout_seconds(job):
         return False
-    return not agent.report.uploads_done and elapsed_seconds <= _get_timeout_seconds(world)
-
-
-def _get_timeout_seconds(world: World) -> int:
-    """Return the maximum duration of a drain: the ranks' grace period, and the same time again for uploads."""
-    return 2 * grace_seconds(world.job)
+    if all(agent.report.uploads_done or not agent.fresh for agent in agents):
+        return False
+    return elapsed_seconds <= 2 * grace_seconds(job) or any(is_upload_active(world, pod) for pod in pods)

@@ -26,6 +26,7 @@ from ciuic_operator.pods.builder import pod_template_hash
 
 from .checkpoint_use import update_checkpoint_warnings
 from .transport import update_transport
+from .grace_period import check_grace_period
 
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
 PRECISION_WARNINGS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
@@ -42,6 +43,7 @@ def update_warnings(world: World, plan: Plan) -> Plan:
     plan = update_checkpoint_warnings(world, plan)
     plan = update_transport(world, plan)
     plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _check_gpus(world))
+    plan = with_warning(world, plan, ConditionKind.GRACE_PERIOD_TOO_SHORT, check_grace_period(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.check_spares(world, plan.status))
     plan = with_warning(
         world, plan, ConditionKind.STEPS_SKIPPED, Notice(_join_trainer_warnings(world, GUARD_WARNINGS, RECENT_STEPS))

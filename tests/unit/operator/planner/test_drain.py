@@ -154,7 +154,11 @@ def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, rea
     [(True, "Restart", Reason.DRAINING), (False, "Restart", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
 )
 def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: str, reason: Reason) -> None:
-    nodes = {"node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")}
+    nodes = {
+        "node1": Node(
+            name="node1", ready=True, unreachable=False, termination_taint="cloud.google.com/impending-node-termination"
+        )
+    }
     base = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
     observed = world(base, PODS, {0: training_report(0), 1: training_report(1)}, nodes=nodes)
     assert planner.plan(observed).reason is reason

@@ -89,7 +89,9 @@ def test_restart_waits_a_limited_time_for_the_terminating_pod(
     assert planner.plan(replace(observed, agents=agents)).status.attempt == attempt
 
 
-@pytest.mark.parametrize(("done", "seconds", "attempt"), [(False, 59, 1), (False, 61, 2), (True, 1, 2)])
+@pytest.mark.parametrize(
+    ("done", "seconds", "attempt"), [(False, 59, 1), (False, 299, 1), (False, 301, 2), (True, 1, 2)]
+)
 def test_restart_waits_a_limited_time_for_uploads(draining: JobStatus, done: bool, seconds: int, attempt: int) -> None:
     reports = {pod(0): exited_report(0, 0, uploads_done=done)}
     assert planner.plan(script_world(draining, reports, seconds, checkpoint={"path": PATH})).status.attempt == attempt
@@ -99,7 +101,7 @@ def test_restart_waits_a_limited_time_for_uploads(draining: JobStatus, done: boo
     ("failed", "report", "reason"),
     [
         (pod(1), exited_report(1, -9), Reason.RANK_KILLED),
-        (pod(1, deleting=True, force_deleted=True), training_report(1), Reason.POD_DELETED),
+        (pod(1, deleting=True, deletion_grace_seconds=0), training_report(1), Reason.POD_DELETED),
         (pod(1, deleting=True, node="lost"), training_report(1), Reason.NODE_LOST),
     ],
 )

@@ -526,7 +526,12 @@ CASES: tuple[Case, ...] = (
             PODS,
             {0: training_report(0), 1: training_report(1)},
             nodes={
-                "node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")
+                "node1": Node(
+                    name="node1",
+                    ready=True,
+                    unreachable=False,
+                    termination_taint="cloud.google.com/impending-node-termination",
+                )
             },
         ),
         Reason.DRAINING,

@@ -57,9 +57,12 @@ class Replicator:
         """The memory tiers that hold replicas for the ranks of the previous slot."""
 
     def apply_directive(self, directive: Directive) -> None:
-        if self._enabled and directive.slot != SPARE:
-            self._token = directive.token
-            self._local_tiers = self._launcher.get_tiers(directive.slot)
+        if directive.slot == SPARE:
+            return
+        # Even without replication, the pod serves its final snapshot to its replacement.
+        self._token = directive.token
+        self._local_tiers = self._launcher.get_tiers(directive.slot)
+        if self._enabled:
             self._replica_tiers = self._launcher.get_replica_tiers(self._get_source_slot(directive))
 
     def begin_attempt(self, directive: Directive) -> None:

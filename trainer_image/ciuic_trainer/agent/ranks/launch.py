@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import random
+import shutil
 import socket
 import time
 from collections.abc import Mapping, Sequence
@@ -89,6 +90,13 @@ class Launcher:
             number: MemoryTier(self._memory_dir / f"rank-{number:05d}", number, self.world_size)
             for number in self._list_ranks(slot)
         }
+
+    def delete_other_tiers(self, slot: int) -> None:
+        """Free the memory tiers of all ranks that are not in this slot. A spare keeps none."""
+        retained = {f"rank-{number:05d}" for number in self._list_ranks(slot)}
+        for directory in self._memory_dir.glob("rank-*"):
+            if directory.name not in retained:
+                shutil.rmtree(directory)
 
     def get_replica_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""

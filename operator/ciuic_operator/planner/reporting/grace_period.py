@@ -1,0 +1,76 @@
+"""Warns if a final checkpoint would not fit in the pods' grace period, and reports the steps that a drain has lost."""
+
+from dataclasses import replace
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import INACTIVE_STATES, DrainDeadline, JobStatus
+from ciuic_operator.core.model import EmitEvent, Plan, World
+from ciuic_operator.core.plan_builders import Notice
+from ciuic_operator.core.status import find_active_condition, update_status
+from ciuic_operator.planner.checkpoints.handoff import estimate_upload_seconds
+from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.planner.recovery.drain import get_step_seconds, rank_grace_seconds
+from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
+
+FIELD = "podTemplate.spec.terminationGracePeriodSeconds"
+UPLOADS_PER_DRAIN = 2
+"""The final checkpoint may have to wait for a regular upload that has just begun."""
+CLEAR_FRACTION = 0.8
+"""The warning stays until the uploads fit in this part of the grace period, so that it does not flap."""
+
+
+def check_grace_period(world: World, status: JobStatus) -> Notice:
+    """Report steps or uploads that are too slow for a drain. The first message is kept, so that new measurements emit no events."""
+    if status.state in INACTIVE_STATES:
+        return Notice()
+    seconds = max((estimate_upload_seconds(report) or 0.0 for report in world.reports.values()), default=0.0)
+    step_seconds, period_seconds = get_step_seconds(world), termination_grace_seconds(world.job)
+    needed_seconds = step_seconds + UPLOADS_PER_DRAIN * seconds
+    is_step_too_long = step_seconds > rank_grace_seconds(world)
+    before = find_active_condition(status, ConditionKind.GRACE_PERIOD_TOO_SHORT)
+    if before is not None and (is_step_too_long or needed_seconds > CLEAR_FRACTION * period_seconds):
+        return Notice(before.message)
+    if not seconds or (needed_seconds <= period_seconds and not is_step_too_long):
+        return Notice()
+    suggested_seconds = max(TERMINATION_GRACE_SECONDS, 2 * (needed_seconds + step_seconds))
+    return Notice(
+        f"A drain may lose steps. It must finish a step ({step_seconds:.0f} s) within {rank_grace_seconds(world)} s, and up to"
+        f" {UPLOADS_PER_DRAIN} uploads ({seconds:.0f} s each) within the grace period of {period_seconds} s. Suspend the job,"
+        f" and set {FIELD} to {suggested_seconds:.0f}."
+    )
+
+
+def report_drain_loss(world: World, plan: Plan) -> Plan:
+    """Record the grace period of a drain, and explain the loss if the next attempt has to repeat steps."""
+    status, deadline = plan.status, plan.status.drain_deadline
+    if plan.reason is Reason.DRAINING and (deadline is None or deadline.attempt != status.attempt):
+        return _record_deadline(world, plan)
+    lost = status.lost_steps - world.job.status.lost_steps
+    if deadline is None or deadline.attempt + 1 != status.attempt or not lost or status.last_failure is None:
+        return plan
+    period_seconds = termination_grace_seconds(world.job)
+    if deadline.grace_seconds < period_seconds:
+        advice = f"The pod requests {period_seconds} s. Do not shorten that, for example with --grace-period."
+    elif world.job.spec.training is None:
+        return plan  # Many scripts do not save on SIGTERM, however long they get.
+    else:
+        advice = f"If the step or the upload needed more time, raise {FIELD}."
+    message = (
+        f"The drain lost {format_count(lost, 'step')}, because no final checkpoint was saved within the grace period of"
+        f" {deadline.grace_seconds} s. {advice}"
+    )
+    failure = status.last_failure.model_copy(update={"message": join_sentences(status.last_failure.message, message)})
+    event = EmitEvent(reason=Reason.GRACE_PERIOD_TOO_SHORT, message=message, warning=True)
+    status = update_status(status, last_failure=failure, drain_deadline=None)
+    return replace(plan, status=status, urgent=True, actions=(*plan.actions, event))
+
+
+def _record_deadline(world: World, plan: Plan) -> Plan:
+    pods = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.spec.nodes))
+    periods = [pod.deletion_grace_seconds for pod in pods if pod.deletion_grace_seconds]
+    if not periods:
+        return plan
+    deadline = DrainDeadline(attempt=plan.status.attempt, grace_seconds=min(periods))
+    return replace(plan, status=update_status(plan.status, drain_deadline=deadline), urgent=True)

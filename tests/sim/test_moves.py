@@ -1,0 +1,136 @@
+"""Scenarios for drains with a slow store and for planned moves."""
+
+from typing import Any
+
+import pytest
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import State
+from ciuic_api.wire.messages import Tier
+from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.planner.placement import moves
+from tests.sim.cluster import Cluster, make_spec
+from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
+
+UPLOAD_SECONDS = 90.0
+
+
+def start_training(spare_nodes: int, upload_seconds: float = UPLOAD_SECONDS, nodes: int = 2, **spec: Any) -> Cluster:
+    """Start a job that takes no regular checkpoints, so that only the final one of a drain can preserve its steps."""
+    cluster = Cluster(seed=1, spec=make_spec(nodes=nodes, steps=NEVER, **spec), honors_grace_period=True)
+    cluster.spare_nodes, cluster.upload_seconds = spare_nodes, (upload_seconds, upload_seconds)
+    cluster.memory_every = cluster.persist_every = NEVER
+    wait_until(cluster, lambda: has_reached_step(cluster, 10))
+    return cluster
+
+
+def assert_resumes_without_loss(cluster: Cluster) -> float:
+    """Wait for the next attempt to train, and return the simulated seconds for which training was stopped."""
+    old = slot(cluster, 0).ranks
+    wait_until(cluster, lambda: (cluster.status.attempt, cluster.status.state) == (2, State.RUNNING))
+    assert old is not None and cluster.status.restored is not None, cluster.format_log()
+    assert (cluster.status.restored.step, cluster.status.lost_steps) == (old.step, 0)
+    assert cluster.status.restarts.disruption == 1
+    return cluster.clock.now - old.moved_at
+
+
+def avoid(cluster: Cluster, *nodes: str) -> None:
+    cluster.avoid_nodes = nodes
+    cluster.record_fault()
+
+
+def taint(cluster: Cluster, *nodes: str) -> None:
+    cluster.terminating_nodes.update(nodes)
+    cluster.record_fault()
+
+
+@pytest.fixture
+def no_extra_pods(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "may_create_extra_pods", lambda world: False)
+
+
+@pytest.mark.usefixtures("no_extra_pods")
+@pytest.mark.parametrize("number", [0, 1])
+@pytest.mark.parametrize(("peers", "tier"), [(0, Tier.S3), (1, Tier.PEER)])
+def test_slow_drain_without_an_extra_pod_loses_no_steps(number: int, peers: int, tier: Tier) -> None:
+    cluster = start_training(spare_nodes=1, peers=peers)
+    delete_pod(cluster, number)
+    assert (assert_resumes_without_loss(cluster) < UPLOAD_SECONDS) == bool(peers)
+    assert (cluster.status.failure_history[-1].tier, cluster.takeovers) == (tier, 0)
+
+
+@pytest.mark.parametrize(("nodes", "number"), [(1, 0), (2, 0), (2, 1)])
+def test_replacement_copies_and_uploads_a_snapshot_that_misses_the_grace_period(nodes: int, number: int) -> None:
+    cluster = start_training(spare_nodes=1, nodes=nodes)
+    delete_pod(cluster, number, grace_seconds=30)
+    assert assert_resumes_without_loss(cluster) < 30
+    wait_until(cluster, lambda: cluster.status.last_committed is not None)
+
+
+@pytest.mark.usefixtures("no_extra_pods")
+def test_loss_from_a_shortened_grace_period_is_reported() -> None:
+    cluster = start_training(spare_nodes=0)
+    delete_pod(cluster, 1, grace_seconds=10)
+    wait_until(cluster, lambda: cluster.status.lost_steps > 0)
+    (message,) = [text for reason, text in cluster.events if reason == Reason.GRACE_PERIOD_TOO_SHORT]
+    assert f"lost {cluster.status.lost_steps} steps" in message and "of 10 s. The pod requests 300 s" in message
+    assert cluster.status.last_failure is not None and message in cluster.status.last_failure.message
+
+
+@pytest.mark.parametrize(("upload_seconds", "warns"), [(90, False), (200, True)])
+def test_uploads_that_do_not_fit_the_grace_period_are_reported(upload_seconds: int, warns: bool) -> None:
+    condition = find_active_condition(start_training(0, upload_seconds).status, ConditionKind.GRACE_PERIOD_TOO_SHORT)
+    assert (condition is not None and "terminationGracePeriodSeconds to 800" in condition.message) == warns
+
+
+@pytest.mark.parametrize("request_move", [avoid, taint])
+@pytest.mark.parametrize("nodes", [("node0",), ("node1",), ("node0", "node1")])
+def test_planned_move_stops_training_only_for_the_switch(request_move: Any, nodes: tuple[str, ...]) -> None:
+    cluster = start_training(spare_nodes=2, upload_seconds=20)
+    request_move(cluster, *nodes)
+    assert assert_resumes_without_loss(cluster) < 7
+    active = [pod.node for pod in cluster.pods.values() if not pod.deleting]
+    assert len(active) == 2 and not {*active} & {*nodes}
+
+
+def test_avoided_node_keeps_training_until_there_is_capacity() -> None:
+    cluster = start_training(spare_nodes=0)
+    avoid(cluster, "node1")
+    advance_clock(cluster, 70)
+    assert has_reached_step(cluster, 100) and find_active_condition(cluster.status, ConditionKind.SPARE_NOT_READY)
+    cluster.spare_nodes = 1
+    assert_resumes_without_loss(cluster)
+
+
+def test_canceled_move_deletes_the_replacement() -> None:
+    cluster = start_training(spare_nodes=0)
+    avoid(cluster, "node1")
+    wait_until(cluster, lambda: len(cluster.pods) == 3)
+    cluster.avoid_nodes = ()
+    wait_until(cluster, lambda: len(cluster.pods) == 2)
+    assert (cluster.status.attempt, cluster.status.spares) == (1, None)
+
+
+@pytest.mark.parametrize(("spare_nodes", "upload_seconds"), [(0, 1), (1, 90)], ids=["no capacity", "no time"])
+def test_terminating_node_is_drained_without_a_ready_replacement(spare_nodes: int, upload_seconds: int) -> None:
+    cluster = start_training(spare_nodes, upload_seconds)
+    old, tainted_at = slot(cluster, 1), cluster.clock.now
+    taint(cluster, "node1")
+    wait_until(cluster, lambda: cluster.pods[old.uid].deleting)
+    assert len(cluster.actors) == 2 and cluster.clock.now - tainted_at < 5
+    cluster.spare_nodes = 1
+    assert_resumes_without_loss(cluster)
+
+
+@pytest.mark.parametrize("victim", ["operator", "replacement"])
+def test_crash_during_a_handoff_loses_no_steps(victim: str) -> None:
+    cluster = start_training(spare_nodes=1)
+    avoid(cluster, "node1")
+    wait_until(cluster, lambda: any(actor.handoff_slot == 1 for actor in cluster.actors.values()))
+    if victim == "operator":
+        cluster.stop_operator()
+        cluster.clock.after(40, cluster.start_operator)
+    else:
+        cluster.delete_pod(next(uid for uid, actor in cluster.actors.items() if actor.handoff_slot == 1))
+    assert_resumes_without_loss(cluster)
