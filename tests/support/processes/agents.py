@@ -121,8 +121,7 @@ class AgentProcess:
         """Kill the agent and its ranks but keep the memory tier, like a container OOM kill."""
         if self.process is None:
             return
-        with suppress(ProcessLookupError):
-            os.kill(self.process.pid, signal.SIGSTOP)  # The agent must not observe its ranks exiting.
+        self.process.send_signal(signal.SIGSTOP)  # The agent must not observe its ranks exiting.
         for pid in self.children():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

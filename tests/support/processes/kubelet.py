@@ -1,9 +1,11 @@
 """A minimal kubelet substitute that runs a real agent for each pod of a job."""
 
+import asyncio
 import shutil
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -16,14 +18,16 @@ TOKEN_SECONDS = 600.0
 
 
 class Pods:
-    """The agent processes of a job whose ranks run `script`."""
+    """The agent processes of a job whose ranks run `script`, or what the spec says if it is None."""
 
-    def __init__(self, job: LiveJob, directory: Path, environment: dict[str, str], script: Path) -> None:
+    def __init__(self, job: LiveJob, directory: Path, environment: dict[str, str], script: Path | None) -> None:
         self._job = job
         self._directory = directory
         self._environment = environment
         self._script = script
         self._refreshed_at = time.monotonic()
+        self.has_capacity = True
+        """Whether `run` starts new pods."""
         self.agents: dict[str, AgentProcess] = {}
 
     def refresh_tokens(self) -> None:
@@ -39,14 +43,37 @@ class Pods:
     def start(self) -> None:
         """Start an agent for each pod that has none."""
         for name, pod in self._job.pods().items():
-            if name in self.agents:
-                continue
-            command = (sys.executable, "-u", str(self._script))
-            config = msgspec.structs.replace(read_agent_config(pod), command=command, prefork=False)
-            environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._directory / f"{name}.token")}
-            self._write_token(name)
-            self.agents[name] = AgentProcess(config, self._directory / name, environment)
-            self.agents[name].start()
+            if name not in self.agents:
+                self._start_agent(name, pod)
+
+    def _start_agent(self, name: str, pod: dict[str, Any]) -> None:
+        config = read_agent_config(pod)
+        if self._script is not None:
+            config = msgspec.structs.replace(config, command=(sys.executable, "-u", str(self._script)), prefork=False)
+        environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._directory / f"{name}.token")}
+        self._write_token(name)
+        self.agents[name] = AgentProcess(config, self._directory / name, environment)
+        self.agents[name].start()
+
+    async def run(self) -> None:
+        """Until canceled, start each new pod on a node with the pod's name, and terminate deleted pods gracefully."""
+        terminated: set[str] = set()
+        while True:
+            for name, pod in self._job.pods().items():
+                process = self.agents[name].process if name in self.agents else None
+                if "deletionTimestamp" not in pod["metadata"]:
+                    if process is None and self.has_capacity:
+                        self._job.bind(name, name)
+                        self._job.kubectl(
+                            "patch", "pod", name, "--subresource=status", "-p", '{"status": {"phase": "Running"}}'
+                        )
+                        self._start_agent(name, pod)
+                elif process is not None and name not in terminated:
+                    terminated.add(name)
+                    process.terminate()
+                elif process is not None and process.poll() is not None:
+                    self.lose(name)
+            await asyncio.sleep(0.1)
 
     def lose(self, name: str) -> None:
         """Force-delete a pod and its memory tier."""

@@ -25,8 +25,8 @@ from ciuic_operator.planner.placement.stragglers import describe_replacement
 from ciuic_operator.pods.builder import pod_template_hash
 
 from .checkpoint_use import update_checkpoint_warnings
-from .transport import update_transport
 from .grace_period import check_grace_period
+from .transport import update_transport
 
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
 PRECISION_WARNINGS = frozenset({WarningReason.PRECISION_UNAVAILABLE})

@@ -5,16 +5,20 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE as STOPPED
-from ciuic_api.wire.messages import RankState, Report
+from ciuic_api.wire.messages import Metrics, RankState, Report, UploadState
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
-from ciuic_operator.core.model import Agent, DeletePod, Node, Pod, World
+from ciuic_operator.core.model import Agent, CreatePod, DeletePod, Node, Pod, World
+from ciuic_operator.pods.builder import grace_seconds, termination_grace_seconds
 from tests.support.builders import (
+    PATH,
     PODS,
     AgentFailure,
+    checkpoint,
     exited_report,
     job,
     pod,
@@ -207,3 +211,61 @@ def test_terminating_nodes_beyond_the_exclusion_list_limit_are_drained() -> None
     reports = {slot: quiesced_report(slot, 2) for slot in slots}
     plan = planner.plan(world(job(restarting(), nodes=len(slots)), tuple(map(pod, slots)), reports, nodes=nodes))
     assert len([action for action in plan.actions if isinstance(action, DeletePod)]) == len(slots)
+
+
+def test_default_grace_period_grows_with_the_checkpoint() -> None:
+    large = job(command=["train"], checkpoint={"path": PATH, "memory": {"sizeLimit": "75G"}})
+    assert [(termination_grace_seconds(item), grace_seconds(item)) for item in (job(), large)] == [
+        (300, 30),
+        (800, 280),
+    ]
+
+
+def test_slow_steps_get_half_of_the_default_grace_period() -> None:
+    leader = training_report(0, metrics=Metrics(step=17, steps_per_second=1 / 60))
+    plan = planner.plan(draining_world(leader, stalled_report(1, 50.0)))
+    assert (plan.reason, plan.directives["pod-0-0"].grace_seconds) == (Reason.DRAINING, 150)
+
+
+def moving_world(leader: Report, replacement: Report) -> World:
+    """Build a world in which the node of slot 1 is avoided and a spare has connected."""
+    avoiding = replace(job(status(next_incarnation=3)), avoid_nodes=("node1",))
+    return world(avoiding, (*PODS, pod(SPARE, 2, node="node2")), {0: leader, 1: training_report(1), SPARE: replacement})
+
+
+@pytest.mark.parametrize(
+    ("leader", "importing", "moves"),
+    [
+        pytest.param(training_report(0), False, True, id="ready"),
+        pytest.param(training_report(0), True, False, id="still importing"),
+        pytest.param(training_report(0, upload=UploadState(failing_seconds=3)), False, False, id="uploads fail"),
+        pytest.param(stalled_report(0, 1.0, "eval"), False, False, id="evaluating"),
+    ],
+)
+def test_planned_move_waits_for_a_safe_moment(leader: Report, importing: bool, moves: bool) -> None:
+    plan = planner.plan(moving_world(leader, quiesced_report(2, 1, importing=importing)))
+    assert [action.name for action in plan.actions if isinstance(action, DeletePod)] == ["tiny-1-1"] * moves
+
+
+@pytest.mark.parametrize("fields", [{"watchdog": False}, {"command": ["train"]}])
+def test_job_that_may_not_resume_is_not_moved(fields: dict[str, Any]) -> None:
+    avoiding = replace(job(status(), **fields), avoid_nodes=("node1",))
+    plan = planner.plan(world(avoiding, PODS, {0: training_report(0), 1: training_report(1)}))
+    assert not any(isinstance(action, CreatePod | DeletePod) for action in plan.actions)
+
+
+def test_terminating_node_waits_a_limited_time_for_its_replacement() -> None:
+    nodes = {"node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")}
+    base = replace(moving_world(training_report(0), quiesced_report(2, 1, importing=True)), nodes=nodes)
+    base = base.with_status(planner.plan(base).status)
+    plans = [planner.plan(replace(base, now=base.now + timedelta(seconds=seconds))) for seconds in (59, 61)]
+    assert [plan.reason for plan in plans] == [Reason.TRAINING, Reason.DRAINING]
+
+
+@pytest.mark.parametrize(("handoff_slot", "reason"), [(1, Reason.RESTORING), (0, Reason.QUIESCING)])
+def test_snapshot_of_another_slot_is_not_selected(handoff_slot: int, reason: Reason) -> None:
+    reports = {
+        0: quiesced_report(0, 2, local_checkpoints=(checkpoint(17),)),
+        1: quiesced_report(1, 2, local_checkpoints=(checkpoint(17),), handoff_slot=handoff_slot),
+    }
+    assert planner.plan(world(job(restarting()), PODS, reports)).reason is reason

@@ -89,9 +89,7 @@ def test_restart_waits_a_limited_time_for_the_terminating_pod(
     assert planner.plan(replace(observed, agents=agents)).status.attempt == attempt
 
 
-@pytest.mark.parametrize(
-    ("done", "seconds", "attempt"), [(False, 59, 1), (False, 299, 1), (False, 301, 2), (True, 1, 2)]
-)
+@pytest.mark.parametrize(("done", "seconds", "attempt"), [(False, 59, 1), (False, 61, 2), (True, 1, 2)])
 def test_restart_waits_a_limited_time_for_uploads(draining: JobStatus, done: bool, seconds: int, attempt: int) -> None:
     reports = {pod(0): exited_report(0, 0, uploads_done=done)}
     assert planner.plan(script_world(draining, reports, seconds, checkpoint={"path": PATH})).status.attempt == attempt
@@ -119,3 +117,9 @@ def test_new_ranks_wait_for_a_pod_that_was_evicted_during_the_restart(old: Repor
     reports = {pod(0): quiesced_report(0, 2), EVICTED: old, pod(1, 2): quiesced_report(1, 2)}
     plan = planner.plan(script_world(restarting(state_since="2026-11-30T12:00:00Z"), reports, seconds))
     assert plan.status.ranks_started is starts
+
+
+@pytest.mark.parametrize(("seconds", "attempt"), [(299, 1), (301, 2)])
+def test_terminating_pod_may_upload_for_its_whole_grace_period(draining: JobStatus, seconds: int, attempt: int) -> None:
+    reports = {pod(0): exited_report(0, 0), EVICTED: exited_report(1, 0)}
+    assert planner.plan(script_world(draining, reports, seconds, checkpoint={"path": PATH})).status.attempt == attempt

@@ -2,7 +2,7 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import LogObservation
-from ciuic_operator.core.model import World
+from ciuic_operator.core.model import CreatePod, EmitEvent, World
 from tests.support.builders import (
     PODS,
     State,
@@ -339,10 +339,10 @@ CASES: tuple[Case, ...] = (
     ),
     # Manual node exclusion
     Case(
-        "a pod on an excluded node keeps training",
+        "a pod on an excluded node keeps training while its replacement starts",
         exclude_nodes(HEALTHY, "node1"),
         Reason.TRAINING,
-        no_action,
+        lambda plan: [type(action) for action in plan.actions] == [CreatePod, EmitEvent],
     ),
     Case(
         "a pod on an excluded node is replaced at the next restart",
