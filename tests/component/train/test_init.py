@@ -6,6 +6,7 @@ import re
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -77,7 +78,16 @@ def print_buffers() -> None:
     build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
-        engine = build(*arguments)
+        import torch.distributed
+
+        with (
+            patch.object(torch.distributed, "broadcast", wraps=torch.distributed.broadcast) as broadcast,
+            patch.object(torch.nn.init, "kaiming_uniform_") as draw,
+        ):
+            engine = build(*arguments)
+        tensors = [call.kwargs.get("tensor", *call.args[:1]) for call in broadcast.call_args_list]
+        assert {tensor.dim() for tensor in tensors} == {1}, "no matrix is broadcast"
+        assert not draw.called, "no matrix is drawn in full"
         print("\nBUFFERS", [float(buffer.sum()) for buffer in engine.module.buffers()], flush=True)
         return engine
 
@@ -85,7 +95,9 @@ def print_buffers() -> None:
     round_differently_on_rank_1()
 
 
-def test_buffers_are_broadcast_from_rank_0(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_buffers_but_no_matrices_are_broadcast_from_rank_0(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
     with job(context, tmp_path, training(data, steps=1), patch=print_buffers) as running:
         attempt = running.start(1)
         assert attempt.wait() == (0, 0), attempt.outputs()

@@ -24,6 +24,7 @@ from ciuic_trainer.train.engine.adapter import (
     import_lazy_modules,
     init_distributed,
     relocate_optimizer_tensors,
+    skip_matrix_initialization,
 )
 from ciuic_trainer.train.model.build import (
     build_model,
@@ -101,7 +102,8 @@ def build_engine(
     model_config = build_transformers_config(training.model, training.get_sequence_length(), pretrained)
     model_config._experts_implementation = choose_expert_implementation(model_config, device.torch, dtype)
     init_distributed(device.backend)
-    with deepspeed.zero.Init(config_dict_or_path=config):  # Its dtype argument is ignored on devices without fp16.
+    # The dtype argument of zero.Init is ignored on devices without fp16.
+    with skip_matrix_initialization(), deepspeed.zero.Init(config_dict_or_path=config):
         model = build_model(model_config)
     for name, parameter in model.named_parameters():
         # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
@@ -113,13 +115,14 @@ def build_engine(
     if training.expert_parallel > 1:
         if zero is not None and zero.stage != 3:  # The API server does not validate settings from a ConfigMap.
             raise ConfigurationError(EXPERTS_NEED_STAGE_3)
-        distribute_experts(model, training.expert_parallel)
+        with skip_matrix_initialization():
+            distribute_experts(model, training.expert_parallel)
     deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
     reset_buffers(model, device.torch)
     for buffer in model.buffers():  # Different processors may round the initial values differently.
         torch.distributed.broadcast(buffer, 0)
     initialize_weights(model, training.seed, fresh=fresh)
-    verify_initialization(model, device.torch, dtype)
+    verify_initialization(model, device.torch, dtype, matrices=fresh)
     if pretrained_files is not None and fresh:
         load_pretrained_weights(model, pretrained_files)
     in_fp32, in_bf16 = select_layers(model, training.linear_precision)

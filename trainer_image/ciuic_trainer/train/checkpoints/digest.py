@@ -14,6 +14,8 @@ import torch
 import torch.distributed
 
 _CHUNK = 1 << 20
+_CPU_CHUNK = 1 << 17
+"""On a CPU, chunks of this many elements stay in the cache between passes."""
 _MASK64 = (1 << 64) - 1
 
 
@@ -33,16 +35,19 @@ class Segment:
 def compute_digest(flat: torch.Tensor, segments: Sequence[Segment]) -> int:
     """Return the 64-bit digest of the given segments of `flat`, an fp32 tensor of shape (elements,)."""
     bits = flat.view(torch.int32)
-    indices = torch.arange(min(_CHUNK, max((segment.size for segment in segments), default=0)), device=flat.device)
-    sums = []
+    step = _CPU_CHUNK if flat.device.type == "cpu" else _CHUNK
+    indices = torch.arange(min(step, max((segment.size for segment in segments), default=0)), device=flat.device)
+    scratch = torch.empty_like(indices)
+    sums, factors = [], []
     for segment in segments:
-        for low in range(0, segment.size, _CHUNK):
-            size = min(_CHUNK, segment.size - low)
-            chunk = bits[segment.offset + low : segment.offset + low + size].long()
-            offset_term = (segment.start + low + 1) * chunk.sum()
-            weighted = offset_term + chunk.mul_(indices[:size]).sum()  # torch.dot has no integer GPU kernel.
-            sums.append(weighted * (zlib.crc32(segment.name.encode()) | 1))
-    return int(torch.stack(sums).sum().item()) & _MASK64 if sums else 0
+        name_factor = zlib.crc32(segment.name.encode()) | 1
+        for low in range(0, segment.size, step):
+            size = min(step, segment.size - low)
+            chunk = scratch[:size].copy_(bits[segment.offset + low : segment.offset + low + size])
+            sums += [chunk.sum(), chunk.mul_(indices[:size]).sum()]  # torch.dot has no integer GPU kernel.
+            factors += [name_factor * (segment.start + low + 1), name_factor]
+    totals: list[int] = torch.stack(sums).tolist() if sums else []
+    return sum(total * factor for total, factor in zip(totals, factors)) & _MASK64
 
 
 def reduce_digests(local_digests: Mapping[str, int], device: torch.device) -> dict[str, int]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import importlib
 import math
 import random
+import warnings
 from dataclasses import dataclass
 from typing import Any
 
@@ -113,7 +114,7 @@ def _restore_partitions(shard: Shard, engine: Engine) -> None:
     tensors = _partitioned_tensors(engine)
     for kind in KINDS:
         for index, group in enumerate(saved):
-            flat = _from_bytes(shard.data(f"{kind}.{index}"), torch.float32)
+            flat = _view_floats(shard.data(f"{kind}.{index}"))
             for location in iter_partitions([group], shard.identity.world_size):
                 target = targets[location.parameter]
                 values = flat[location.offset : location.offset + location.size]
@@ -204,6 +205,13 @@ def _import_numpy_random() -> Any:
         return importlib.import_module("numpy.random")
     except ImportError:
         return None
+
+
+def _view_floats(data: memoryview) -> torch.Tensor:
+    """View read-only memory as a flat fp32 tensor, which must not be written."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The given buffer is not writable")
+        return torch.frombuffer(data, dtype=torch.float32)
 
 
 def _from_bytes(data: memoryview, dtype: torch.dtype) -> torch.Tensor:

@@ -10,6 +10,7 @@ import importlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from unittest.mock import patch
 
 import torch
 from torch.distributed import ProcessGroup
@@ -285,6 +286,31 @@ def init_distributed(backend: str) -> None:
 
     deepspeed.ops.__compatible_ops__ = {}  # Avoids compiling a shared-memory all-reduce that only inference uses.
     deepspeed.init_distributed(backend, dist_init_required=False)
+
+
+@contextmanager
+def skip_matrix_initialization() -> Iterator[None]:
+    """Leave new weight matrices and linear biases uninitialized. The caller must fill each rank's partitions.
+
+    By default, every rank draws every matrix in full, and `zero.Init` then broadcasts it from rank 0.
+    """
+    from deepspeed.runtime.zero.partition_parameters import Init
+
+    broadcast_and_partition = Init._zero_init_param
+
+    def partition(context: Init, parameter: Parameter) -> None:
+        if parameter.dim() < 2:  # Normalization layers keep the values from their constructors.
+            broadcast_and_partition(context, parameter)
+        else:
+            context._convert_to_deepspeed_param(parameter)
+            _internals(parameter).partition()
+
+    with (
+        patch.object(Init, "_zero_init_param", partition),
+        patch.object(torch.nn.Linear, "reset_parameters", lambda _: None),
+        patch.object(torch.nn.Embedding, "reset_parameters", lambda _: None),
+    ):
+        yield
 
 
 @contextmanager

@@ -40,7 +40,8 @@ def is_norm_scale(name: str, parameter: Any) -> bool:
 def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
     """Draw weight matrices from a normal distribution and set biases to zero.
 
-    If `fresh` is false, a checkpoint will overwrite the weights, so a much faster repeating pattern is used instead.
+    If `fresh` is false, a checkpoint will overwrite the weights, so a much faster repeating pattern is used instead. The checks
+    that run the model before the restore need plausible values.
     """
     deviation = get_init_std(model)
     pattern = torch.empty(_PATTERN_SIZE).normal_(0.0, 1.0, generator=torch.Generator().manual_seed(seed))
@@ -48,13 +49,14 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
     for name, parameter in model.named_parameters():
         start, length = partition_range(parameter)
         values = local_partition(parameter)
-        values[length if is_norm_scale(name, parameter) else 0 :].zero_()  # This also clears the padding.
+        is_bias = len(gathered_shape(parameter)) == 1 and not is_norm_scale(name, parameter)
+        values[0 if is_bias else length :].zero_()  # This also clears the padding.
         if len(gathered_shape(parameter)) == 1:
             continue
         if not fresh:
-            shifted = pattern.roll(-start)
-            for low in range(0, length, _PATTERN_SIZE):
-                values[low : min(low + _PATTERN_SIZE, length)] = shifted[: length - low]
+            shifted, whole = pattern.roll(-start).to(values), length - length % _PATTERN_SIZE
+            values[:whole].view(-1, _PATTERN_SIZE).copy_(shifted)
+            values[whole:length] = shifted[: length - whole]
             continue
         for block in _blocks(start, start + length, math.prod(full_shape(parameter))):
             generator = torch.Generator().manual_seed(_block_seed(seed, name, block.start))
@@ -64,8 +66,11 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
 
 
 @torch.no_grad()
-def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype) -> None:
-    """Raise TrainerError on all ranks if an initialized parameter has the wrong dtype, mean or standard deviation."""
+def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype, *, matrices: bool = True) -> None:
+    """Raise TrainerError on all ranks if an initialized parameter has the wrong dtype, mean or standard deviation.
+
+    Set `matrices` to False to skip the values of placeholder matrices.
+    """
     if mismatched := [
         name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype
     ]:
@@ -75,7 +80,13 @@ def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype) 
     for name, buffer in model.named_buffers():
         if buffer.is_floating_point() and (buffer.dtype != torch.float32 or not bool(buffer.isfinite().all())):
             raise TrainerError(f"buffer {name} is {buffer.dtype} or not finite; expected finite torch.float32")
-    parameters = dict(model.named_parameters())
+    parameters = {
+        name: parameter
+        for name, parameter in model.named_parameters()
+        if matrices or len(gathered_shape(parameter)) == 1
+    }
+    if not parameters:
+        return
     moments = []
     for parameter in parameters.values():
         values = local_partition(parameter)[: partition_range(parameter)[1]].float()
