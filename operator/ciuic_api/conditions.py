@@ -27,6 +27,10 @@ class ConditionKind(enum.StrEnum):
         "Checkpoint uploads have been failing for a minute (UploadsFailing) or take longer than the checkpoint"
         " interval (UploadsSlow). Training continues. When the condition is False, the reason is UploadsHealthy.",
     )
+    REPLICATION_LAGGING = (
+        "ReplicationLagging",
+        "Snapshots have not reached a peer for a minute, usually because they are overwritten before the transfer ends.",
+    )
     CHECKPOINT_UNUSED = (
         "CheckpointUnused",
         "A custom script saves nothing to checkpoint.path. While the script may still be starting, the reason is"
@@ -94,6 +98,7 @@ WARNINGS = (
     ConditionKind.LOG_RULE_TRIGGERED,
     ConditionKind.NETWORK_PARTITION,
     ConditionKind.PRECISION_UNAVAILABLE,
+    ConditionKind.REPLICATION_LAGGING,
     ConditionKind.RESOURCE_PRESSURE,
     ConditionKind.SPARE_NOT_READY,
     ConditionKind.SLOW_RANK,

@@ -159,6 +159,10 @@ class Reason(enum.StrEnum):
         "The trainer recently skipped an anomalous step or lowered the learning rate. Training continues. See"
         " docs/training.md.",
     )
+    REPLICATION_LAGGING = (
+        "ReplicationLagging",
+        "Peer replicas are out of date. Raise checkpoint.memory.everySteps, or check the network between the pods.",
+    )
     PRECISION_UNAVAILABLE = (
         "PrecisionUnavailable",
         "The devices do not support the requested precision. The message names the precision used instead.",

@@ -363,6 +363,8 @@ class Listener(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The agent listens on this `address:port`."""
     certificate: str
     """The hexadecimal SHA-256 fingerprint of the agent's TLS certificate. Peers reject any other certificate."""
+    shard_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    """Snapshots are served on this port of the same address."""
 
 
 class Peer(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -429,6 +431,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The slot whose final snapshot this pod began to copy as a spare. `local_checkpoints` then belong to that slot."""
     importing: bool = False
     """Whether the fork server is still importing modules, which would delay the start of the ranks."""
+    replication_failing_seconds: Seconds = 0.0
+    """How long every transfer of a new replica has failed."""
     run: RunState | None = None
     """The state of the run in S3. Only the agent in slot 0 reports it."""
     restore_failed: RestoreFailure | None = None

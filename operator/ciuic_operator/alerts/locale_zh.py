@@ -137,6 +137,7 @@ CHINESE = Locale(
         Reason.ROLLED_BACK: "训练发散，回滚到较早的检查点，跳过相关样本并将学习率减半",
         Reason.DIVERGED: "训练发散，且无法通过回滚恢复",
         Reason.STEPS_SKIPPED: "近期有训练步被跳过或学习率被降低，训练继续",
+        Reason.REPLICATION_LAGGING: "快照未能及时复制到相邻 Pod",
         Reason.PRECISION_UNAVAILABLE: "设备不支持所要求的精度，已改用其他精度",
         Reason.CHECKPOINT_UNUSED: "脚本没有保存可用于故障恢复的检查点",
         Reason.TRANSPORT_DEGRADED: "任务申请了 RDMA，但 Pod 之间通过 TCP 通信",

@@ -1,5 +1,7 @@
 """Tests of snapshot replication and of restoring a lost pod from its peer."""
 
+import asyncio
+import math
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -177,6 +179,7 @@ async def test_complete_replica_is_retained_until_the_next_is_complete(
             tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
         await offer_snapshot(holder, server.listener, checkpoint, caplog)
         assert holder.list_replicas() == (CheckpointId(1, 1),)
+        assert (holder.get_failing_seconds(math.inf) > 0) == (step > 1)
     await server.stop()
 
 
@@ -198,4 +201,15 @@ async def test_replicas_of_uploaded_shards_stay_marked_for_upload(
         snapshot for shards in launchers[1].get_replica_tiers(0).values() for snapshot in shards.list_snapshots()
     )
     assert [snapshot.pending for snapshot in replicas] == [True, True]
+    await server.stop()
+
+
+async def test_shards_are_streamed_without_the_event_loop(tmp_path: Path) -> None:
+    """The shard exceeds the socket buffers, and this test blocks the loop while it reads."""
+    launchers, _, server = await start_peers(tmp_path)
+    tier, checkpoint, shard = launchers[0].get_tiers(0)[0], CheckpointId(1, 1), bytes(16 * 1024**2)
+    tier.prepare(1, 2)
+    tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))
+    content, _ = await asyncio.to_thread(read_shard, server.listener, "token", checkpoint, lambda: True, 0)
+    assert b"".join(content.chunks) == shard
     await server.stop()

@@ -54,6 +54,7 @@ class Reporter:
             replica_checkpoints=checkpoints.replicator.list_replicas(),
             handoff_slot=checkpoints.handoff.slot,
             importing=ranks.is_importing(now),
+            replication_failing_seconds=checkpoints.replicator.get_failing_seconds(now),
             run=checkpoints.scanner.run_state,
             restore_failed=checkpoints.restorer.checkpoint_failure,
             restore_wait=checkpoints.restorer.get_delay(now),

@@ -30,6 +30,7 @@ from .transport import update_transport
 
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
 PRECISION_WARNINGS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
+REPLICATION_LAG_SECONDS = 60
 RECENT_STEPS = 128
 """A skipped step is reported for this many steps, which matches the window of the trainer's loss guards."""
 
@@ -41,6 +42,7 @@ def update_warnings(world: World, plan: Plan) -> Plan:
     plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _check_log_rules(world))
     plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _check_resource_pressure(world))
     plan = update_checkpoint_warnings(world, plan)
+    plan = with_warning(world, plan, ConditionKind.REPLICATION_LAGGING, _check_replication(world, plan.status))
     plan = update_transport(world, plan)
     plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _check_gpus(world))
     plan = with_warning(world, plan, ConditionKind.GRACE_PERIOD_TOO_SHORT, check_grace_period(world, plan.status))
@@ -84,6 +86,19 @@ def _emit_diagnostics_events(world: World, plan: Plan) -> Plan:
         event = EmitEvent(reason=Reason.parse(current.reason), message=message)
         plan = replace(plan, actions=(*plan.actions, event))
     return plan
+
+
+def _check_replication(world: World, status: JobStatus) -> Notice:
+    slots = [
+        slot for slot, report in world.reports.items() if report.replication_failing_seconds > REPLICATION_LAG_SECONDS
+    ]
+    if not slots or status.state is not State.RUNNING:
+        return Notice("")
+    message = (
+        "Peer replication is not keeping up, so losing a pod would lose all steps since the last uploaded checkpoint."
+        f" The log of slot {min(slots)} shows the cause. If snapshots are overwritten, raise checkpoint.memory.everySteps."
+    )
+    return Notice(message, slot=min(slots))
 
 
 def _describe_unknown_receivers(world: World) -> str:

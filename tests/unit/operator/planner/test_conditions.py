@@ -72,6 +72,14 @@ def test_finished_job_still_gets_warnings() -> None:
     assert events(planner.plan(receiver_world(ended, "a")))
 
 
+def test_lagging_replication_is_reported_until_it_recovers() -> None:
+    current = status()
+    for seconds, expected in ((30.0, []), (61.0, ["True"]), (0.0, ["False"])):
+        reports = {0: training_report(0), 1: training_report(1, replication_failing_seconds=seconds)}
+        current = planner.plan(world(job(current), PODS, reports)).status
+        assert [entry.status for entry in current.conditions if entry.type == "ReplicationLagging"] == expected
+
+
 def test_resource_pressure_is_reported_once() -> None:
     def after(persisted: JobStatus, *problems: str) -> tuple[Plan, tuple[str, str]]:
         reports = {0: training_report(0), 1: training_report(1, resource_pressure=problems)}

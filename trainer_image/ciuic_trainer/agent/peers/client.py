@@ -33,8 +33,10 @@ def read_shard(
     """
     if listener is None:
         raise StoreUnreachableError("the peer's address is not known yet")
-    host, _, port = listener.address.rpartition(":")
-    connection = HTTPSConnection(host, int(port), timeout=TIMEOUT_SECONDS, context=_create_unverified_context())
+    host = listener.address.rpartition(":")[0]
+    connection = HTTPSConnection(
+        host, listener.shard_port, timeout=TIMEOUT_SECONDS, context=_create_unverified_context()
+    )
     try:
         connection.connect()
         certificate = connection.sock.getpeercert(binary_form=True)

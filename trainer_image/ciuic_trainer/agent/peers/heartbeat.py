@@ -17,6 +17,7 @@ from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
 from .client import PATH
 from .replicator import Replicator
+from .shard_server import ShardServer
 from .tls import Identity
 
 logger = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ class PeerMonitor:
         self._monitored: dict[int, _MonitoredPeer] = {}
         """The monitored peers, keyed by slot."""
         self._runner: web.AppRunner | None = None
+        self._shards: ShardServer | None = None
         self._session: aiohttp.ClientSession | None = None
         self.listener: Listener | None = None
         """The address and certificate fingerprint of this agent's server, or None until it has started."""
@@ -54,17 +56,26 @@ class PeerMonitor:
     async def start(self) -> None:
         app = web.Application()
         app.router.add_get(PATH, self._handle_ping)
-        app.router.add_get(PATH + r"/{rank:\d+}/{checkpoint}", self._replicator.serve_shard)
         self._runner = web.AppRunner(app, handle_signals=False, access_log=None, shutdown_timeout=0.1)
         await self._runner.setup()
         site = web.TCPSite(self._runner, self._address, 0, ssl_context=self._identity.context)
         await site.start()
         port = self._runner.addresses[0][1]
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=PING_TIMEOUT_SECONDS))
-        self.listener = Listener(address=f"{self._address}:{port}", certificate=self._identity.fingerprint)
+        self._shards = ShardServer(self._address, self._identity.context, self._replicator)
+        asyncio.get_running_loop().add_reader(self._shards, self._shards.handle_request)
+        self.listener = Listener(
+            address=f"{self._address}:{port}",
+            certificate=self._identity.fingerprint,
+            shard_port=self._shards.server_address[1],
+        )
 
     async def stop(self) -> None:
         self.set_peers(())
+        if self._shards is not None:
+            asyncio.get_running_loop().remove_reader(self._shards)
+            self._shards.server_close()
+            self._shards = None
         if self._session is not None:
             await self._session.close()
         if self._runner is not None:
@@ -104,7 +115,7 @@ class PeerMonitor:
         return self._monitored[slot].peer.listener if slot in self._monitored else None
 
     async def _handle_ping(self, request: web.Request) -> web.Response:
-        if not self._replicator.is_authorized(request):
+        if not self._replicator.is_authorized(request.headers.get("Authorization", "")):
             return web.Response(status=204)
         return web.Response(body=self._replicator.encode_offer())
 

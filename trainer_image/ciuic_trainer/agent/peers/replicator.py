@@ -9,13 +9,13 @@ import asyncio
 import hmac
 import logging
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import msgspec
-from aiohttp import web
 
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
@@ -23,17 +23,15 @@ from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.agent.util.threads import run_in_thread
+from ciuic_trainer.agent.util.threads import run_concurrently, run_in_thread
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierError, Reservation, SnapshotNotFoundError
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierError, Reservation
 from ciuic_trainer.storage.base import StoreUnreachableError
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
 
-from .client import AUTH_SCHEME, CHECKSUM_HEADER, PERSIST_HEADER, read_shard
+from .client import AUTH_SCHEME, read_shard
 
 logger = logging.getLogger(__name__)
-
-CHUNK_BYTES = 256 * 1024
 
 
 class Replicator:
@@ -44,6 +42,8 @@ class Replicator:
         self._nodes = config.nodes
         self._launcher = launcher
         self._last_error = ""
+        self._failing_since: float | None = None
+        """The monotonic time of the first failed transfer since the last complete replica."""
         self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="replication")
         self._lock = threading.Lock()
         """Prevents a transfer from starting to overwrite a replica after its attempt has ended."""
@@ -74,7 +74,11 @@ class Replicator:
     def end_attempt(self) -> None:
         """Stop replicating. Complete replicas are retained, because the next attempt may restore from them."""
         with self._lock:
-            self._attempt = None
+            self._attempt = self._failing_since = None
+
+    def get_failing_seconds(self, now: float) -> float:
+        """Return how long transfers have failed to produce a complete replica, or 0 if the last one succeeded."""
+        return 0.0 if self._failing_since is None else max(0.0, now - self._failing_since)
 
     def list_replicas(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
@@ -89,8 +93,8 @@ class Replicator:
 
     # --- Serving shards to peers ---
 
-    def is_authorized(self, request: web.Request) -> bool:
-        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    def is_authorized(self, authorization: str) -> bool:
+        scheme, _, token = authorization.partition(" ")
         return bool(self._token) and scheme == AUTH_SCHEME and hmac.compare_digest(token.encode(), self._token.encode())
 
     @property
@@ -102,28 +106,9 @@ class Replicator:
         snapshots = pod_tier.list_snapshots(self._local_tiers) if self._attempt is not None else ()
         return msgspec.json.encode(snapshots[:1])
 
-    async def serve_shard(self, request: web.Request) -> web.StreamResponse:
-        """Stream a snapshot or replica shard to a peer. Responds with 403 to a wrong token and 404 to an unknown shard."""
-        if not self.is_authorized(request):
-            return web.Response(status=403)
-        checkpoint = CheckpointId.parse(request.match_info["checkpoint"])
-        tier = {**self._replica_tiers, **self._local_tiers}.get(int(request.match_info["rank"]))
-        if tier is None or checkpoint is None:
-            return web.Response(status=404)
-        try:
-            with tier.open_unlocked(checkpoint, CHUNK_BYTES) as (snapshot, chunks):
-                response = web.StreamResponse(
-                    headers={CHECKSUM_HEADER: str(snapshot.crc32), PERSIST_HEADER: str(int(snapshot.persist))}
-                )
-                response.content_length = snapshot.size_bytes
-                response.force_close()  # the body may be shorter than announced
-                await response.prepare(request)
-                for chunk in chunks:
-                    await response.write(chunk)
-                    await asyncio.sleep(0)  # otherwise a fast connection would starve the event loop
-        except SnapshotNotFoundError:
-            return web.Response(status=404)
-        return response
+    def find_tier(self, rank: int) -> MemoryTier | None:
+        """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
+        return self._local_tiers.get(rank) or self._replica_tiers.get(rank)
 
     # --- Storing replicas ---
 
@@ -143,7 +128,10 @@ class Replicator:
     async def _replicate(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         outcome = await run_in_thread(self._threads, lambda: self._store_replica(attempt, listener, checkpoint))
         if outcome is None or isinstance(outcome, TransferCanceledError):
+            self._failing_since = None
             return
+        if self._failing_since is None and self._attempt is attempt:
+            self._failing_since = time.monotonic()
         is_expected = isinstance(outcome, (DamagedCheckpointError, StoreUnreachableError, MemoryTierError, OSError))
         message = str(outcome) if is_expected else "".join(traceback.format_exception(outcome))
         if message != self._last_error:
@@ -161,14 +149,18 @@ class Replicator:
             for snapshot in tier.list_snapshots():
                 if snapshot.checkpoint not in useful:
                     tier.discard(snapshot.checkpoint)
-        for rank, tier in tiers.items():
+
+        def store_shard(rank: int) -> None:
+            tier = tiers[rank]
             if any(snapshot.checkpoint == checkpoint for snapshot in tier.list_snapshots()):
-                continue
+                return
             (size_bytes, chunks), persist = read_shard(listener, attempt.token, checkpoint, is_needed, rank)
             with closing(chunks):
                 tier.prepare(size_bytes, len(tiers))
                 reservation = self._reserve(tier, size_bytes, is_needed)
                 tier.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
+
+        run_concurrently(store_shard, tiers)
 
     def _reserve(self, tier: MemoryTier, size_bytes: int, is_needed: Callable[[], bool]) -> Reservation:
         with self._lock:
