@@ -36,11 +36,17 @@ demo-down:  ## remove the demo and the local cluster; with CLUSTER=kubeconfig th
 	@python3 -m tools.demo down
 
 MEASUREMENTS = bench planned_moves step_times checkpoint_costs data_loading memory_growth
+=======
+MEASUREMENTS = bench step_times checkpoint_costs restore_cost data_loading memory_growth
 bench: setup ## update docs/benchmarks.md (30 minutes; needs an idle machine)
 	$(IN_VENV) sh -ec 'for name in $(MEASUREMENTS); do python -m tests.benchmarks.$$name; done'
 
 step-times: setup ## compare the step time with other training loops (needs an idle machine)
 	$(IN_VENV) python -m tests.benchmarks.step_times
+
+.PHONY: transfers
+transfers: setup ## measure checkpoint transfers and compare them with rclone
+	$(IN_VENV) sh -ec 'for name in throttled unthrottled peer; do python -m tests.benchmarks.transfers $$name; done'
 
 .PHONY: article-tricks
 article-tricks: setup ## measure the tricks from the articles and update docs/article-tricks.md

@@ -343,7 +343,9 @@ def test_memory_tier_is_always_requested(resources: dict[str, Any], expected: di
 @pytest.mark.parametrize("volumes", [[], [{"name": "data", "persistentVolumeClaim": {"claimName": "shared"}}]])
 def test_checkpoint_claim_is_listed_once_and_mounted(volumes: list[dict[str, Any]]) -> None:
     checkpoint = {"path": "pvc://shared/ckpts/", "run": "a", "transferConcurrency": 5}
-    spec = build_rank_pod(job(checkpoint=checkpoint, podTemplate={"spec": {"volumes": volumes}}), 0, 1, PLATFORM)["spec"]
+    spec = build_rank_pod(job(checkpoint=checkpoint, podTemplate={"spec": {"volumes": volumes}}), 0, 1, PLATFORM)[
+        "spec"
+    ]
     (name,) = (volume["name"] for volume in spec["volumes"] if "persistentVolumeClaim" in volume)
     trainer, path = spec["containers"][0], agent_config.STORE_VOLUME_PATH
     assert {"name": name, "mountPath": path} in trainer["volumeMounts"]

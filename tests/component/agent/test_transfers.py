@@ -1,0 +1,125 @@
+"""Tests of parallel transfers and of checkpoints in a directory."""
+
+import os
+import random
+import threading
+import zlib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_trainer.agent.checkpoints.pod_tier import fetch_checkpoint, list_verified_snapshots
+from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
+from ciuic_trainer.checkpointing.checksums import ChecksumReader
+from ciuic_trainer.checkpointing.manifest import compute_checksums
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, ShardCorrupt
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
+from ciuic_trainer.storage.factory import open_store
+from ciuic_trainer.storage.memory_reader import MemoryReader, TransferCanceledError
+from ciuic_trainer.storage.transfer_pool import TransferPool
+from tests.component.agent.test_uploader import CHECKPOINT, DATA, make_filled_tier, start_uploader, upload_other_shard
+from tests.support.processes.runs import FIRST, PREFIX, WORLD, content, read, save
+from tests.support.processes.s3_server import S3Server
+from tests.support.processes.volumes import small_volume
+from tests.support.waiting import GUARD_SECONDS, eventually
+
+
+def open_directory(path: Path) -> Store:
+    return open_store(StoreConfig(bucket="shared", prefix=PREFIX, directory=str(path)))
+
+
+def open_run(path: Path) -> CheckpointRepository:
+    return CheckpointRepository(open_directory(path), PREFIX, world_size=WORLD, compatibility_key="")
+
+
+def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
+    pool, started = TransferPool(4), list[int]()
+    together = threading.Barrier(4, timeout=GUARD_SECONDS)
+    stalled = pool.map(lambda _: together.wait(), range(4))
+    next(stalled)
+    for index, _ in enumerate(pool.map(started.append, range(20))):
+        assert len(started) == index + 1
+    stalled.close()
+    assert len(list(pool.map(lambda _: together.wait(), range(4)))) == 4
+
+
+@pytest.mark.parametrize("backend", ["s3", "directory"])
+def test_corrupt_or_canceled_upload_keeps_the_stored_object(
+    backend: str, s3: S3Server, credentials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciuic_trainer.storage.base.MAX_PARTS", 2)
+    store = open_store(s3.config()) if backend == "s3" else open_directory(tmp_path)
+    data = memoryview(random.Random(0).randbytes(2 * PART_BYTES + 17))
+    reader = ChecksumReader(MemoryReader(data, crc32=zlib.crc32(data)))
+    store.upload("run/shard", reader)
+    assert (store.parts_uploaded, reader.finish()) == (2, compute_checksums(data))
+    with pytest.raises(ShardCorrupt):
+        store.upload("run/shard", ChecksumReader(MemoryReader(data[1:], crc32=zlib.crc32(data))))
+    answers = iter([True] * 3)
+    with pytest.raises(TransferCanceledError):
+        store.upload("run/shard", MemoryReader(data[1:], lambda: next(answers, False)))
+    assert zlib.crc32(store.get("run/shard")[0]) == zlib.crc32(data)
+    assert backend == "s3" or not store.list_incomplete_uploads("run/")
+
+
+async def test_shards_move_concurrently_even_if_one_rank_is_late(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, together = open_run(tmp_path), threading.Barrier(WORLD, timeout=GUARD_SECONDS)
+    for name in ("put_shard", "read_shard"):
+        method = getattr(run, name)
+
+        def meet(*arguments: Any, original: Any = method) -> Any:
+            together.wait()
+            return original(*arguments)
+
+        monkeypatch.setattr(run, name, meet)
+    tiers, fetched = (
+        {rank: MemoryTier(tmp_path / f"{name}{rank}", rank, WORLD) for rank in range(WORLD)} for name in "ab"
+    )
+    worker = start_uploader(run, tiers[0])
+    worker.set_context(UploadContext(attempt=1, slot=0, lineage=(FIRST,), tiers=tiers))
+    for rank, tier in tiers.items():
+        if rank:
+            await eventually("the first upload starts", lambda: together.n_waiting)
+        tier.prepare(len(DATA), WORLD)
+        tier.write(CHECKPOINT, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
+    await eventually("the commit", lambda: worker.get_state().committed)
+    assert worker.get_state().size_bytes == WORLD * len(DATA) and worker.get_state().bytes_per_second > 0
+    fetch_checkpoint(fetched, CHECKPOINT, run, lambda: True)
+    assert list_verified_snapshots(fetched) == (CHECKPOINT,)
+
+
+async def test_full_volume_is_reported_and_loses_no_checkpoint(tmp_path: Path) -> None:
+    with small_volume(tmp_path / "volume", 1024**2) as volume:
+        run = open_run(volume)
+        first = save(run, 10, FIRST)
+        upload_other_shard(run)
+        (volume / "other").write_bytes(bytes(600_000))
+        worker = start_uploader(run, make_filled_tier(tmp_path, bytes(600_000)))
+        await eventually("the error", lambda: "volume shared is full" in worker.get_state().message)
+        assert run.list_checkpoints() == [first] and read(run, first, 0) == content(first, 0)
+        (volume / "other").unlink()
+        await eventually("the commit", lambda: worker.get_state().committed == CHECKPOINT)
+
+
+def test_file_is_synced_before_its_rename_and_the_directory_after(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: dict[int, bool] = {}
+    monkeypatch.setattr(os, "fsync", lambda file: synced.update({os.fstat(file).st_ino: (tmp_path / "a").exists()}))
+    open_directory(tmp_path).put("a", b"1")
+    assert (synced[(tmp_path / "a").stat().st_ino], synced[tmp_path.stat().st_ino]) == (False, True)
+
+
+def test_keys_cannot_leave_the_volume(tmp_path: Path) -> None:
+    with pytest.raises(StoreRejectedError, match="is not a valid path"):
+        open_directory(tmp_path).put("runs/../../a", b"1")
+
+
+def test_missing_volume_does_not_look_empty(tmp_path: Path) -> None:
+    with pytest.raises(StoreUnreachableError):
+        open_directory(tmp_path / "missing").list("runs/")

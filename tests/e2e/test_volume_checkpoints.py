@@ -1,0 +1,58 @@
+"""Test checkpoints and diagnostics on a PersistentVolumeClaim."""
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.conftest import Apply
+from tests.support.cluster import jobs
+from tests.support.cluster.commands import Command
+
+pytestmark = pytest.mark.e2e
+
+SCRIPT = """
+import os, pathlib, sys, time
+saved, rank = pathlib.Path("/tmp/output/step-5"), os.environ["RANK"]
+if saved.exists():
+    sys.exit((saved / rank).read_text() != "weights")
+saved.mkdir(parents=True)
+(saved / rank).write_text("weights")
+(saved / ".complete").touch()
+while not os.path.exists("/ciuic/checkpoints/crash"):
+    time.sleep(0.2)
+raise RuntimeError("requested crash")
+"""
+
+
+@pytest.fixture
+def volume(kubectl: Command, namespace: str) -> Iterator[Path]:
+    """Bind the claim `shared` to a directory that all nodes see and only root can write."""
+    with tempfile.TemporaryDirectory(dir=jobs.CACHE, ignore_cleanup_errors=True) as path:
+        common, size = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}, {"storage": "1Gi"}
+        for kind, name, spec in (
+            ("PersistentVolume", namespace, {"capacity": size, "hostPath": {"path": path, "type": "Directory"}}),
+            ("PersistentVolumeClaim", "shared", {"resources": {"requests": size}, "volumeName": namespace}),
+        ):
+            body = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": {**common, **spec}}
+            kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
+        yield Path(path)
+        kubectl("delete", "pv", namespace, "--wait=false")
+
+
+def test_new_job_resumes_from_a_volume(apply: Apply, deepseek: Command, namespace: str, volume: Path) -> None:
+    checkpoint = {"path": "pvc://shared/ckpts", "directory": "/tmp/output"}
+    body = jobs.script("volume", SCRIPT, checkpoint=checkpoint, prefork="Never")
+    job = apply(body)
+    assert "volume shared denies user 65532" in job.wait_reason("StoreRefused")["message"]
+    volume.chmod(0o777)
+    job.wait_committed(5)
+
+    (volume / "crash").touch()
+    job.wait_state("Complete")
+    output = deepseek("diagnostics", "volume", "-n", namespace).stdout
+    assert "requested crash" in output and "pvc://shared/ckpts" in output
+
+    job.delete()
+    assert apply(body).wait_state("Complete")["restarts"] == jobs.restarts()
