@@ -83,7 +83,7 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
         scope = ""
         if 2 * len(failing) <= len(uploads):
             scope = f" in {len(failing)} of {len(uploads)} pods ({world.current_pods[slot].location})"
-        message = f"Uploads to S3 have been failing{scope} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
+        message = f"Checkpoint uploads have been failing{scope} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
         return UploadHealth.FAILING, join_sentences(message)
     if world.job.spec.uses_checkpoint_directory:  # Only the script knows its checkpoint interval.
         was_slow = any(entry.reason == UploadHealth.SLOW for entry in status.conditions)
