@@ -1,13 +1,16 @@
 """Runs the parts of many transfers concurrently within one memory budget."""
 
+import ctypes
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from typing import TypeVar
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+_M_ARENA_MAX = -8
 
 
 class TransferPool:
@@ -17,6 +20,10 @@ class TransferPool:
     """
 
     def __init__(self, concurrency: int) -> None:
+        with suppress(
+            AttributeError
+        ):  # glibc would give each thread an arena, and each arena would retain freed parts.
+            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
         self._concurrency = concurrency
         self._threads = ThreadPoolExecutor(concurrency, "transfer")
         self._lock = threading.RLock()  # The garbage collector can close a generator while the lock is held.
