@@ -35,9 +35,7 @@ demo:       ## start a cluster, train a small model, kill a rank and watch the j
 demo-down:  ## remove the demo and the local cluster; with CLUSTER=kubeconfig the demo and the operator
 	@python3 -m tools.demo down
 
-MEASUREMENTS = bench planned_moves step_times checkpoint_costs data_loading memory_growth
-=======
-MEASUREMENTS = bench step_times checkpoint_costs restore_cost data_loading memory_growth
+MEASUREMENTS = bench planned_moves step_times checkpoint_costs restore_cost data_loading memory_growth
 bench: setup ## update docs/benchmarks.md (30 minutes; needs an idle machine)
 	$(IN_VENV) sh -ec 'for name in $(MEASUREMENTS); do python -m tests.benchmarks.$$name; done'
 
