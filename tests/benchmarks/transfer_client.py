@@ -101,7 +101,7 @@ class Pod:
         run_concurrently = import_module("ciuic_trainer.agent.util.threads").run_concurrently
 
         def upload(rank: int) -> None:
-            store.put(str(rank), self.memory / f"rank-{rank}/buffer-0", chunk_size=8 * MIB, max_concurrency=8)
+            store.put(str(rank), self.memory / f"rank-{rank:05d}/buffer-0", chunk_size=8 * MIB, max_concurrency=8)
 
         def download(rank: int) -> None:
             with (self.directory / str(rank)).open("wb") as file:
@@ -112,7 +112,7 @@ class Pod:
 
 
 def build_tiers(directory: Path) -> dict[int, MemoryTier]:
-    return {rank: MemoryTier(directory / f"rank-{rank}", rank, SHARDS, max_buffers=1) for rank in range(SHARDS)}
+    return {rank: MemoryTier(directory / f"rank-{rank:05d}", rank, SHARDS, max_buffers=1) for rank in range(SHARDS)}
 
 
 if __name__ == "__main__":
