@@ -17,6 +17,7 @@ from ciuic_cli.common.errors import ApiUnreachableError, CliError
 from .job import HANG_TIMEOUT_SECONDS, RESTART_WINDOW_SECONDS
 
 POLL_SECONDS = 1.0
+TRANSPORT_WAIT_SECONDS = 30.0
 TRAINING_STEPS = 20
 UNTRAINED_LOSS, MAX_TRAINED_LOSS = 6.9, 6.7
 """Random guesses among the Tiny model's 1,024 tokens have a loss of ln(1024)."""
@@ -104,9 +105,11 @@ class SelfTest:
         return Result(Outcome.PASS, f"The loss is {job.loss} at step {job.step} (untrained: {UNTRAINED_LOSS}).")
 
     def _check_transport(self) -> Result:
-        spec, transport = self._job["spec"], self._job["status"].get("transport")
+        spec, deadline = self._job["spec"], time.monotonic() + TRANSPORT_WAIT_SECONDS
         if spec["nodes"] == 1:
             return Result(Outcome.SKIP, "This needs at least 2 pods.")
+        self._wait("the transport", lambda _: "transport" in self._job["status"] or time.monotonic() > deadline)
+        transport = self._job["status"].get("transport")
         if transport is None:
             return Result(Outcome.WARN, "The collective library did not report its transport.")
         if transport == "RDMA":
