@@ -34,8 +34,8 @@ RUN --mount=type=bind,source=agent_image/launcher.c,target=/run/build/launcher.c
 FROM tools AS packages
 COPY operator/ciuic_api /ciuic/packages/ciuic_api
 COPY trainer_image/ciuic_trainer /ciuic/packages/ciuic_trainer
-# The volume is read-only in the trainer container, so it must already have the mount point of the memory tier.
-RUN mkdir /ciuic/memory
+# The volume is read-only in the trainer container, so it must already have the mount points of other volumes.
+RUN mkdir /ciuic/memory /ciuic/checkpoints
 RUN python3 -m compileall -q --invalidation-mode unchecked-hash /ciuic/packages && chmod -R a+rX /ciuic
 
 FROM scratch
