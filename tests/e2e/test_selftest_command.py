@@ -24,11 +24,9 @@ def default_chart(helm: Command, operator: Operator) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("default_chart", "apply")
-@pytest.mark.parametrize("store", ["s3", "none"])
-def test_selftest_passes(deepseek: Command, namespace: str, tmp_path: Path, store: str) -> None:
+def test_selftest_passes_with_s3(deepseek: Command, namespace: str, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     file.write_text(json.dumps(jobs.tiny("real", "real-run")))
-    options = ("--from", str(file)) if store == "s3" else ("--accelerator", "cpu")
-    result = deepseek("selftest", "-n", namespace, "--image", "ciuic/deepseek-train:latest", *options)
+    result = deepseek("selftest", "-n", namespace, "--image", "ciuic/deepseek-train:latest", "--from", str(file))
     print(result.stderr, result.stdout)
-    assert f"0 failed, {int(store == 'none')} skipped" in result.stdout
+    assert "0 failed, 0 skipped" in result.stdout

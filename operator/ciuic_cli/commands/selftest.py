@@ -30,6 +30,9 @@ def run_selftest(
     file: Annotated[
         Path | None, typer.Option("--from", "-f", help="Job file to copy pod, network and storage settings from.")
     ] = None,
+    checkpoint_path: Annotated[str | None, typer.Option(help="s3:// or pvc:// URL (default: from the file).")] = None,
+    secret: Annotated[str | None, typer.Option(help="Name of the Secret with the S3 keys.")] = None,
+    endpoint: Annotated[str | None, typer.Option(help="URL of an S3-compatible store.")] = None,
     nodes: Annotated[int, typer.Option(min=1, help="Number of pods.")] = 2,
     ranks_per_node: Annotated[
         int | None, typer.Option(min=1, help="GPUs per pod (default: from the file, or 1).")
@@ -50,7 +53,8 @@ def run_selftest(
     cluster = kube.connect(kubeconfig, context, namespace or template.get("metadata", {}).get("namespace"))
     name = f"selftest-{secrets.token_hex(3)}"
     overrides = {"nodes": nodes, "ranksPerNode": ranks_per_node, "accelerator": accelerator, "image": image}
-    job = build_job(name, template, overrides, DEADLINE_TIMEOUTS * timeout)
+    store = {"path": checkpoint_path, "secretName": secret, "s3": {"endpoint": endpoint}}
+    job = build_job(name, template, {**overrides, "checkpoint": store}, DEADLINE_TIMEOUTS * timeout)
     try:
         cluster.apply(job)
     except ApiRejectedError as error:
@@ -97,10 +101,8 @@ def _print_report(job: kube.Json, results: dict[str, Result]) -> None:
 
 def _clean_up(cluster: kube.Cluster, job: kube.Json, keep: bool) -> None:
     name = job["metadata"]["name"]
-    if path := job["spec"]["checkpoint"].get("path"):
-        print_hint(
-            f"You can delete the test's checkpoints in {path.rstrip('/')}/{default_run(cluster.namespace, name)}/."
-        )
+    path = job["spec"]["checkpoint"]["path"].rstrip("/")
+    print_hint(f"You can delete the test's checkpoints in {path}/{default_run(cluster.namespace, name)}/.")
     if not keep:
         try:
             cluster.delete_job(name)

@@ -14,8 +14,6 @@ from ciuic_cli.client.job_summary import JobSummary, Pod, summarize_job
 from ciuic_cli.client.kube import EXEC_TIMEOUT_SECONDS, Cluster, Json
 from ciuic_cli.common.errors import ApiUnreachableError, CliError
 
-from .job import HANG_TIMEOUT_SECONDS, RESTART_WINDOW_SECONDS
-
 POLL_SECONDS = 1.0
 TRANSPORT_WAIT_SECONDS = 30.0
 TRAINING_STEPS = 20
@@ -123,10 +121,6 @@ class SelfTest:
         return self._check_recovery(job.nodes * job.ranks_per_node - 1, "SIGKILL", Reason.RANK_KILLED)
 
     def _check_hang(self) -> Result:
-        pods = _list_pods(self._refresh())
-        if pods and pods[0].node == pods[-1].node:
-            # A second failure on one node within the window would move its pods and discard their snapshots.
-            time.sleep(RESTART_WINDOW_SECONDS - HANG_TIMEOUT_SECONDS + 2)
         return self._check_recovery(0, "SIGSTOP", Reason.HANG)
 
     def _check_recovery(self, rank: int, signal: str, expected: Reason) -> Result:
@@ -151,9 +145,7 @@ class SelfTest:
         )
 
     def _check_resume(self) -> Result:
-        path = self._job["spec"]["checkpoint"].get("path")
-        if path is None:
-            return Result(Outcome.SKIP, "To test resuming in new pods, pass a job with checkpoint.path in --from.")
+        path = self._job["spec"]["checkpoint"]["path"]
         self._cluster.suspend(self._job, True)
         before = self._wait("the job to be suspended", lambda job: job.state == State.SUSPENDED)
         self._cluster.suspend(self._job, False)

@@ -6,10 +6,10 @@ from typing import Any
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_AVOID, ANNOTATION_CHECKPOINT_PATH, CONTAINER, LABEL_JOB
 from ciuic_api.schema import without_nulls
+from ciuic_cli.common.errors import CliError
 
 Json = dict[str, Any]
 HANG_TIMEOUT_SECONDS = 30
-RESTART_WINDOW_SECONDS = 60
 INHERITED_FIELDS = ("ranksPerNode", "accelerator", "customAccelerator", "image", "network", "memory", "podTemplate")
 INHERITED_STORE_FIELDS = ("path", "secretName", "s3")
 """`checkpoint.run` is not inherited, so the self-test never touches the checkpoints of a real run."""
@@ -18,7 +18,7 @@ INHERITED_STORE_FIELDS = ("path", "secretName", "s3")
 def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int) -> Json:
     """Return a job that trains the Tiny model with the hardware, network and storage settings of the job `template`.
 
-    `overrides` holds spec fields that take precedence unless they are None.
+    `overrides` holds spec fields that take precedence unless they are None. Raises CliError without a checkpoint path.
     """
     template = without_nulls(deepcopy(template))
     source, annotations = template.get("spec", {}), template.get("metadata", {}).get("annotations", {})
@@ -37,6 +37,13 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
     if ANNOTATION_CHECKPOINT_PATH in annotations:
         store.setdefault("path", annotations[ANNOTATION_CHECKPOINT_PATH])
     spec |= without_nulls(overrides)
+    given = spec.get("checkpoint", {})
+    store |= given | {"s3": store.get("s3", {}) | given.get("s3", {})}
+    if "path" not in store:
+        raise CliError(
+            "the self-test needs a checkpoint store; pass a job file that has one with --from, or pass"
+            " --checkpoint-path s3://BUCKET/PREFIX --secret NAME, or --checkpoint-path pvc://CLAIM/PREFIX"
+        )
     # A snapshot must outlive a heartbeat interval to appear in the status, and steps on GPUs are fast.
     snapshot_steps = 5 if spec.get("accelerator") == "cpu" else 50
     spec |= {
@@ -45,7 +52,6 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
         "preflight": {"benchmark": True, "maxReplacements": 0},
         "watchdog": {
             "timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds"), HANG_TIMEOUT_SECONDS),
-            "restarts": {"windowSeconds": RESTART_WINDOW_SECONDS},
         },
         # These release the GPUs even if the command is killed before it can delete the job.
         "runPolicy": {"activeDeadlineSeconds": deadline_seconds, "ttlSecondsAfterFinished": 86400},

@@ -74,9 +74,6 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         if checkpoint is not None and not path and _has_unused_s3_settings(checkpoint):
             message = f"checkpoint.s3 and checkpoint.secretName have no effect with {checkpoint.path}; remove them"
             problems.append((Reason.INVALID_SPEC, message))
-        if spec.watchdog and spec.watchdog.replace_stragglers and (checkpoint is None or checkpoint.path is None):
-            message = "watchdog.replaceStragglers needs a checkpoint store to move pods safely; set checkpoint.path"
-            problems.append((Reason.INVALID_SPEC, message))
     problems += [(Reason.INVALID_SPEC, error) for error in find_setting_errors(spec)]
     pod_error = " | ".join(pod_errors)
     if pod_error:

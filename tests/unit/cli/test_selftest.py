@@ -10,6 +10,7 @@ from ciuic_api.names import LABEL_SLOT
 from ciuic_cli.__main__ import app
 from ciuic_cli.client import kube
 from ciuic_cli.commands.submit import validate_job
+from ciuic_cli.common.errors import CliError
 from ciuic_cli.selftest.job import Json, build_job
 
 
@@ -22,6 +23,7 @@ class FakeCluster:
         self.changes = changes
         self.jobs: dict[str, Json] = {}
         self.attempt = 1
+        self.state = "Running"
         self.failure: Json = {}
 
     def apply(self, job: Json) -> None:
@@ -30,10 +32,14 @@ class FakeCluster:
     def delete_job(self, name: str) -> None:
         del self.jobs[name]
 
+    def suspend(self, _job: Json, suspended: bool) -> None:
+        self.state = "Suspended" if suspended else "Running"
+        self.attempt += not suspended
+
     def get_job(self, name: str) -> Json:
         checkpoint = {"step": 20, "attempt": self.attempt}
         status = {
-            "state": "Running",
+            "state": self.state,
             "attempt": self.attempt,
             "internal": {"ranksStarted": True},
             "preflight": {"benchmark": {"allReduceMegabitsPerSecond": 900}},
@@ -73,6 +79,7 @@ class FakeCluster:
         ({"transport": "Socket"}, ["transport"]),
         ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1}}}, ["kill"]),
         ({"lastFailure": {"reason": "RankKilled", "rank": 1, "message": ""}}, ["hang"]),
+        ({"state": "Running"}, ["resume"]),
     ],
 )
 def test_report_names_failed_checks_and_job_is_deleted(
@@ -80,7 +87,7 @@ def test_report_names_failed_checks_and_job_is_deleted(
 ) -> None:
     cluster = FakeCluster(changes)
     monkeypatch.setattr(kube, "connect", lambda *_: cluster)
-    result = CliRunner().invoke(app, ["selftest", "--timeout", "1"])
+    result = CliRunner().invoke(app, ["selftest", "--timeout", "1", "--checkpoint-path", "s3://bucket"])
     assert [line.split()[0] for line in result.stdout.splitlines() if " FAIL " in line] == failed
     assert (result.exit_code, cluster.jobs) == (len(failed), {})
 
@@ -94,5 +101,10 @@ def test_job_inherits_the_store_but_not_the_run_or_a_script_image() -> None:
     }
     job = build_job("selftest", {"spec": source}, {"nodes": 2, "ranksPerNode": None}, 60)
     assert validate_job(job, "") == []
-    assert job["spec"]["checkpoint"].keys() == {"path", "memory"} and job["spec"]["ranksPerNode"] == 8
+    assert job["spec"]["checkpoint"].keys() == {"path", "s3", "memory"} and job["spec"]["ranksPerNode"] == 8
     assert job["spec"]["podTemplate"]["spec"]["containers"] == [{"name": "trainer"}]
+
+
+def test_missing_store_is_explained() -> None:
+    with pytest.raises(CliError, match="--checkpoint-path"):
+        build_job("selftest", {}, {"checkpoint": {"path": None}}, 60)

@@ -12,7 +12,6 @@ from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.messages import RankState, Report
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
-from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.core.model import CreatePod, EmitEvent, Plan
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
 from ciuic_operator.planner.placement.node_exclusion import exclude_node
@@ -156,10 +155,3 @@ def test_replacement_starts_while_the_straggler_keeps_training() -> None:
     plans = [scenario.at(seconds, make_report(0, 1), make_report(1, 2)) for seconds in (0, 600)]
     (action,) = [action for action in plans[-1].actions if not isinstance(action, EmitEvent)]
     assert isinstance(action, CreatePod) and action.slot == SPARE
-
-
-def test_replacement_without_a_checkpoint_store_is_rejected() -> None:
-    metadata = {"namespace": "a", "name": "b", "uid": "c", "resourceVersion": "1", "creationTimestamp": NOW.isoformat()}
-    spec = {"nodes": 2, "image": "x", "training": {"steps": 9}, "watchdog": {"replaceStragglers": {}}}
-    ((_, message),) = parse({"metadata": metadata, "spec": spec}).job.problems
-    assert message.startswith("watchdog.replaceStragglers needs a checkpoint store")
