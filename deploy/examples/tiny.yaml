@@ -25,7 +25,7 @@ spec:
     path: s3://ckpt/demo
     secretName: tiny-s3
     s3:
-      # The local cluster's S3 store. Any store that supports conditional writes works.
+      # The local cluster's S3 store. Any S3-compatible store works.
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true

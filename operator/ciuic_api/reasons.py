@@ -82,8 +82,7 @@ class Reason(enum.StrEnum):
     )
     STORE_REFUSED = (
         "StoreRefused",
-        "The checkpoint store rejected a request. Check the credentials, the bucket and support for conditional"
-        " writes.",
+        "The checkpoint store rejected a request. Check the credentials and the bucket.",
     )
     RUN_OWNED = "RunOwned", "Another active job is using the same run. Choose another checkpoint.run."
     RUN_OWNERSHIP_CONFLICT = (

@@ -122,7 +122,7 @@ def test_missing_shard_is_reported_and_older_checkpoint_restored(apply: Apply, r
     job = apply(counting("tiny", run_name, holds=(22,)))
     suspend_after_checkpoint(job)
     newest, before = s3.manifests(run_name)[-1], s3.manifests(run_name)[-2]
-    s3.delete(*[key for key in s3.keys(run_name) if f"/steps/{newest[0]}.a{newest[1]}/rank-00001" in key])
+    s3.delete(*[key for key in s3.keys(run_name) if f"/steps/{newest[0]}.a{newest[1]}." in key and "rank-00001" in key])
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait_state("Complete")
     assert status["checkpoints"]["restored"] == {"step": before[0], "attempt": before[1]}

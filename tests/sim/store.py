@@ -1,16 +1,21 @@
-"""A simulated checkpoint store with the conditional writes of S3."""
+"""A simulated checkpoint store without conditional writes. Ownership uses the real claim protocol."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import cast
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, trace_lineage
 from ciuic_api.wire.messages import Owner, RunState, StoreState
+from ciuic_trainer.checkpointing.claims import ClaimLog
+from ciuic_trainer.storage.base import Store as ObjectStore
+from tests.support.fakes.plain_store import PlainStore
 
 
 @dataclass
 class Store:
     up: bool = True
     owner: Owner | None = None
+    claims: ClaimLog = field(default_factory=lambda: ClaimLog(cast(ObjectStore, PlainStore()), "run"))
     attempts: dict[int, Attempt] = field(default_factory=dict)
     shards: dict[CheckpointId, set[int]] = field(default_factory=dict)
     """The slots that have uploaded their shard of each checkpoint."""
@@ -32,15 +37,11 @@ class Store:
 
     def claim(self, claimant: Owner, take_over: str) -> bool:
         """Claim the run unless a later attempt owns it, or another job that is not named by `take_over`."""
-        known = self.owner
         if not self.up:
             return False
-        if known is not None and known.uid != claimant.uid and known.uid != take_over:
-            return False
-        if known is not None and known.uid == claimant.uid and known.attempt > claimant.attempt:
-            return False
-        self.owner = claimant
-        return True
+        rival = self.claims.claim(claimant, take_over)
+        self.owner = self.claims.read_owner(claimant.uid)
+        return rival is None
 
     def put_shard(self, checkpoint: CheckpointId, slot: int) -> bool:
         if self.up:
@@ -62,7 +63,7 @@ class Store:
 
     def add_previous_run(self, steps: Sequence[int], nodes: int) -> None:
         """Add checkpoints at the given steps, as if a deleted job had written them."""
-        self.owner = Owner(uid="earlier", namespace="team", cluster="cluster-1", attempt=1)
+        self.claim(Owner(uid="earlier", namespace="team", cluster="cluster-1", attempt=1), "")
         self.attempts[1] = Attempt(attempt=1)
         for step in steps:
             checkpoint = CheckpointId(step, 1)

@@ -351,6 +351,8 @@ class CheckpointStatus(Schema):
     """The checkpoint that the current attempt started from. Absent if it started at step 0."""
     quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
     """Checkpoints that could not be restored and are not used again."""
+    store_limitation: Annotated[str | None, Truncated(MESSAGE_MAX)] = None
+    """Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none."""
 
 
 class Drain(Schema):

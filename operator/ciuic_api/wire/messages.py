@@ -168,7 +168,7 @@ class StoreState(enum.StrEnum):
     UNREACHABLE = "unreachable"
     """S3 did not respond or returned a 5xx status. A retry may succeed."""
     REFUSED = "refused"
-    """The credentials are wrong, the bucket is missing, or conditional writes are unsupported. The user must fix this."""
+    """The credentials are wrong, the bucket is missing, or the run cannot be used. The user must fix this."""
 
 
 class Owner(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -184,6 +184,8 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
 
     store: StoreState
     message: str = ""
+    has_create_if_absent: bool = True
+    """Whether the store can refuse to overwrite an object."""
     owner: Owner | None = None
     attempts: tuple[Attempt, ...] = ()
     """The 32 newest attempt records found in S3."""
@@ -198,7 +200,7 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
     have exited in this pod, because an earlier result could miss checkpoints.
     """
     claimed_attempt: Int64 = 0
-    """The latest attempt for which this agent claimed the run by writing OWNER.json."""
+    """The latest attempt for which this agent claimed the run."""
     highest_attempt: Int64 = 0
     """The highest attempt that has uploaded anything to the run. It is only looked up before the job's first attempt."""
 
@@ -526,7 +528,7 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     lineage: tuple[Attempt, ...] = ()
     """The ancestors of the current attempt, and the attempt itself once its checkpoint has been selected."""
     claim: bool = False
-    """Whether the agent in slot 0 must claim the run for this attempt by writing OWNER.json."""
+    """Whether the agent in slot 0 must claim the run for this attempt."""
     take_over: str = ""
     """The UID of a job that is no longer active and whose run this job may take over."""
     stop: bool = False

@@ -107,7 +107,7 @@ CHINESE = Locale(
         Reason.PREFLIGHT_FAILED: "Pod 预检失败，处理建议见详情；若任务曾正常运行且有可用节点，Pod 将重新调度",
         Reason.WAITING_FOR_STORE: "检查点存储无响应，任务无法继续",
         Reason.WAITING_FOR_CHECKPOINT: "Pod 超过一分钟仍未获取到检查点分片，训练无法开始",
-        Reason.STORE_REFUSED: "检查点存储拒绝请求，请检查凭证、存储桶以及是否支持条件写入",
+        Reason.STORE_REFUSED: "检查点存储拒绝请求，请检查凭证和存储桶",
         Reason.RUN_OWNED: "另一个运行中的任务正在使用同一个 run，请更换 checkpoint.run",
         Reason.RUN_OWNERSHIP_CONFLICT: "run 属于其他命名空间或集群中的任务；"
         "删除该任务后，将其 UID 写入注解 ciuic.io/take-over-run 即可接管",

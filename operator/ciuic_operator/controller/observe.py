@@ -23,6 +23,7 @@ from ciuic_operator.planner.recovery.backoff import count_failing_jobs
 from .creation_errors import CreationErrors
 from .job_cache import JobCache
 from .parse_job import ParsedJob
+from .run_grants import RunGrants
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +96,7 @@ class Observer:
         self._now = now
         self._clock = clock
         self._health_cache: tuple[dict[str, NamespaceHealth], float] | None = None
+        self._run_grants = RunGrants(lambda: (parsed.job for parsed in jobs.all()))
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
         self._warning_cache: dict[str, tuple[dict[str, str], float]] = {}
@@ -131,6 +133,8 @@ class Observer:
             foreign_pods=await self._foreign_pods(parsed.job),
             startup_warnings=await self._fetch_startup_warnings(world),
         )
+        if holder := self._run_grants.request(world):
+            world = replace(world, run_holder=holder)
         return Observation(
             world=world,
             version=parsed.version,
@@ -141,6 +145,7 @@ class Observer:
     def forget(self, job_uid: str) -> None:
         """Drop the cached lookups of a deleted job."""
         self._owners.pop(job_uid, None)
+        self._run_grants.release(job_uid)
         self._warning_cache.pop(job_uid, None)
 
     def _get_job_nodes(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:

@@ -214,6 +214,8 @@ class World:
     """The job's namespace may use the alert receivers with these names."""
     owner_alive: bool | None = None
     """True if the other job that owns the checkpoint run still exists in this cluster. None if this was not checked."""
+    run_holder: str | None = None
+    """The name of another job in the namespace that was granted the checkpoint run before this job could claim it."""
     foreign_pods: tuple[str, ...] = ()
     """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)

@@ -1,11 +1,8 @@
 """Tests of atomic checkpoint commits and exclusive run ownership on a real S3 server."""
 
-import threading
-
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Owner
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.base import StoreUnreachableError, WriteConflictError
 from ciuic_trainer.storage.s3 import S3Store
@@ -79,7 +76,7 @@ def test_claim_requires_a_current_attempt_or_a_takeover(run: CheckpointRepositor
     assert run.claim(owner(4, "other"), "") == owner(3)
     assert run.claim(owner(4, "other"), "unrelated") == owner(3)
     assert run.claim(owner(4, "other"), "mine") is None  # an explicit takeover from the previous owner
-    assert run.read_owner()[0] == owner(4, "other")
+    assert run.read_owner() == owner(4, "other")
     assert run.claim(owner(9), "") == owner(4, "other")
 
 
@@ -89,34 +86,10 @@ def test_claim_is_retryable_after_a_write_conflict(run: CheckpointRepository, mo
     def put(store: S3Store, key: str, data: bytes, **_: object) -> str:
         raise WriteConflictError(key)
 
-    first, second = owner(1), owner(2)
-    for current, claimant in ((None, first), (first, second)):
-        with monkeypatch.context() as busy:
-            busy.setattr(S3Store, "put", put)
-            with pytest.raises(StoreUnreachableError):
-                run.claim(claimant, "")
-        assert run.read_owner()[0] == current
-        assert run.claim(claimant, "") is None
-
-
-@pytest.mark.parametrize("before", [None, "dead"])
-def test_exactly_one_concurrent_claim_succeeds(s3: S3Server, run: CheckpointRepository, before: str | None) -> None:
-    if before is not None:
-        run.claim(owner(1, before), "")
-    stores = [new_run(s3) for _ in range(6)]
-    results: list[Owner | None] = []
-    barrier = threading.Barrier(len(stores))
-
-    def race(number: int) -> None:
-        barrier.wait()
-        results.append(stores[number].claim(owner(2, f"job-{number}"), before or ""))
-
-    threads = [threading.Thread(target=race, args=(number,)) for number in range(len(stores))]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    winner, _ = run.read_owner()
-    assert winner is not None and winner.uid.startswith("job-")
-    assert results.count(None) == 1
-    assert set(results) == {None, winner}
+    assert run.probe("nonce")
+    with monkeypatch.context() as busy:
+        busy.setattr(S3Store, "put", put)
+        with pytest.raises(StoreUnreachableError):
+            run.claim(owner(1), "")
+    assert run.read_owner() is None
+    assert run.claim(owner(1), "") is None

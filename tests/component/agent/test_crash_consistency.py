@@ -181,7 +181,7 @@ def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str
         f"manifests/{checkpoint}.json" for checkpoint in ("20.a1", "30.a2", "40.a2")
     ]
     assert {name.split()[0] for name in calls} >= {"upload", "put_object", "delete_object"}
-    assert "put_object runs/whole/OWNER.json" in calls
+    assert "put_object runs/whole/claims/g1.a2.mine.json" in calls
 
     for count in range(1, len(calls)):
         pods = new_pods(f"after-{count}")

@@ -21,7 +21,7 @@ from tests.support.checkpoint_files import (
     write_file,
 )
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, attempt_link, start_directive
+from tests.support.processes.agents import JOB_UID, AgentProcess, attempt_link, start_directive
 from tests.support.processes.runs import corrupt_file, file
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
@@ -145,7 +145,7 @@ async def test_trainer_survives_an_interrupted_save_and_a_lost_pod(job: Job, sha
         save_trainer(job.roots[rank], 30, rank)
         write_file(pod.directory / "exit")
     await job.server.wait_for_report(2, "the end", lambda r: r.state is AgentState.EXITED and r.uploads_done)
-    assert [name for name in job.s3.objects() if name.startswith("outputs/")] == ["outputs/final/model.safetensors"]
+    assert [name for name in job.s3.objects() if name.startswith("outputs/")] == ["outputs/a3/final/model.safetensors"]
     assert "manifests/30.a3.json" in job.s3.objects()
 
 
@@ -196,7 +196,7 @@ async def test_marker_checkpoint_of_rank_zero_is_distributed_and_verified(job: J
         write_file(job.roots[0] / f"step-{step}/state", f"step {step};" * 2_200_000)  # This needs a multipart upload.
         write_file(job.roots[0] / f"step-{step}/.complete")
         await job.wait_for_commit(f"{step}.a1")
-    corrupt_file(file(job.s3, "steps/20.a1/rank-00000"))
+    corrupt_file(file(job.s3, f"steps/20.a1.{JOB_UID}/rank-00000"))
     await job.stop_ranks()
     await job.start(CheckpointId(20, 1))
     await job.server.wait_for_report(1, "the checksum fails", lambda r: r.restore_failed is not None)

@@ -68,9 +68,10 @@ def test_highest_attempt_includes_uncommitted_uploads(s3: S3Server, run: Checkpo
     assert scan_run(s3, run, 0).highest_attempt == 7
 
 
-@pytest.mark.parametrize("name", ["OWNER.json", "attempts/1.json"])
+@pytest.mark.parametrize("name", ["claims/g1.a1.mine.json", "attempts/1.json"])
 def test_corrupt_run_record_blocks_the_run(s3: S3Server, run: CheckpointRepository, name: str) -> None:
     save(run, 10, FIRST)
+    run.claim(owner(1), "")
     file(s3, name).write_text("{")
     state = scan_run(s3, new_run(s3))
     assert state.store is StoreState.REFUSED

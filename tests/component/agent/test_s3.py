@@ -93,12 +93,11 @@ class LostResponseStore(S3Store):
 
     lost = False
 
-    def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
-        answer = super().put(key, data, new=new, etag=etag)
+    def put(self, key: str, data: bytes, *, new: bool = False) -> None:
+        super().put(key, data, new=new)
         if not self.lost:
             self.lost = True
             raise StoreUnreachableError("no answer")
-        return answer
 
 
 def test_probe_recovers_from_a_lost_response(s3: S3Server, credentials: None) -> None:
@@ -111,25 +110,6 @@ def test_probe_recovers_from_a_lost_response(s3: S3Server, credentials: None) ->
         assert scanner.run_state is not None
         states.append(scanner.run_state.store)
     assert states == [StoreState.UNREACHABLE, StoreState.OK]
-
-
-class UnconditionalStore(S3Store):
-    """An S3 client that simulates a store without conditional writes."""
-
-    ignored = ""
-
-    def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
-        new, etag = new and self.ignored != "new", None if self.ignored == "etag" else etag
-        return super().put(key, data, new=new, etag=etag)
-
-
-@pytest.mark.parametrize(("ignored", "named"), [("new", "If-None-Match"), ("etag", "If-Match")])
-def test_a_store_that_ignores_conditions_is_refused(s3: S3Server, credentials: None, ignored: str, named: str) -> None:
-    store = UnconditionalStore(s3.config())
-    store.ignored = ignored
-    with pytest.raises(StoreRejectedError, match=named):
-        CheckpointRepository(store, PREFIX, world_size=WORLD, compatibility_key="").probe("nonce")
-    assert s3.objects() == []
 
 
 def test_rotated_credentials_are_used(
@@ -259,8 +239,8 @@ def test_uploads_do_not_use_trailing_checksums(credentials: None, monkeypatch: p
         (
             501,
             "NotImplemented",
-            "If-None-Match",
-            "probably conditional writes (If-None-Match): use another object store",
+            "ListObjectsV2",
+            "lacks a required feature (ListObjectsV2): use another object store",
         ),
     ],
 )

@@ -29,7 +29,7 @@ class S3:
     def manifests(self, run: str) -> list[tuple[int, int]]:
         """Return (step, attempt) for each committed checkpoint, oldest first."""
         names = [key.rsplit("/", 1)[1].removesuffix(".json") for key in self.keys(run) if "/manifests/" in key]
-        return sorted((int(name.split(".a")[0]), int(name.split(".a")[1])) for name in names)
+        return sorted((int(name.split(".a")[0]), int(name.split(".")[1][1:])) for name in names)
 
     def read(self, key: str) -> bytes:
         return bytes(self.client.get_object(Bucket=jobs.S3_BUCKET, Key=key)["Body"].read())
@@ -39,7 +39,7 @@ class S3:
 
     def corrupt_shard(self, run: str, checkpoint: tuple[int, int], rank: int) -> None:
         """Flip one byte in a rank's checkpoint shard."""
-        directory = f"/steps/{checkpoint[0]}.a{checkpoint[1]}/"
+        directory = f"/steps/{checkpoint[0]}.a{checkpoint[1]}."
         shard = next(key for key in self.keys(run) if directory in key and f"rank-{rank:05d}" in key)
         data = bytearray(self.read(shard))
         data[len(data) // 2] ^= 0xFF

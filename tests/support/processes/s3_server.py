@@ -1,6 +1,7 @@
 """A restartable S3 server on loopback that stores buckets as directories."""
 
 import os
+import re
 import socket
 import subprocess
 import time
@@ -10,6 +11,7 @@ from ciuic_api.wire.agent_config import StoreConfig
 from tests.support.processes.api_server import binary, free_ports
 
 ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
+UID_SUFFIX = re.compile(r"\.[0-9a-f-]{36}")
 
 
 class S3Server:
@@ -68,7 +70,7 @@ class S3Server:
         self._process.send_signal(number)
 
     def objects(self, prefix: str = "runs/team/tiny") -> list[str]:
-        """List the keys under a prefix by reading the server's directory."""
+        """List the keys under a prefix by reading the server's directory. Job UIDs are removed from the keys."""
         root = self.bucket_path / prefix
         paths = [Path(directory, name) for directory, _, names in os.walk(root) for name in names]
-        return sorted(str(path.relative_to(root)) for path in paths)
+        return sorted(UID_SUFFIX.sub("", str(path.relative_to(root))) for path in paths)

@@ -261,5 +261,9 @@ def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
     except StoreRejectedError as error:
         return None, str(error)
     return CheckpointRepository(
-        store, config.prefix, world_size=_count_shards(pod), compatibility_key=pod.config.compatibility_key
+        store,
+        config.prefix,
+        world_size=_count_shards(pod),
+        compatibility_key=pod.config.compatibility_key,
+        job_uid=pod.config.job_uid,
     ), ""

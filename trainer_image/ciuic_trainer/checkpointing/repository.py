@@ -1,17 +1,22 @@
-"""Commits, reads and deletes the checkpoints of one run in S3. All calls block. The run's prefix contains:
+"""Commits, reads and deletes the checkpoints of one run. All calls block. The run's prefix contains:
 
-OWNER.json                                the job that owns the run; updated by compare-and-swap
-attempts/<n>.json                         the attempt's parent and restored checkpoint; written once, before its first manifest
-steps/<step>.a<attempt>/rank-%05d         a shard
-steps/<step>.a<attempt>/rank-%05d.json    the shard's size and checksums; written after the shard
-manifests/<step>.a<attempt>.json          commits the checkpoint; written once, after all shard records
-directories/<attempt>.json                the checkpoints that slot 0 has found in a script's checkpoint directory
-outputs/                                  the other files in that directory when the script finished
+claims/                                       the jobs that have owned the run
+attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
+steps/<step>.a<attempt>.<uid>/rank-%05d       a shard
+steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; written after the shard
+manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
+directories/<attempt>.<uid>.json              the checkpoints that slot 0 has found in a script's checkpoint directory
+outputs/a<attempt>.<uid>/                     the other files in that directory when the script finished
+
+`<uid>` is the UID of the job that wrote the object, so no job can overwrite another's data. Imported checkpoints have none.
+Objects are neither read nor deleted if the claims assign their attempt number to another job than their writer.
 """
 
 import io
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import TypeVar
@@ -33,6 +38,7 @@ from ciuic_trainer.storage.base import (
 from ciuic_trainer.storage.memory_reader import as_range_reader
 
 from .checksums import ChecksumReader
+from .claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
 from .manifest import DamagedCheckpointError, Manifest, ShardRecord, UnsupportedVersion, merge_attempts, read_manifest
 from .retention import find_abandoned, find_expired, find_incomplete
 from .shard_reader import ShardReader, ShardStream
@@ -40,12 +46,20 @@ from .shard_reader import ShardReader, ShardStream
 MAX_CONCURRENCY = 8
 """At most this many requests for per-rank or per-attempt objects run concurrently."""
 
+_NAME = re.compile(r"(?:(?P<step>\d{1,18})\.a)?(?P<attempt>\d{1,18})(?:\.(?P<uid>[\w-]+))?")
+
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
 class CheckpointRepository:
-    def __init__(self, store: Store, prefix: str, *, world_size: int, compatibility_key: str) -> None:
+    def __init__(
+        self, store: Store, prefix: str, *, world_size: int, compatibility_key: str, job_uid: str = ""
+    ) -> None:
+        self._job_uid = job_uid
+        self._claims = ClaimLog(store, prefix)
+        self._committed: dict[CheckpointId, str] | None = None
+        """The name in the store of each checkpoint that was committed at the time of the last listing."""
         self._store = store
         self._prefix = prefix
         self._world_size = world_size
@@ -62,85 +76,85 @@ class CheckpointRepository:
     def _key(self, *parts: str) -> str:
         return "/".join((self._prefix, *parts))
 
+    def _name(self, identifier: object) -> str:
+        """Return the name under which this job stores a checkpoint or an attempt."""
+        return f"{identifier}.{self._job_uid}" if self._job_uid else str(identifier)
+
     def _shard_key(self, checkpoint: CheckpointId, rank: int) -> str:
-        return self._key("steps", str(checkpoint), f"rank-{rank:05d}")
+        return self._key("steps", self._name(checkpoint), f"rank-{rank:05d}")
 
     # --- Ownership ---
 
-    def probe(self, nonce: str) -> None:
-        """Check that the bucket supports reads, listings, conditional writes and deletes.
+    def ping(self) -> None:
+        """Send one cheap request. Raises StoreError if it fails."""
+        with suppress(ObjectNotFoundError):
+            self._store.get(self._key(".probe"))
+
+    def probe(self, nonce: str) -> bool:
+        """Check that the store supports writes, reads, listings and deletes, and return whether it has create-if-absent.
 
         Raises StoreRejectedError or StoreUnreachableError.
         """
         key = self._key(f".probe-{nonce}")
-        etag = self._store.put(key, b"probe", new=True)
+        self._store.put(key, b"probe")
         try:
             if self._store.get(key)[0] != b"probe":
                 raise StoreRejectedError(f"{self._store.location} returned different data than was written to it")
             if key not in [entry.key for entry in self._store.list(key)]:
                 raise StoreRejectedError(
-                    f"{self._store.location} does not list objects written under {self._prefix}; recreate the job"
-                    " with a checkpoint.path that has no empty, '.' or '..' segments"
+                    f"{self._store.location} does not list objects written under {self._prefix}; use a store with"
+                    " read-after-write consistency, and a checkpoint.path that has no empty, '.' or '..' segments"
                 )
-            self._require_conflict("If-None-Match", lambda: self._store.put(key, b"again", new=True))
-            self._store.put(key, b"changed", etag=etag)
-            self._require_conflict("If-Match", lambda: self._store.put(key, b"again", etag=etag))
+            self._store.detect_create_if_absent(key)
         finally:
             self._store.delete(key)
+        return self._store.has_create_if_absent
 
-    def _require_conflict(self, condition: str, write: Callable[[], object]) -> None:
-        try:
-            write()
-        except WriteConflictError:
-            return
-        raise StoreRejectedError(
-            f"{self._store.location} ignores {condition}, so two attempts could overwrite each other"
-        )
-
-    def read_owner(self) -> tuple[Owner | None, str]:
-        try:
-            data, etag = self._store.get(self._key("OWNER.json"))
-        except ObjectNotFoundError:
-            return None, ""
-        try:
-            return msgspec.json.decode(data, type=Owner), etag
-        except msgspec.DecodeError as error:
-            raise StoreRejectedError(
-                f"{self._key('OWNER.json')} cannot be read ({error}): correct or delete it"
-            ) from error
+    def read_owner(self) -> Owner | None:
+        """Return the job that owns the run or has bid for it. Raises AmbiguousOwnerError."""
+        return self._claims.read_owner(self._job_uid)
 
     def claim(self, claimant: Owner, take_over: str) -> Owner | None:
-        """Claim the run by writing OWNER.json. Returns None on success, or the other job or later attempt that owns it."""
-        current, etag = self.read_owner()
-        if current == claimant:
-            return None
-        if current is not None:
-            is_other_job = current.uid != claimant.uid
-            if (is_other_job and current.uid != take_over) or (not is_other_job and current.attempt > claimant.attempt):
-                return current
-        data = msgspec.json.encode(claimant)
-        try:
-            if current is None:
-                self._store.put(self._key("OWNER.json"), data, new=True)
-            else:
-                self._store.put(self._key("OWNER.json"), data, etag=etag)
-        except WriteConflictError:
-            other, _ = self.read_owner()
-            if other == current:  # S3 also returns 409 if two writes conflict and neither succeeds.
-                raise StoreUnreachableError(f"{self._key('OWNER.json')} could not be written: try again") from None
-            return other if other != claimant else None
-        return None
+        """Claim the run. Returns None on success, or the other job or later attempt that owns it."""
+        return self._claims.claim(claimant, take_over)
 
     # --- Listing ---
 
+    def _filter_by_owner(self, names: Iterable[str]) -> list[re.Match[str]]:
+        """Parse object names, and drop those whose writer did not own the attempt. Raises AmbiguousOwnerError."""
+        matches = [match for name in names if (match := _NAME.fullmatch(name))]
+        if any(match["uid"] not in (None, self._job_uid) for match in matches):
+            claims = self._claims.list_claims()
+            matches = [
+                match
+                for match in matches
+                if not match["uid"] or find_attempt_owner(claims, int(match["attempt"])) in (None, match["uid"])
+            ]
+        by_attempt: dict[str, re.Match[str]] = {}
+        for match in matches:
+            first = by_attempt.setdefault(match["attempt"], match)
+            if first["uid"] != match["uid"]:
+                raise AmbiguousOwnerError(
+                    f"{first[0]} and {match[0]} in {self._store.get_uri(self._prefix)} are from different jobs with the"
+                    " same attempt number: delete the objects of one job, or choose another checkpoint.run"
+                )
+        return matches
+
+    def _index_checkpoints(self, names: Iterable[str]) -> dict[CheckpointId, str]:
+        matches = self._filter_by_owner(names)
+        return {CheckpointId(int(match["step"]), int(match["attempt"])): match[0] for match in matches if match["step"]}
+
+    def _list_records(self, directory: str) -> dict[str, ObjectInfo]:
+        """List the JSON objects of a directory by their name without the extension."""
+        prefix = self._key(directory, "")
+        entries = (entry for entry in self._store.list(prefix) if entry.key.endswith(".json"))
+        return {entry.key.removeprefix(prefix).removesuffix(".json"): entry for entry in entries}
+
     def list_attempts(self) -> list[Attempt]:
         """Return all attempt records of the run, sorted by attempt number."""
-        listed = [
-            entry
-            for entry in self._store.list(self._key("attempts/"))
-            if _basename(entry.key).removesuffix(".json").isdecimal()
-        ]
-        fresh = [entry for entry in listed if self._attempts.get(entry.key, ("",))[0] != entry.etag]
+        records = self._list_records("attempts")
+        listed = [records[match[0]] for match in self._filter_by_owner(records)]
+        fresh = [entry for entry in listed if self._attempts.get(entry.key, (None,))[0] != entry.etag]
         for entry, link in zip(
             fresh, self._map_concurrently(lambda info: self._read_attempt(info.key), fresh), strict=True
         ):
@@ -158,15 +172,43 @@ class CheckpointRepository:
 
     def list_checkpoints(self) -> list[CheckpointId]:
         """List the committed checkpoints, which are those that have a manifest."""
-        names = [_basename(entry.key).removesuffix(".json") for entry in self._store.list(self._key("manifests/"))]
-        return [checkpoint for name in names if (checkpoint := CheckpointId.parse(name)) is not None]
+        return list(self._list_committed())
+
+    def list_commit_times(self) -> dict[CheckpointId, datetime]:
+        records = self._list_records("manifests")
+        return {checkpoint: records[name].modified for checkpoint, name in self._index_checkpoints(records).items()}
+
+    def list_outputs(self) -> list[str]:
+        """Return the URI of the final outputs of each attempt that has any."""
+        names = self._store.list_directories(self._key("outputs/"))
+        return [self._store.get_uri(self._key("outputs", name, "")) for name in names]
+
+    def _list_committed(self) -> dict[CheckpointId, str]:
+        self._committed = committed = self._index_checkpoints(self._list_records("manifests"))
+        return committed
+
+    def _locate(self, checkpoint: CheckpointId) -> str:
+        """Return the name in the store of a committed checkpoint. Raises ObjectNotFoundError."""
+        name = (self._committed or {}).get(checkpoint) or self._list_committed().get(checkpoint)
+        if name is None:
+            raise ObjectNotFoundError(f"the manifest of checkpoint {checkpoint} is not in {self._store.location}")
+        return name
+
+    def find_writer(self, checkpoint: CheckpointId) -> str:
+        """Return the UID of the job that wrote a committed checkpoint, which is empty if it was imported."""
+        return self._locate(checkpoint).removeprefix(str(checkpoint)).lstrip(".")
+
+    def _is_inherited(self, checkpoint: CheckpointId) -> bool:
+        """Return whether an earlier owner committed the checkpoint, so that this job must not write it again."""
+        committed = self._committed if self._committed is not None else self._list_committed()
+        return committed.get(checkpoint) not in (None, self._name(checkpoint))
 
     def get_manifest(self, checkpoint: CheckpointId) -> Manifest:
         """Read the manifest of a checkpoint.
 
         Raises DamagedCheckpointError, ObjectNotFoundError, or StoreRejectedError if its version is unsupported.
         """
-        data, _ = self._store.get(self._key("manifests", f"{checkpoint}.json"))
+        data, _ = self._store.get(self._key("manifests", f"{self._locate(checkpoint)}.json"))
         try:
             return read_manifest(data, checkpoint)
         except UnsupportedVersion as error:
@@ -174,11 +216,10 @@ class CheckpointRepository:
 
     def check_present(self, manifest: Manifest) -> None:
         """Raise DamagedCheckpointError if the S3 listing shows that a shard of the manifest is missing or has the wrong size."""
-        listed = {
-            entry.key: entry.size_bytes for entry in self._store.list(self._key("steps", f"{manifest.checkpoint}/"))
-        }
+        prefix = self._key("steps", self._locate(manifest.checkpoint), "")
+        listed = {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
         for shard in manifest.shards:
-            key = self._shard_key(manifest.checkpoint, shard.rank)
+            key = f"{prefix}rank-{shard.rank:05d}"
             if key not in listed:
                 raise DamagedCheckpointError(f"rank-{shard.rank:05d} is missing")
             if listed[key] != shard.size_bytes:
@@ -190,6 +231,8 @@ class CheckpointRepository:
 
     def put_shard(self, record: ShardRecord, body: io.IOBase) -> None:
         """Upload a shard and then its record. This is idempotent, because the key identifies the checkpoint and rank."""
+        if self._is_inherited(record.checkpoint):
+            return
         key = self._shard_key(record.checkpoint, record.rank)
         reader = ChecksumReader(as_range_reader(body))
         try:
@@ -215,38 +258,45 @@ class CheckpointRepository:
         self._store.upload(key, file)
         return self._store.get_uri(key)
 
-    def put_output(self, name: str, file: io.IOBase) -> str:
+    def put_output(self, attempt: int, name: str, file: io.IOBase) -> str:
         """Upload a final output of a custom script and return its S3 URI."""
-        key = self._key("outputs", name)
+        key = self._key("outputs", self._name(f"a{attempt}"), name)
         self._store.upload(key, file)
         return self._store.get_uri(key)
 
     def put_announcement(self, attempt: int, data: bytes) -> None:
-        self._store.put(self._key("directories", f"{attempt}.json"), data)
+        self._store.put(self._key("directories", f"{self._name(attempt)}.json"), data)
 
     def get_announcement(self, attempt: int) -> bytes:
-        return self._store.get(self._key("directories", f"{attempt}.json"))[0]
+        return self._store.get(self._key("directories", f"{self._name(attempt)}.json"))[0]
 
     def record_lineage(self, attempt: int, lineage: Sequence[Attempt]) -> None:
-        """Write the records of an attempt and all its ancestors to S3."""
-        for link in trace_lineage(attempt, lineage):
-            try:
-                self.put_attempt(link)
-            except WriteConflictError:  # The operator compacts long lineages, so an ancestor's record may differ.
-                if link.attempt == attempt:
-                    raise
+        """Write the missing records of an attempt and its ancestors.
 
-    def put_attempt(self, attempt: Attempt) -> None:
-        """Write an attempt's record once. Raises WriteConflictError if a different record has the same attempt number."""
-        if attempt in self._recorded:
-            return
-        key = self._key("attempts", f"{attempt.attempt}.json")
+        Raises WriteConflictError if the attempt already has a different record.
+        """
+        links = [link for link in trace_lineage(attempt, lineage) if link not in self._recorded]
+        stored = {link.attempt: link for link in self.list_attempts()} if links else {}
+        for link in links:
+            if link.attempt not in stored:
+                self._put_once(self._key("attempts", f"{self._name(link.attempt)}.json"), link)
+            elif link.attempt == attempt and stored[attempt] != link:
+                # The operator compacts long lineages, so only an ancestor's record may differ.
+                raise WriteConflictError(f"attempt {attempt} is already recorded with another lineage")
+            self._recorded.add(link)
+
+    def _put_once(self, key: str, record: msgspec.Struct) -> None:
+        """Write a record unless it exists. Raises WriteConflictError if it exists with other content."""
+        data = msgspec.json.encode(record)
         try:
-            self._store.put(key, msgspec.json.encode(attempt), new=True)
-        except WriteConflictError:
-            if self._read_attempt(key) != attempt:
-                raise
-        self._recorded.add(attempt)
+            stored, _ = self._store.get(key)
+        except ObjectNotFoundError:
+            with suppress(WriteConflictError):
+                self._store.put(key, data, new=True)
+                return
+            stored, _ = self._store.get(key)
+        if stored != data:
+            raise WriteConflictError(f"{key} in {self._store.location} was written by another client")
 
     def commit(self, checkpoint: CheckpointId, lineage: Sequence[Attempt]) -> list[int]:
         """Commit a checkpoint by writing its manifest. If any shards are missing, returns their ranks and writes nothing.
@@ -254,7 +304,9 @@ class CheckpointRepository:
         The attempts in `lineage` are recorded too. Even an attempt without checkpoints is needed to link later attempts to
         the checkpoints of its ancestors.
         """
-        names = {_basename(entry.key) for entry in self._store.list(self._key("steps", f"{checkpoint}/"))}
+        if self._is_inherited(checkpoint):
+            return []
+        names = {_basename(entry.key) for entry in self._store.list(self._key("steps", self._name(checkpoint), ""))}
         missing = [rank for rank in range(self._world_size) if f"rank-{rank:05d}.json" not in names]
         if missing:
             return missing
@@ -268,12 +320,7 @@ class CheckpointRepository:
             compatibility_key=self._compatibility_key,
             shards=tuple(records),
         )
-        key = self._key("manifests", f"{checkpoint}.json")
-        try:
-            self._store.put(key, msgspec.json.encode(manifest), new=True)
-        except WriteConflictError:
-            if self.get_manifest(checkpoint) != manifest:
-                raise
+        self._put_once(self._key("manifests", f"{self._name(checkpoint)}.json"), manifest)
         return []
 
     def _read_shard_record(self, checkpoint: CheckpointId, rank: int) -> ShardRecord:
@@ -292,11 +339,12 @@ class CheckpointRepository:
         self, tip: int, lineage: Sequence[Attempt], keep: RetentionPolicy, may_delete: Callable[[], bool]
     ) -> Iterator[CheckpointId]:
         """Delete expired and incomplete checkpoints on the lineage. Each iteration deletes one and yields its ID."""
-        attempts, manifests = merge_attempts(self.list_attempts(), lineage), self.list_checkpoints()
-        incomplete = find_incomplete(self._list_uploaded(), manifests, tip, attempts, keep)
+        attempts, manifests = merge_attempts(self.list_attempts(), lineage), self._list_committed()
+        names = self._list_uploaded() | manifests
+        incomplete = find_incomplete(names, manifests, tip, attempts, keep)
         best = self._find_best(filter_by_lineage(manifests, tip, attempts))
         for checkpoint in [*incomplete, *find_expired(manifests, tip, attempts, keep, best)]:
-            if self._delete(checkpoint, may_delete):
+            if self._delete(names[checkpoint], may_delete):
                 yield checkpoint
 
     def _find_best(self, newest_first: Sequence[CheckpointId]) -> CheckpointId | None:
@@ -314,37 +362,36 @@ class CheckpointRepository:
 
         Only data written earlier than `before` is removed, because a disconnected attempt may still be uploading.
         """
-        attempts, checkpoints = (
-            merge_attempts(self.list_attempts(), lineage),
-            {*self._list_uploaded(), *self.list_checkpoints()},
-        )
-        for upload in self._store.list_incomplete_uploads(self._key("steps/")):
-            checkpoint = CheckpointId.parse(upload.key.split("/")[-2])
-            if upload.initiated < before and checkpoint is not None and checkpoint.attempt < tip and may_delete():
+        attempts = merge_attempts(self.list_attempts(), lineage)
+        names = self._list_uploaded() | self._list_committed()
+        uploads = self._store.list_incomplete_uploads(self._key("steps/"))
+        unfinished = self._index_checkpoints(upload.key.split("/")[-2] for upload in uploads)
+        stale = {name for checkpoint, name in unfinished.items() if checkpoint.attempt < tip}
+        for upload in uploads:
+            if upload.initiated < before and upload.key.split("/")[-2] in stale and may_delete():
                 self._store.abort(upload)
-        for checkpoint in find_abandoned(checkpoints, tip, attempts):
-            is_old = all(entry.modified < before for entry in self._list_objects(checkpoint))
-            if is_old and self._delete(checkpoint, may_delete):
+        for checkpoint in find_abandoned(names, tip, attempts):
+            is_old = all(entry.modified < before for entry in self._list_objects(names[checkpoint]))
+            if is_old and self._delete(names[checkpoint], may_delete):
                 yield checkpoint
 
     def highest_attempt(self) -> int:
         """Return the highest attempt number that has uploaded a shard, committed or not, or 0 if none has."""
         return max((checkpoint.attempt for checkpoint in self._list_uploaded()), default=0)
 
-    def _list_uploaded(self) -> list[CheckpointId]:
-        parsed = [CheckpointId.parse(name) for name in self._store.list_directories(self._key("steps/"))]
-        return [checkpoint for checkpoint in parsed if checkpoint is not None]
+    def _list_uploaded(self) -> dict[CheckpointId, str]:
+        return self._index_checkpoints(self._store.list_directories(self._key("steps/")))
 
-    def _list_objects(self, checkpoint: CheckpointId) -> list[ObjectInfo]:
-        manifest = self._store.list(self._key("manifests", f"{checkpoint}.json"))
-        return [*manifest, *self._store.list(self._key("steps", f"{checkpoint}/"))]
+    def _list_objects(self, name: str) -> list[ObjectInfo]:
+        manifest = self._store.list(self._key("manifests", f"{name}.json"))
+        return [*manifest, *self._store.list(self._key("steps", name, ""))]
 
-    def _delete(self, checkpoint: CheckpointId, may_delete: Callable[[], bool]) -> bool:
+    def _delete(self, name: str, may_delete: Callable[[], bool]) -> bool:
         """Delete a checkpoint from S3. Returns False if permission to delete is denied or revoked."""
         if not may_delete():
             return False
-        self._store.delete(self._key("manifests", f"{checkpoint}.json"))
-        keys = [entry.key for entry in self._store.list(self._key("steps", f"{checkpoint}/"))]
+        self._store.delete(self._key("manifests", f"{name}.json"))
+        keys = [entry.key for entry in self._store.list(self._key("steps", name, ""))]
         if not may_delete():
             return False
         self._map_concurrently(self._store.delete, keys)
@@ -368,7 +415,8 @@ class CheckpointRepository:
         return reader.read_resharded(rank, self._world_size)
 
     def open_reader(self, manifest: Manifest, is_needed: Callable[[], bool] = lambda: True) -> ShardReader:
-        return ShardReader(self._store, manifest, lambda rank: self._shard_key(manifest.checkpoint, rank), is_needed)
+        name = self._locate(manifest.checkpoint)
+        return ShardReader(self._store, manifest, lambda rank: self._key("steps", name, f"rank-{rank:05d}"), is_needed)
 
     def _map_concurrently(self, call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         if len(items) < 2:

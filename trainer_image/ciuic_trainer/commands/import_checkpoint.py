@@ -86,6 +86,10 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     run = open_run(options, world_size=saved.world_size, compatibility_key=key)
     if run.list_attempts() or run.list_checkpoints():
         raise ExportError(f"{options.run} has checkpoints already; choose another checkpoint.run")
+    if (owner := run.read_owner()) is not None:
+        raise ExportError(
+            f"{options.run} was used by job {owner.namespace}/{owner.name}; choose another checkpoint.run"
+        )
     checkpoint = CheckpointId(saved.steps, ATTEMPT)
     metadata = RunMetadata(
         compatibility_key=key, data_digest=data, sequence_length=training.get_sequence_length(), data_paths=tuple(paths)

@@ -49,7 +49,7 @@ class ObjectNotFoundError(StoreError):
 
 
 class WriteConflictError(StoreError):
-    """A conditional write failed because the object already exists or has changed."""
+    """A conditional write failed because the object already exists."""
 
 
 @dataclass(frozen=True)
@@ -115,8 +115,28 @@ class Store(ABC):
         """Return the content and ETag of an object. Raises ObjectNotFoundError if it does not exist."""
 
     @abstractmethod
-    def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
-        """Write an object and return its ETag. Raises WriteConflictError if a condition does not hold."""
+    def put(self, key: str, data: bytes, *, new: bool = False) -> None:
+        """Write an object. With `new`, raises WriteConflictError if it exists and the store has create-if-absent."""
+
+    has_create_if_absent = False
+    """Whether the store is known to honor `put(new=True)`."""
+
+    def detect_create_if_absent(self, key: str) -> None:
+        """Set `has_create_if_absent` by trying to overwrite and then to recreate an existing scratch object."""
+        self.has_create_if_absent = self._try_create_if_absent(key, lambda: self.put(key, b"probe", new=True))
+
+    def _try_create_if_absent(self, key: str, create: Callable[[], object]) -> bool:
+        try:
+            create()
+            return False
+        except WriteConflictError:
+            self.delete(key)
+        try:
+            create()
+            return True
+        except WriteConflictError:  # The store rejects every conditional write.
+            self.put(key, b"probe")
+            return False
 
     @abstractmethod
     def list(self, prefix: str) -> list[ObjectInfo]:

@@ -53,13 +53,9 @@ class DirectoryStore(Store):
         with self._open(key) as file:
             return file.read(), _build_etag(os.fstat(file.fileno()))
 
-    def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
-        if etag is not None and self.get(key)[1] != etag:
-            raise WriteConflictError(f"{key} in {self.location} was written by another client")
+    def put(self, key: str, data: bytes, *, new: bool = False) -> None:
         with self._create(key, new=new) as file:
             file.write(data)
-            file.flush()
-            return _build_etag(os.fstat(file.fileno()))
 
     def list(self, prefix: str) -> list[ObjectInfo]:
         with self._translate_errors(prefix):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from botocore.config import Config
@@ -55,6 +56,12 @@ AUTHENTICATION_CODES = frozenset(
         "XAdminUserNotFound",  # versitygw returns this with status 404
     }
 )
+CREATE_IF_ABSENT_HEADERS = (
+    {"If-None-Match": "*"},
+    {"x-oss-forbid-overwrite": "true"},
+    {"x-cos-forbid-overwrite": "true"},
+)
+UNSUPPORTED_HEADER_STATUSES = frozenset({304, 400, 403, 404, 405, 501})
 QUOTA_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
 MAX_ERROR_CHARACTERS = 300
 WRONG_REGION_CODES = frozenset(
@@ -76,6 +83,9 @@ class S3Store(Store):
         session = credentials.create_session()
         # botocore's retries are disabled, because only the caller knows how long retrying is useful.
         self._client = self._create_client(session, config, CONNECT_SECONDS)
+        self._client.meta.events.register("before-parameter-build.s3.PutObject", _extract_extra_headers)
+        self._client.meta.events.register("before-call.s3.PutObject", _add_extra_headers)
+        self._create_headers: dict[str, str] = {}
         self._uploader = self._create_client(session, config, SEND_SECONDS)
         self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
         self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
@@ -112,18 +122,21 @@ class S3Store(Store):
             response.get("ETag", "")
         )  # Files added outside the S3 API may have no ETag.
 
-    def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
-        """Write an object and return its ETag.
+    def put(self, key: str, data: bytes, *, new: bool = False) -> None:
+        self._call("put_object", Key=key, Body=data, ExtraHeaders=self._create_headers if new else {})
 
-        Raises WriteConflictError if `new` is true and the object exists, or if `etag` is given and does not match.
-        """
-        condition = {}
-        if new:
-            condition["IfNoneMatch"] = "*"
-        elif etag is not None:
-            condition["IfMatch"] = etag
-        response = self._call("put_object", Key=key, Body=data, **condition)
-        return str(response["ETag"])
+    def detect_create_if_absent(self, key: str) -> None:
+        """Select the first header that works. Stores ignore or reject the others, and versioned OSS buckets ignore all."""
+        for headers in CREATE_IF_ABSENT_HEADERS:
+            create = partial(self._call, "put_object", Key=key, Body=b"probe", ExtraHeaders=headers)
+            try:
+                if self._try_create_if_absent(key, create):
+                    self._create_headers, self.has_create_if_absent = headers, True
+                    return
+            except StoreError as error:
+                response = error.__cause__.response if isinstance(error.__cause__, ClientError) else {}
+                if response.get("ResponseMetadata", {}).get("HTTPStatusCode") not in UNSUPPORTED_HEADER_STATUSES:
+                    raise
 
     def list(self, prefix: str) -> list[ObjectInfo]:
         entries = self._call("list_objects_v2", Prefix=prefix).get("Contents", ())
@@ -280,9 +293,7 @@ class S3Store(Store):
             error_type = StoreAuthenticationError if code in AUTHENTICATION_CODES else StoreRejectedError
             return error_type(f"{self.location} rejected the credentials ({code or status}): {CREDENTIALS_ADVICE}")
         if status == 501 or code == "NotImplemented":
-            return StoreRejectedError(
-                f"{self.location} lacks a required feature, probably conditional writes ({detail}): use another object store"
-            )
+            return StoreRejectedError(f"{self.location} lacks a required feature ({detail}): use another object store")
         return StoreUnreachableError(
             f"{self.location} returned {status} {code}" + (f": {detail}" if detail != code else "")
         )
@@ -290,6 +301,15 @@ class S3Store(Store):
 
 def _extend_part_timeout(context: dict[str, Any], **_: object) -> None:
     context["read_timeout"] = PART_RESPONSE_SECONDS
+
+
+def _extract_extra_headers(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    """Hide the argument `ExtraHeaders` from botocore's validation, which knows only the headers of AWS."""
+    context["extra_headers"] = params.pop("ExtraHeaders", {})
+
+
+def _add_extra_headers(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    params["headers"].update(context["extra_headers"])
 
 
 def _extend_completion_timeout(context: dict[str, Any], **_: object) -> None:

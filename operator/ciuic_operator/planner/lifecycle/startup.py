@@ -15,6 +15,10 @@ from ciuic_operator.planner.placement.preflight import handle_unhealthy_pods
 
 from .directives import get_takeover_uid, lacks_takeover_annotation
 
+NO_CREATE_IF_ABSENT = (
+    "The store has no create-if-absent. If jobs in two clusters or namespaces claim this run at the same moment, both may"
+    " have to wait until you choose one. Neither can overwrite the other's checkpoints."
+)
 STUCK_POD_GRACE_SECONDS = 1
 """This is the grace period for deleting a pod whose processes cannot be killed. A value of 0 would remove the pod object
 immediately, and a replacement on the same node could be assigned GPUs that are still in use."""
@@ -40,6 +44,12 @@ def prepare_first_attempt(world: World) -> Plan | None:
     refusal = _check_run_owner(world, run)
     if refusal is not None:
         return refusal
+    if world.run_holder is not None:
+        message = (
+            f"The run {job.spec.checkpoint.run} is granted to the existing job {job.namespace}/{world.run_holder}. Choose"
+            " another checkpoint.run or delete that job."
+        )
+        return make_blocked_plan(world, Reason.RUN_OWNED, message)
     if run.manifests or run.refused:
         if job.spec.checkpoint.resume is Resume.NEVER:
             message = "The run already has checkpoints, but checkpoint.resume is Never. Choose another checkpoint.run."
@@ -53,6 +63,15 @@ def prepare_first_attempt(world: World) -> Plan | None:
                 )
                 return fail_job(world, status, Reason.CHECKPOINT_INCOMPATIBLE, message)
     return _number_first_attempt(world, run)
+
+
+def needs_run_grant(world: World) -> bool:
+    """Return whether a new job has found its checkpoint run to be unclaimed, or may take it over."""
+    agent = world.slot_agents.get(0) if world.job.status.attempt == 0 and world.job.has_store else None
+    run = agent.report.run if agent is not None and agent.connected else None
+    if run is None or run.store is not StoreState.OK:
+        return False
+    return run.owner is None or bool(get_takeover_uid(world, run.owner))
 
 
 def _check_run_owner(world: World, run: RunState) -> Plan | None:
@@ -76,7 +95,7 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
     run_name = checkpoint.run if checkpoint is not None else ""
     message = (
         f"The run {run_name} belongs to the existing job {owner.namespace}/{owner.name}. Choose another"
-        " checkpoint.run or delete that job. If you copied this run from that job, delete OWNER.json in the copy."
+        " checkpoint.run or delete that job. If you copied this run from that job, delete claims/ in the copy."
     )
     return make_blocked_plan(world, Reason.RUN_OWNED, message)
 
@@ -175,9 +194,12 @@ def start_ranks(world: World) -> Plan:
         return make_blocked_plan(
             world, reason, join_sentences(f"Training cannot start until checkpoint storage is available: {run.message}")
         )
-    if job.has_store and never_ran and (run is None or run.claimed_attempt != status.attempt):
+    is_taking_over = run is not None and run.owner is not None and run.owner.uid != job.uid
+    if job.has_store and (never_ran or is_taking_over) and (run is None or run.claimed_attempt != status.attempt):
         message = "Recording in S3 that this job owns the checkpoint run."
         return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+    if run is not None and run.store is StoreState.OK:
+        status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
     selection = select_checkpoint(status, dict(reports), job.spec.nodes, job.has_store, job.local_tier)
     if selection.verdict == Verdict.FAIL:
         return fail_job(world, status, selection.reason, selection.message)

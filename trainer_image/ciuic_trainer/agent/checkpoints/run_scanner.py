@@ -61,7 +61,8 @@ class RunScanner:
         self._config = config
         self._boot_id = boot_id
         self._store = store
-        self._probed = False
+        self._has_create_if_absent: bool | None = None
+        """This is None until the store has been probed."""
         self._claimed_attempt = 0
         self._checked: dict[CheckpointId, _ManifestCheck] = {}
         self._checked_attempt = -1
@@ -99,7 +100,7 @@ class RunScanner:
         self._commits += 1
 
     def claim(self) -> bool:
-        """Record this attempt as the run's owner in OWNER.json. Returns False until the operator requests the claim.
+        """Record this attempt as the run's owner. Returns False until the operator requests the claim.
 
         Raises RunNotOwnedError if another job or a later attempt owns the run.
         """
@@ -119,8 +120,8 @@ class RunScanner:
             return True
 
     def owns(self, attempt: int) -> bool:
-        """Return whether OWNER.json still names this attempt. A successor claims the run before listing checkpoints."""
-        return self._store is not None and self._store.read_owner()[0] == self._build_owner(attempt)
+        """Return whether this attempt still owns the run. A successor claims the run before listing checkpoints."""
+        return self._store is not None and self._store.read_owner() == self._build_owner(attempt)
 
     def _build_owner(self, attempt: int) -> Owner:
         config = self._config
@@ -156,21 +157,21 @@ class RunScanner:
         store = self._store
         if store is None:
             raise StoreRejectedError(self._store_error)
-        store.read_owner()  # a cheap request, which distinguishes an unresponsive store from a slow listing
+        store.ping()  # This distinguishes an unresponsive store from a slow listing.
         self._pending_scan = None
-        if not self._probed:
-            # A unique name keeps an earlier probe whose response was lost from looking like a conflicting write.
-            store.probe(f"{self._boot_id}-{uuid.uuid4().hex[:6]}")
-            self._probed = True
+        if self._has_create_if_absent is None:
+            # A unique name keeps a delayed request of an earlier probe from changing the result.
+            self._has_create_if_absent = store.probe(f"{self._boot_id}-{uuid.uuid4().hex[:6]}")
         try:
             self.claim()
         except RunNotOwnedError as error:
             logger.warning("%s", error)
-        owner, _ = store.read_owner()
+        owner = store.read_owner()
         attempts = store.list_attempts()
         valid, errors, compatibility_key = self._check_manifests(store, attempts, attempt)
         return RunState(
             store=StoreState.OK,
+            has_create_if_absent=self._has_create_if_absent,
             owner=owner,
             attempts=tuple(attempts[-MAX_REPORTED_ATTEMPTS:]),
             manifests=tuple(valid),

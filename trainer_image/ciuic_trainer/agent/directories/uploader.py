@@ -109,6 +109,6 @@ class DirectoryUploader(Uploader):
             return False
         name, path = next(iter(outputs.items()))
         with suppress(FileNotFoundError), path.open("rb") as file:
-            logger.info("uploaded %s to %s", path, self._repository.put_output(name, file))
+            logger.info("uploaded %s to %s", path, self._repository.put_output(self._context.attempt, name, file))
         del outputs[name]
         return True

@@ -1,0 +1,48 @@
+"""Grants each checkpoint run to one job of a namespace at a time.
+
+A job holds its run from its first attempt until it is deleted, so grants survive an operator restart. Grants do not span
+namespaces, because a tenant could otherwise block a run in a store that it cannot even access.
+"""
+
+from collections.abc import Callable, Iterable
+
+from ciuic_operator.core.model import Job, World
+from ciuic_operator.planner import JobPhase, determine_phase
+from ciuic_operator.planner.lifecycle.startup import needs_run_grant
+from ciuic_operator.pods.builder import store_config
+
+
+class RunGrants:
+    def __init__(self, list_jobs: Callable[[], Iterable[Job]]) -> None:
+        self._list_jobs = list_jobs
+        self._pending: set[str] = set()
+        """The UIDs of the jobs that were granted their run but have not persisted their first attempt yet."""
+
+    def request(self, world: World) -> str | None:
+        """Grant the run if the job is ready to claim it. Returns the name of another job if that one holds the run."""
+        job = world.job
+        self.release(job.uid)
+        if determine_phase(job) is not JobPhase.PREPARING or job.problems or not needs_run_grant(world):
+            return None
+        location = _locate_run(job)
+        for other in self._list_jobs():
+            has_grant = other.status.attempt > 0 or other.uid in self._pending
+            if (
+                has_grant
+                and other.uid != job.uid
+                and other.namespace == job.namespace
+                and _locate_run(other) == location
+            ):
+                return other.name
+        self._pending.add(job.uid)
+        return None
+
+    def release(self, job_uid: str) -> None:
+        self._pending.discard(job_uid)
+
+
+def _locate_run(job: Job) -> tuple[str, str, str] | None:
+    config = store_config(job.namespace, job.name, job.spec.checkpoint)
+    if config is None:
+        return None
+    return config.directory or (config.endpoint or "").rstrip("/"), config.bucket, config.prefix
