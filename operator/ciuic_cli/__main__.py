@@ -5,7 +5,7 @@ from io import TextIOWrapper
 
 import typer
 
-from .commands import chaos, convert, diagnostics, lifecycle, logs, lr, selftest, status, submit
+from .commands import chaos, checkpoints, convert, diagnostics, lifecycle, logs, lr, selftest, status, submit
 from .common.console import print_error
 from .common.errors import CliError
 
@@ -28,6 +28,7 @@ app.command("restart")(lifecycle.restart_job)
 app.command("avoid-node")(lifecycle.avoid_node)
 app.command("selftest")(selftest.run_selftest)
 app.command("chaos")(chaos.inject_fault)
+app.add_typer(checkpoints.app, name="checkpoints")
 app.command("lr")(lr.plot_learning_rate)
 
 

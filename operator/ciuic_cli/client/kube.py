@@ -183,6 +183,12 @@ class Cluster:
             raise errors[0]
         return results
 
+    def create_pod(self, manifest: Json) -> Json:
+        return dict(json.loads(self._call("POST", f"/api/v1/namespaces/{self.namespace}/pods", {}, manifest).data))
+
+    def get_pod(self, pod: str) -> Json:
+        return self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods/{pod}")
+
     def delete_pod(self, pod: str, evict: bool) -> None:
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}"
         if evict:

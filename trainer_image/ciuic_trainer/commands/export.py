@@ -19,16 +19,22 @@ from tqdm import tqdm
 
 from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model, ScoringFunc
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import Manifest
 from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_trainer.storage.base import StoreError
 
 from .consolidate import Weights
-from .download import download_parameters, read_run_metadata, select_checkpoint
+from .download import download_parameters, read_run_metadata
 from .errors import ExportError
 from .hf_writer import has_separate_experts, write_config, write_tokenizer, write_weights
-from .run_options import add_run_options, fetch_pretrained_config, open_run
+from .run_options import (
+    add_checkpoint_option,
+    add_export_options,
+    add_run_options,
+    fetch_pretrained_config,
+    open_run,
+    select_checkpoint,
+)
 
 DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 
@@ -45,6 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def export(options: argparse.Namespace) -> None:
     """Export a checkpoint. On failure, removes the partial output and raises ExportError or StoreError."""
     directory: Path = options.directory
+    dtype_name = options.dtype or "bf16"
     if directory.exists():
         raise ExportError(f"{directory} already exists; specify a new directory")
     run = open_run(options, world_size=1, compatibility_key="")
@@ -62,7 +69,7 @@ def export(options: argparse.Namespace) -> None:
             download_parameters(run, manifest, file, lambda size_bytes: _create_progress_bar("download", size_bytes))
             shard = _open_shard(file)
             weights = Weights(shard)
-            dtype = DTYPES[options.dtype]
+            dtype = DTYPES[dtype_name]
             with _create_progress_bar("write", weights.count_parameters() * dtype.itemsize) as bar:
                 tensors = weights.iter_tensors(dtype, separate_experts=has_separate_experts(model))
                 written = write_weights(staging, tensors, bar.update)
@@ -75,7 +82,7 @@ def export(options: argparse.Namespace) -> None:
         raise
     parameters = weights.count_parameters()
     print(
-        f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {options.dtype}"
+        f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {dtype_name}"
     )
 
 
@@ -125,27 +132,14 @@ def _create_progress_bar(label: str, size_bytes: int) -> "tqdm[None]":
     return tqdm(desc=f"{label:>9}", total=size_bytes, unit="B", unit_scale=True)
 
 
-def _parse_checkpoint(text: str) -> CheckpointId:
-    checkpoint = CheckpointId.parse(text)
-    if checkpoint is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a checkpoint ID; use STEP.aATTEMPT, for example 1000.a1")
-    return checkpoint
-
-
 def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="ciuic-export", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add_run_options(parser)
     parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="output directory; must not exist yet")
-    parser.add_argument(
-        "--checkpoint", type=_parse_checkpoint, metavar="STEP.aATTEMPT", help="checkpoint to export (default: newest)"
-    )
-    parser.add_argument("--dtype", choices=DTYPES, default="bf16", help="data type of the weights (default: bf16)")
-    parser.add_argument(
-        "--data", type=Path, help="directory with tokenizer.json (default: the job's training.data.path)"
-    )
-    parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
+    add_checkpoint_option(parser)
+    add_export_options(parser)
     return parser.parse_args(arguments)
 
 
