@@ -1,0 +1,240 @@
+"""The commit and ownership protocol holds on two S3 servers, on vendor dialects and on a directory.
+
+To test your own store instead, set CONFORMANCE_URL as described in docs/object-stores.md.
+"""
+
+import itertools
+import os
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import pytest
+
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Owner, RetentionPolicy
+from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
+from ciuic_trainer.checkpointing.claims import AmbiguousOwnerError
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.commands.run_options import list_current_checkpoints
+from ciuic_trainer.storage.base import Store, call_with_retries
+from ciuic_trainer.storage.factory import open_store, parse_url
+from tests.support.builders import agent_config
+from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
+from tests.support.processes.agents import attempt_link
+from tests.support.processes.minio_server import serve_minio
+from tests.support.processes.runs import FIRST, WORLD, content, owner, put, put_data, read, save
+from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
+from tests.support.waiting import GUARD_SECONDS
+
+EXTERNAL_URL = os.environ.get("CONFORMANCE_URL", "")
+BACKENDS = ["external"] if EXTERNAL_URL else ["versitygw", "minio", "directory", *DIALECTS]
+WITHOUT_CREATE_IF_ABSENT = ("minio", "refuses", "ignores")
+
+
+class Killed(BaseException):
+    """Simulates SIGKILL, so `except Exception` must not catch it."""
+
+
+class KillableStore:
+    """Passes calls to a store until a number of them have modified it."""
+
+    def __init__(self, store: Store, writes: int) -> None:
+        self._store = store
+        self._writes = threading.Semaphore(writes)
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._store, name)
+        return partial(self._write, attribute) if name in ("put", "upload", "delete") else attribute
+
+    def _write(self, method: Callable[..., None], *arguments: Any, **options: Any) -> None:
+        if not self._writes.acquire(blocking=False):
+            raise Killed
+        method(*arguments, **options)
+
+
+@dataclass
+class Run:
+    backend: str
+    store: Store
+    prefix: str
+
+    def open(self, uid: str) -> CheckpointRepository:
+        return CheckpointRepository(self.store, self.prefix, world_size=WORLD, compatibility_key="", job_uid=uid)
+
+    def claim(self, uid: str, attempt: int, take_over: str = "") -> CheckpointRepository:
+        repository = self.open(uid)
+        assert repository.claim(owner(attempt, uid), take_over) is None
+        return repository
+
+    def kill_after(self, writes: int) -> "Run":
+        return replace(self, store=cast(Store, KillableStore(self.store, writes)))
+
+    def apply_retention(self, uid: str, *lineage: Attempt) -> list[CheckpointId]:
+        """Delete everything that the last attempt of the lineage may delete, with the agent's ownership check."""
+        repository, tip = self.open(uid), lineage[-1].attempt
+        owns = partial(RunScanner(agent_config(job_uid=uid), "boot", repository).owns, tip)
+        return [
+            *repository.delete_expired(tip, lineage, RetentionPolicy(last=2), owns),
+            *repository.delete_abandoned(tip, lineage, datetime.now(UTC) + timedelta(days=1), owns),
+        ]
+
+    def list_keys(self) -> set[str]:
+        return {entry.key.removeprefix(f"{self.prefix}/") for entry in self.store.list(f"{self.prefix}/")}
+
+    def list_restorable(self) -> list[CheckpointId]:
+        """Return the checkpoints that a new job could restore, newest first, after comparing their content."""
+        repository = self.open("reader")
+        checkpoints = list_current_checkpoints(repository)
+        for checkpoint, rank in itertools.product(checkpoints, range(WORLD)):
+            assert read(repository, checkpoint, rank) == content(checkpoint, rank)
+        return checkpoints
+
+
+def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
+    if name == "external":
+        endpoint, path_style = os.environ.get("AWS_ENDPOINT_URL"), os.environ.get("CONFORMANCE_PATH_STYLE") == "true"
+        return parse_url(EXTERNAL_URL, endpoint=endpoint, path_style=path_style)
+    patch = stack.enter_context(pytest.MonkeyPatch.context())
+    patch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
+    patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+    patch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", GUARD_SECONDS)  # The servers can stall under load.
+    if name == "directory":
+        return StoreConfig(bucket="claim", prefix="runs", directory=str(directory))
+    if name == "versitygw":
+        server = S3Server(directory)
+        server.start()
+        stack.callback(server.stop)
+        return server.config()
+    endpoint = stack.enter_context(serve_minio(directory, name) if name == "minio" else serve_dialects())
+    return StoreConfig(bucket=name, prefix="runs", endpoint=endpoint, path_style=True)
+
+
+@pytest.fixture(scope="module", params=BACKENDS)
+def backend(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
+    with ExitStack() as stack:
+        config = start_backend(request.param, tmp_path_factory.mktemp(request.param), stack)
+        root = Run(request.param, open_store(config), config.prefix)
+        call_with_retries(lambda: root.open("").probe("start"))
+        yield root
+
+
+@pytest.fixture
+def run(backend: Run) -> Run:
+    return replace(backend, prefix=f"{backend.prefix}/{uuid.uuid4().hex}")
+
+
+def test_probe_reports_create_if_absent_and_leaves_nothing(run: Run) -> None:
+    scanner = RunScanner(agent_config(), "boot", run.open("job"))
+    scanner.scan(0)
+    assert scanner.run_state is not None and scanner.run_state.message == ""
+    assert run.list_keys() == set()
+    if not EXTERNAL_URL:
+        assert scanner.run_state.has_create_if_absent == (run.backend not in WITHOUT_CREATE_IF_ABSENT)
+
+
+def test_commit_interrupted_at_each_write_keeps_the_previous_checkpoint(run: Run) -> None:
+    """Each round takes the run over, so the writes of the claim are interrupted too."""
+    newest = save(run.claim("job-1", 1), 10, FIRST)
+    for writes in itertools.count():
+        attempt = writes + 2
+        previous, link = run.open("reader").read_owner(), attempt_link(attempt, 1, newest)
+        assert previous is not None
+        try:
+            committed = save(run.kill_after(writes).claim(f"job-{attempt}", attempt, previous.uid), 20, link)
+        except Killed:
+            assert run.list_restorable() == [newest], f"after {writes} writes"
+        else:
+            break
+    assert writes >= 8 and run.list_restorable() == [committed, newest]
+
+
+def test_restarted_agent_finishes_an_interrupted_commit(run: Run) -> None:
+    for writes in (1, 2, 3, 5):
+        with pytest.raises(Killed):
+            save(run.kill_after(writes).claim("job", 1), 10, FIRST)
+    assert [save(run.claim("job", 1), 10, FIRST)] == run.list_restorable()
+
+
+def test_stale_attempt_cannot_rewind_the_owner_or_delete(run: Run) -> None:
+    stale = run.claim("job", 1)
+    base = save(stale, 10, FIRST)
+    newest = save(run.claim("job", 3), 20, attempt_link(3, 1, base))
+    for step in (20, 30, 40):
+        save(stale, step, FIRST)
+    assert stale.claim(owner(2, "job"), "") == owner(3, "job")
+    run.store.put(f"{run.prefix}/claims/g1.a2.job.json", msgspec.json.encode(owner(2, "job")))  # a delayed request
+    assert stale.read_owner() == owner(3, "job")
+    assert run.apply_retention("job", FIRST) == []
+    assert run.list_restorable() == [newest, base]
+
+
+def test_replaced_job_cannot_touch_its_successor_with_the_same_attempt_number(run: Run) -> None:
+    old = run.claim("old", 1)
+    base = save(old, 10, FIRST)
+    second = attempt_link(2, 1, base)
+    assert run.open("new").claim(owner(2, "new"), "") == owner(1, "old")
+    new = run.claim("new", 2, take_over="old")
+    newest = save(new, 20, second, (FIRST,))
+    before = run.list_keys()
+    put(new, base, 0)  # The successor is drained and uploads the snapshot that it has restored.
+    assert new.commit(base, (FIRST, second)) == [] and run.list_keys() == before
+
+    for checkpoint in (newest, CheckpointId(30, 2)):
+        for rank in range(WORLD):
+            put_data(old, checkpoint, rank, b"stale")
+        old.commit(checkpoint, (FIRST, second))
+    stale_keys = run.list_keys() - before
+    assert "manifests/20.a2.old.json" in stale_keys
+    assert old.claim(owner(9, "old"), "") == owner(2, "new")
+    assert run.list_restorable() == [newest, base]
+
+    run.claim("new", 3)
+    assert run.apply_retention("new", FIRST, attempt_link(3, 1, base)) == [newest]
+    assert stale_keys <= run.list_keys()
+
+
+def test_at_most_one_concurrent_claim_succeeds(run: Run) -> None:
+    claimants = [owner(1, f"job-{number}") for number in range(4)]
+    barrier = threading.Barrier(len(claimants))
+
+    def claim(claimant: Owner) -> bool:
+        barrier.wait()
+        return call_with_retries(lambda: run.open(claimant.uid).claim(claimant, "")) is None
+
+    with ThreadPoolExecutor(len(claimants)) as pool:
+        winners = list(itertools.compress(claimants, pool.map(claim, claimants)))
+    if winners or run.store.has_create_if_absent:
+        assert winners == [run.open("reader").read_owner()]
+
+
+def test_retention_interrupted_at_each_write_keeps_all_listed_checkpoints_intact(run: Run) -> None:
+    repository = run.claim("job", 1)
+    _, middle, newest = (save(repository, step, FIRST) for step in (10, 20, 30))
+    for writes in (1, 2, 2, 2):  # Each round deletes the manifest again and then one more object.
+        with pytest.raises(Killed):
+            run.kill_after(writes).apply_retention("job", FIRST)
+        assert run.list_restorable() == [newest, middle]
+    assert run.apply_retention("job", FIRST) == [CheckpointId(10, 1)]
+    assert not [key for key in run.list_keys() if "10.a1" in key]
+
+
+def test_retention_stops_while_the_owner_is_ambiguous(run: Run) -> None:
+    repository = run.claim("job", 1)
+    oldest, *_ = (save(repository, step, FIRST) for step in (10, 20, 30))
+    rival_key = f"{run.prefix}/claims/g1.a1.another.json"  # Only an inconsistent listing can lead to this claim.
+    run.store.put(rival_key, msgspec.json.encode(owner(1, "another")))
+    with pytest.raises(AmbiguousOwnerError, match="another and job"):
+        run.apply_retention("job", FIRST)
+    assert oldest in repository.list_checkpoints()
+    run.store.delete(rival_key)
+    assert run.apply_retention("job", FIRST) == [oldest]
