@@ -91,6 +91,13 @@ def build_store_pod(job: Json, command: Sequence[str], claims: dict[str, str], *
     }
 
 
+def inherit_user(manifest: Json, job_pods: Sequence[Json]) -> None:
+    """Run as the owner of the job's files. The operator may have selected root, for example for RDMA."""
+    context = find_trainer_container(job_pods[0]).get("securityContext", {}) if job_pods else {}
+    if "runAsUser" in context:
+        manifest["spec"]["containers"][0].setdefault("securityContext", {})["runAsUser"] = context["runAsUser"]
+
+
 def _build_credentials(job: Json) -> list[Json]:
     secret = (job["spec"].get("checkpoint") or {}).get("secretName")
     return [

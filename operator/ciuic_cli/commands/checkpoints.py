@@ -13,7 +13,7 @@ from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 from ciuic_api.wire.records import CheckpointId
 from ciuic_cli.client import kube
 from ciuic_cli.client.kube import Cluster, Json
-from ciuic_cli.client.store_pod import build_store_pod, run_pod
+from ciuic_cli.client.store_pod import build_store_pod, inherit_user, run_pod
 from ciuic_cli.common.console import print_hint
 from ciuic_cli.common.errors import CliError
 
@@ -165,5 +165,8 @@ def _run_action(
     command += [f"--{option}={s3[option]}" for option in ("endpoint", "region") if s3.get(option)]
     if "pathStyle" in s3:
         command.append("--path-style" if s3["pathStyle"] else "--no-path-style")
-    if exit_code := run_pod(cluster, build_store_pod(job, command, claims, mount_data=converts_model), typer.echo):
+    pod = build_store_pod(job, command, claims, mount_data=converts_model)
+    if claims:
+        inherit_user(pod, cluster.list_pods(job))
+    if exit_code := run_pod(cluster, pod, typer.echo):
         raise typer.Exit(exit_code)

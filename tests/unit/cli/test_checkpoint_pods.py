@@ -2,6 +2,7 @@
 
 import pytest
 
+from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB_UID
 from tests.unit.cli.test_commands import PODS, TINY, FakeApi, run
 
 TRAINER = {
@@ -17,7 +18,11 @@ JOB = {
         "checkpoint": {"path": "pvc://shared/runs/"},
         "podTemplate": {"spec": {"serviceAccountName": "training", "containers": [TRAINER], "volumes": [VOLUME]}},
     },
-    "status": {"image": "trainer:1", "agentImage": "agent:1"},
+    "status": {"image": "trainer:1", "agentImage": "agent:1", "internal": {"nextIncarnation": 1}},
+}
+ROOT_POD = {
+    "metadata": {"labels": {LABEL_JOB_UID: "u", LABEL_INCARNATION: "0"}},
+    "spec": {"containers": [{"name": "trainer", "securityContext": {"runAsUser": 0}}]},
 }
 
 
@@ -25,6 +30,7 @@ def create_api(exit_code: int = 0) -> FakeApi:
     container = {"name": "trainer", "state": {"terminated": {"exitCode": exit_code, "reason": "OOMKilled"}}}
     pod = {"metadata": {"name": "helper"}, "status": {"phase": "Running", "containerStatuses": [container]}}
     bodies = {f"GET {TINY}": JOB, f"POST {PODS}": pod, f"GET {PODS}/helper": pod, f"GET {PODS}/helper/log": b"output\n"}
+    bodies[f"GET {PODS}"] = {"items": [ROOT_POD]}
     return FakeApi({request: (200, body) for request, body in bodies.items()})
 
 
@@ -38,6 +44,7 @@ def test_export_mounts_each_claim_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert container["resources"]["limits"] == {"memory": "1Ti"} and spec["serviceAccountName"] == "training"
     assert [volume for volume in spec["volumes"] if "persistentVolumeClaim" in volume] == [VOLUME]
     assert [mount["name"] for mount in container["volumeMounts"]].count("data") == 3
+    assert container["securityContext"] == {"runAsUser": 0}
 
 
 @pytest.mark.parametrize("exit_code", [1, 137])
