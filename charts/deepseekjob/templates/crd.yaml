@@ -1497,7 +1497,7 @@ spec:
                       as stalled. By default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10
                       minutes for the data phase and for a custom `command`). Until a rank has completed a phase 20 times,
                       the default is 10 minutes for init and step, and 30 minutes for the other phases. For a custom `command`,
-                      collectives, forward passes and file I/O count as progress. If log output is its only signal, the longest
+                      collectives, forward passes and I/O count as progress. If log output is its only signal, the longest
                       timeout that is set applies.
                     default: {}
                     properties:
@@ -1924,10 +1924,11 @@ spec:
                 type: object
                 description: 'Customizes the training pods. The metadata and pod spec are merged into the pods that the operator
                   builds. Training runs in the container `trainer`. Environment variables set here override the defaults,
-                  except for reserved names. If a step takes longer than 30 s, raise terminationGracePeriodSeconds: ranks
-                  get half of it to finish the step and save a final checkpoint. Pods are evicted after 10 s on a not-ready
-                  or unreachable node, unless you set your own toleration for that taint. The memory tier is added to the
-                  memory request and limit; if you set neither, the pod requests the size of the memory tier.'
+                  except for reserved names. terminationGracePeriodSeconds defaults to 300 s plus 20 s per GB of a pod''s
+                  checkpoint. Set it if a step takes longer than 30 s: ranks then get half of it to finish the step and save
+                  a final checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your
+                  own toleration for that taint. The memory tier is added to the memory request and limit; if you set neither,
+                  the pod requests the size of the memory tier.'
                 x-kubernetes-validations:
                 - message: 'podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it'
                   rule: '!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID'
@@ -2214,10 +2215,11 @@ spec:
                           description: The attempt that wrote the checkpoint.
                     tier:
                       type: string
-                      description: 'The source of the restored checkpoint: memory, peer (a replica in another pod), s3 or
-                        none. Absent until the ranks restart.'
+                      description: 'The source of the restored checkpoint: memory, directory, peer (a replica in another pod),
+                        s3 or none. Absent until the ranks restart.'
                       enum: &id004
                       - memory
+                      - directory
                       - peer
                       - s3
                       - none
@@ -2644,7 +2646,7 @@ spec:
                         description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'The storage tier of the checkpoint: memory or s3.'
+                        description: 'The storage tier of the checkpoint: memory, directory or s3.'
                         enum: *id004
                       at:
                         type: string
@@ -2663,7 +2665,7 @@ spec:
                         description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'The storage tier of the checkpoint: memory or s3.'
+                        description: 'The storage tier of the checkpoint: memory, directory or s3.'
                         enum: *id004
                       at:
                         type: string
@@ -2700,6 +2702,10 @@ spec:
                           type: string
                           description: The error that prevented the checkpoint from being restored.
                           maxLength: 512
+                  storeLimitation:
+                    type: string
+                    description: Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none.
+                    maxLength: 2048
               internal:
                 type: object
                 description: 'Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend
@@ -2805,6 +2811,20 @@ spec:
                       incarnation:
                         type: integer
                         description: The serial number of the terminating pod.
+                  drainDeadline:
+                    type: object
+                    description: The time that the last drain was given. It is kept to explain lost steps after the pod is
+                      gone.
+                    required:
+                    - attempt
+                    - graceSeconds
+                    properties:
+                      attempt:
+                        type: integer
+                        description: The attempt that was drained.
+                      graceSeconds:
+                        type: integer
+                        description: The shortest grace period with which one of its pods was deleted.
                   nextIncarnation:
                     type: integer
                     description: The serial number of the next pod. It is persisted before the pod is created.
