@@ -1,13 +1,12 @@
 """Test the `kubectl deepseek checkpoints` subcommands with their temporary pods."""
 
 import json
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.conftest import Apply
+from tests.e2e.test_volume_checkpoints import volume as volume
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import S3_BUCKET, STEPS, Reference, counting
@@ -15,25 +14,9 @@ from tests.support.cluster.jobs import S3_BUCKET, STEPS, Reference, counting
 pytestmark = pytest.mark.e2e
 
 
-@pytest.fixture
-def claim(kubectl: Command, namespace: str) -> Iterator[str]:
-    """Create a claim on a host directory and return its name."""
-    common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
-    with tempfile.TemporaryDirectory() as directory:
-        Path(directory).chmod(0o777)
-        specs = {
-            "PersistentVolume": {**common, "capacity": {"storage": "1Gi"}, "hostPath": {"path": directory}},
-            "PersistentVolumeClaim": {**common, "resources": {"requests": {"storage": "1Gi"}}, "volumeName": namespace},
-        }
-        for kind, spec in specs.items():
-            body = {"apiVersion": "v1", "kind": kind, "metadata": {"name": namespace}, "spec": spec}
-            kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
-        yield namespace
-        kubectl("delete", "persistentvolume", namespace, "--wait=false")
-
-
-def test_job_continues_from_a_fork_on_a_volume(apply: Apply, deepseek: Command, namespace: str, claim: str) -> None:
-    checkpoint = {"path": f"pvc://{claim}/runs", "secretName": None, "s3": None}
+def test_job_continues_from_a_fork_on_a_volume(apply: Apply, deepseek: Command, namespace: str, volume: Path) -> None:
+    volume.chmod(0o777)
+    checkpoint = {"path": "pvc://shared/runs", "secretName": None, "s3": None}
     apply(counting("first", "first", steps=20, checkpoint=checkpoint)).wait_state("Complete")
     listing = json.loads(deepseek("checkpoints", "list", "first", "-o", "json", "-n", namespace).stdout)
     step = listing["checkpoints"][-1]["step"]
