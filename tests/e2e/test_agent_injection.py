@@ -67,6 +67,12 @@ def test_stock_image_runs_with_conflicting_settings_in_a_restricted_namespace(
     assert "checked as 12345" in deepseek("diagnostics", "stock", "-n", namespace).stdout
 
 
+def test_startup_hook_loads_although_the_command_overwrites_pythonpath(apply: Apply) -> None:
+    check = 'import sys; assert "ciuic_trainer.hook.startup" in sys.modules'
+    command = ["sh", "-c", f"export PYTHONPATH=.; python3 -c '{check}'"]
+    apply(script("path", "", nodes=1, image=images.base_name(), command=command)).wait_state("Complete")
+
+
 def test_agent_needs_nothing_from_the_image(apply: Apply) -> None:
     apply(script("empty", "", nodes=1, image=PAUSE_IMAGE, command=["/pause"])).wait_state("Running")
 
