@@ -105,7 +105,8 @@ The table shows the seconds from the last step of one attempt to the first step 
 | --- | --- | --- | --- | --- | --- |
 {rows}
 
-A planned move stops training for {medians[MOVE] / medians[RESTART]:.1f} times as long as an in-place restart. The target is at most 2.
+A planned move stops training for {medians[MOVE] / medians[RESTART]:.1f} times as long as an in-place restart.
+The target is at most 2.
 A large model also needs the time to copy one pod's snapshot over the network, which was not measured.
 """
 

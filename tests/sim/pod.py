@@ -88,6 +88,7 @@ class SimulatedPod:
     """Replicas whose upload was still pending when they were made."""
     handoff_slot: int | None = None
     """The slot whose final snapshot this pod began to copy as a spare."""
+    directive_at: float = 0.0
     started: int = 0
     """The last started attempt. It is stored in the memory tier and survives container restarts."""
     restored: CheckpointId | None = None
@@ -199,6 +200,7 @@ class SimulatedPod:
         self.slot = directive.slot
         if self.directive is None or directive.attempt >= self.directive.attempt:
             self.directive = directive
+            self.directive_at = self.cluster.clock.now
             self._apply_handoff(directive)
             if directive.attempt == self.local.attempt:
                 self.uploader.confirm(directive, self.cluster.clock.now)
@@ -236,6 +238,8 @@ class SimulatedPod:
                 restored=self.restored,
                 restore_failed=self.restore_failed is not None,
                 uploads_done=self.uploader.done,
+                idle_seconds=self.cluster.clock.now - max(self.directive_at, self.uploader.pending_at or 0.0),
+                upload_seconds=self.upload_seconds[1],
                 unsaved=self.uploader.unsaved,
             )
             self.local, effects = supervisor.step(self.local, self.directive, facts, self.cluster.clock.now)

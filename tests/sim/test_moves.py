@@ -60,6 +60,14 @@ def test_slow_drain_without_an_extra_pod_loses_no_steps(number: int, peers: int,
     assert (cluster.status.failure_history[-1].tier, cluster.takeovers) == (tier, 0)
 
 
+@pytest.mark.usefixtures("no_extra_pods")
+def test_terminating_slot_0_waits_to_commit_the_shard_of_a_slower_pod() -> None:
+    cluster = start_training(spare_nodes=0)
+    slot(cluster, 0).upload_seconds = (1.0, 1.0)
+    delete_pod(cluster, 0)
+    assert_resumes_without_loss(cluster)
+
+
 @pytest.mark.parametrize(("nodes", "number"), [(1, 0), (2, 0), (2, 1)])
 def test_replacement_copies_and_uploads_a_snapshot_that_misses_the_grace_period(nodes: int, number: int) -> None:
     cluster = start_training(spare_nodes=1, nodes=nodes)

@@ -261,6 +261,11 @@ class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The speed of that upload."""
     message: str = ""
 
+    @property
+    def duration_seconds(self) -> float:
+        """Return how long the last checkpoint took to upload, or 0 if there is none."""
+        return self.size_bytes / self.bytes_per_second if self.bytes_per_second >= 1 else 0.0
+
 
 class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether a custom script saves and loads the checkpoints that the job manages."""

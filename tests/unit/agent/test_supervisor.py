@@ -79,3 +79,12 @@ def test_exits_are_reported_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     }
     assert ranks.reap(10.1) == []
     assert [rank.rank for rank in ranks.reap(11.0)] == [1, 0]
+
+
+@pytest.mark.parametrize(("idle_seconds", "upload_seconds", "exits"), [(59, 0, False), (61, 0, True), (61, 90, False)])
+def test_terminating_agent_stops_waiting_for_missing_shards(
+    idle_seconds: int, upload_seconds: int, exits: bool
+) -> None:
+    local = SupervisorState(attempt=1, started_attempt=1, terminated_at=10.0)
+    facts = Facts(uploads_done=False, idle_seconds=idle_seconds, upload_seconds=upload_seconds)
+    assert supervisor.step(local, NEXT, facts, 290.0)[1] == (Exit(code=TERMINATED_EXIT_CODE),) * exits

@@ -80,6 +80,8 @@ class AttemptRunner:
             prepared=self._checkpoints.is_prepared(),
             restore_failed=restorer.checkpoint_failure is not None or self.setup_failure is not None,
             uploads_done=self.flush_artifacts() and self._checkpoints.are_uploads_done(),
+            idle_seconds=self._checkpoints.poll_idle_seconds(time.monotonic()) if self._pod.is_terminating else 0.0,
+            upload_seconds=self._checkpoints.get_upload_state().duration_seconds if self._pod.is_terminating else 0.0,
             unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
             importing=self.ranks.is_importing(time.monotonic()),
         )

@@ -58,6 +58,7 @@ class CheckpointCoordinator:
         self.replicator = Replicator(pod.config, pod.launcher)
         self.peers = PeerMonitor(tls.create_identity(), pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(pod.launcher, on_change)
+        self._directive_at = time.monotonic()
         self._upload_pending_at: float | None = None
         self._uploader: Uploader | None = None
         self._watcher: DirectoryWatcher | None = None
@@ -84,6 +85,7 @@ class CheckpointCoordinator:
             self._scan_requested.set()
         self.replicator.apply_directive(directive)
         self.handoff.apply_directive(directive)
+        self._directive_at = time.monotonic()
         self.peers.set_peers(directive.peers)
         is_current = directive.attempt == self._pod.local.attempt
         if is_current:
@@ -197,9 +199,14 @@ class CheckpointCoordinator:
 
     def poll_upload_idle_seconds(self, now: float) -> float | None:
         """Return the time since a local snapshot was last seen waiting for upload, or None if none has been."""
-        if any(tier.upload_pending() for tier in self._pod.get_tiers().values()):
+        if self._uploader is not None and self._uploader.has_pending_shards():
             self._upload_pending_at = now
         return None if self._upload_pending_at is None else now - self._upload_pending_at
+
+    def poll_idle_seconds(self, now: float) -> float:
+        """Return the time since the last directive or the last pending upload, whichever is more recent."""
+        self.poll_upload_idle_seconds(now)
+        return now - max(self._directive_at, self._upload_pending_at or 0.0)
 
     def are_uploads_done(self) -> bool:
         """Return whether the uploader has finished all work assigned to it."""

@@ -34,6 +34,10 @@ class Facts:
     restore_failed: bool = False
     """Whether the requested restore has failed, in which case no rank is started."""
     uploads_done: bool = True
+    idle_seconds: float = 0.0
+    """The time since the pod last received a directive or had a shard of its own to upload."""
+    upload_seconds: float = 0.0
+    """The duration of this pod's last checkpoint upload."""
     unsaved: bool = False
     """Whether the newest snapshot is memory-only, so that it is uploaded only if the operator requests it."""
     importing: bool = False
@@ -195,21 +199,23 @@ def _drain_pod(
     local: SupervisorState, directive: Directive | None, facts: Facts, now: float
 ) -> tuple[SupervisorState, tuple[Effect, ...]]:
     """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends SIGKILL."""
+    grace_seconds = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
     if facts.ranks_alive:
         local = _enter_state(local, AgentState.STOPPING, now)
-        grace_seconds = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
         if now - local.since > grace_seconds:
             return local, (Kill(),)
         return local, (Terminate(),)
     if facts.leftovers:
         return local, (Kill(),)
     local = _detect_exit(local, facts, now)
+    waited_seconds = now - max(local.since, local.terminated_at or 0.0)
+    if min(waited_seconds, facts.idle_seconds) > 2 * (grace_seconds + facts.upload_seconds):
+        # The missing shards of other pods are not coming, and the rest of the grace period can be an hour.
+        return local, (Exit(code=TERMINATED_EXIT_CODE),)
     if directive is not None and directive.wait_for_peers:
         return local, ()
     # The operator requests an upload only after it learns that the ranks have exited.
-    expects_upload_request = (
-        facts.unsaved and now - max(local.since, local.terminated_at or 0.0) < UPLOAD_REQUEST_WAIT_SECONDS
-    )
+    expects_upload_request = facts.unsaved and waited_seconds < UPLOAD_REQUEST_WAIT_SECONDS
     if facts.uploads_done and not expects_upload_request:
         return local, (Exit(code=TERMINATED_EXIT_CODE),)
     return local, ()

@@ -5,7 +5,7 @@ The copy and the upload run at the same time, and the drain ends when either is 
 
 from collections.abc import Mapping
 
-from ciuic_api.wire.messages import AgentState, Handoff, Report
+from ciuic_api.wire.messages import AgentState, Handoff
 from ciuic_operator.core.model import Job, World
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 
@@ -21,18 +21,12 @@ def uses_snapshots(job: Job) -> bool:
     return job.has_store and not job.spec.uses_checkpoint_directory
 
 
-def estimate_upload_seconds(report: Report) -> float | None:
-    """Return how long a pod needs to upload one checkpoint at its measured throughput, or None before its first upload."""
-    upload = report.upload
-    return upload.size_bytes / upload.bytes_per_second if upload.bytes_per_second >= 1 else None
-
-
 def count_slow_drains(world: World) -> int:
     """Return the number of terminating pods whose final snapshot would probably reach a new pod sooner than the store."""
     if not uses_snapshots(world.job):
         return 0
     return sum(
-        max(estimate_upload_seconds(agent.report) or 0.0, agent.report.upload.waiting_seconds) > SLOW_UPLOAD_SECONDS
+        max(agent.report.upload.duration_seconds, agent.report.upload.waiting_seconds) > SLOW_UPLOAD_SECONDS
         for agent in find_terminating_agents(world).values()
     )
 

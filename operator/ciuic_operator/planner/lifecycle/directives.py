@@ -27,7 +27,7 @@ from .suspend import STOP_SECONDS
 
 
 def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
-    """Build the directives for active pods, spares and terminating pods that must upload a snapshot, keyed by pod UID.
+    """Build the directives for active pods, spares and pods that are being drained, keyed by pod UID.
 
     `status` must be persisted before the directives are sent.
     """
@@ -57,12 +57,9 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     }
     if 0 in slots:
         by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world, status))
+    # Terminating agents keep waiting for the shards of other pods while they receive directives.
     # The pass that ends a drain still has to tell the terminating agents that they may exit.
-    if (
-        common.save is not None
-        or _is_draining_directory(world, status)
-        or _is_draining_directory(world, world.job.status)
-    ):
+    if common.save is not None or status.reason == Reason.DRAINING or _is_draining_directory(world, world.job.status):
         should_claim = _should_claim_run(world, status)
         by_pod |= {
             agent.pod_uid: replace(common, run=False, slot=slot, claim=should_claim and slot == 0)

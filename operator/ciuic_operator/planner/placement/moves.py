@@ -8,7 +8,7 @@ from ciuic_api.status.job import ExclusionReason, State
 from ciuic_operator.core.model import Pod, World
 from ciuic_operator.core.termination_taints import NOTICE_SECONDS
 from ciuic_operator.planner.checkpoints.flush import list_pods_to_move
-from ciuic_operator.planner.checkpoints.handoff import count_slow_drains, estimate_upload_seconds
+from ciuic_operator.planner.checkpoints.handoff import count_slow_drains
 from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds
 
 from .node_exclusion import list_recent_exclusions
@@ -47,7 +47,7 @@ def has_time_to_prepare(world: World, pod: Pod) -> bool:
     if not taint:
         return True
     report = world.reports.get(pod.slot)
-    measured_seconds = estimate_upload_seconds(report) if report is not None else None
+    measured_seconds = report.upload.duration_seconds if report is not None else 0.0
     drain_seconds = GRACE_SECONDS + (measured_seconds or assume_upload_seconds(world.job))
     wait_seconds = NOTICE_SECONDS.get(taint, 0) - NOTICE_MARGIN_SECONDS - drain_seconds
     return wait_seconds > 0 and pod.node in list_recent_exclusions(world, wait_seconds, ExclusionReason.TERMINATING)

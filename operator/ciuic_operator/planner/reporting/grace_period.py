@@ -9,7 +9,6 @@ from ciuic_api.status.job import INACTIVE_STATES, DrainDeadline, JobStatus
 from ciuic_operator.core.model import EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import Notice
 from ciuic_operator.core.status import find_active_condition, update_status
-from ciuic_operator.planner.checkpoints.handoff import estimate_upload_seconds
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.recovery.drain import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
@@ -25,7 +24,7 @@ def check_grace_period(world: World, status: JobStatus) -> Notice:
     """Report steps or uploads that are too slow for a drain. The first message is kept, so that new measurements emit no events."""
     if status.state in INACTIVE_STATES:
         return Notice()
-    seconds = max((estimate_upload_seconds(report) or 0.0 for report in world.reports.values()), default=0.0)
+    seconds = max((report.upload.duration_seconds for report in world.reports.values()), default=0.0)
     step_seconds, period_seconds = get_step_seconds(world), termination_grace_seconds(world.job)
     needed_seconds = step_seconds + UPLOADS_PER_DRAIN * seconds
     is_step_too_long = step_seconds > rank_grace_seconds(world)

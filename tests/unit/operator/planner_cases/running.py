@@ -538,7 +538,7 @@ CASES: tuple[Case, ...] = (
         all_of(
             deletes("tiny-1-1"),
             attempt(1, True, State.RUNNING),
-            message_contains("Node node1 is about to be terminated (taint karpenter"),
+            message_contains("Node node1 is about to be terminated (taint cloud.google.com/impending-node-termination"),
         ),
     ),
 )

@@ -199,6 +199,10 @@ class Uploader:
         with self._lock:
             return not self._uncommitted and not self._list_pending()
 
+    def has_pending_shards(self) -> bool:
+        """Return whether this pod still has to upload its own part of a checkpoint."""
+        return bool(self._list_pending())
+
     def has_unsaved_snapshot(self) -> bool:
         """Return whether any rank's newest snapshot is not marked for upload to S3."""
         return any(
