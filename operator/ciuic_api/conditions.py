@@ -59,6 +59,7 @@ class ConditionKind(enum.StrEnum):
     )
     PRECISION_UNAVAILABLE = "PrecisionUnavailable", "The job is training in a different precision than requested."
     TRANSPORT_DEGRADED = "TransportDegraded", "The job requested RDMA, but its pods communicate over TCP sockets."
+    PREFLIGHT_WARNING = "PreflightWarning", "A preflight check found a problem that does not prevent training."
     SPEC_IGNORED = "SpecIgnored", "Part of the spec or an annotation is not applied. The message explains why."
     UNKNOWN_RECEIVER = "UnknownReceiver", "spec.alerts names a receiver that this namespace cannot use."
     SPARE_NOT_READY = (
@@ -99,6 +100,7 @@ WARNINGS = (
     ConditionKind.NETWORK_PARTITION,
     ConditionKind.PRECISION_UNAVAILABLE,
     ConditionKind.REPLICATION_LAGGING,
+    ConditionKind.PREFLIGHT_WARNING,
     ConditionKind.RESOURCE_PRESSURE,
     ConditionKind.SPARE_NOT_READY,
     ConditionKind.SLOW_RANK,

@@ -70,6 +70,8 @@ class Reason(enum.StrEnum):
         " Running ranks are not restarted, but hangs cannot be detected. If the pod blocks a restart, it is"
         " replaced, provided that it was connected before and most other pods are connected.",
     )
+    RUNNING_PREFLIGHT = "RunningPreflight", "New pods are measuring their network interfaces or running the benchmark."
+    PREFLIGHT_WARNING = "PreflightWarning", "A preflight check found a problem that does not prevent training."
     PREFLIGHT_FAILED = (
         "PreflightFailed",
         "A preflight check failed in a pod. If the job has run before, the pod moves to another node when one is"

@@ -26,6 +26,7 @@ _NODE = "kubectl describe node {node}"
 _FAILED_LOG = "kubectl deepseek logs {job} {n}--rank failed --tail 40"
 _ALL_LOGS = "kubectl deepseek logs {job} {n}--rank all --tail 40"
 _DIAGNOSTICS = "kubectl deepseek diagnostics {job} {n}"
+_DOCTOR = "kubectl deepseek doctor {job} {n}"
 _RECREATE = "kubectl {n}delete dsj {job} && kubectl {n}apply -f FILE"
 _SUSPEND = "kubectl deepseek suspend {job} {n}"
 
@@ -41,7 +42,8 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.POD_CONFIG_ERROR: Remediation(_EVENTS),
     Reason.WAITING_FOR_OLD_PODS: Remediation(_PODS),
     Reason.AGENT_UNREACHABLE: Remediation(_ALL_LOGS),
-    Reason.PREFLIGHT_FAILED: Remediation(_ALL_LOGS),
+    Reason.PREFLIGHT_FAILED: Remediation(_DOCTOR),
+    Reason.PREFLIGHT_WARNING: Remediation(_DOCTOR),
     Reason.WAITING_FOR_STORE: Remediation(_ALL_LOGS),
     Reason.TRANSPORT_DEGRADED: Remediation("kubectl deepseek doctor {job} {n}"),
     Reason.CHECKPOINT_UNUSED: Remediation(_ALL_LOGS),

@@ -5,7 +5,7 @@ from io import TextIOWrapper
 
 import typer
 
-from .commands import chaos, checkpoints, convert, diagnostics, lifecycle, logs, lr, selftest, status, submit
+from .commands import chaos, checkpoints, convert, diagnostics, doctor, lifecycle, logs, lr, selftest, status, submit
 from .common.console import print_error
 from .common.errors import CliError
 
@@ -20,6 +20,7 @@ app.command("status")(status.show_status)
 app.command("history")(status.show_history)
 app.command("logs")(logs.show_logs)
 app.command("diagnostics")(diagnostics.show_diagnostics)
+app.command("doctor")(doctor.run_doctor)
 app.command("submit")(submit.submit_file)
 app.command("convert")(convert.convert_file)
 app.command("suspend")(lifecycle.suspend_job)

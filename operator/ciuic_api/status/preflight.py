@@ -99,6 +99,8 @@ class PreflightStatus(Schema):
     """The interface that `network.interface: auto` selected."""
     interfaces: Annotated[tuple[InterfaceCandidate, ...], Truncated(MAX_TABLE_ROWS)] = ()
     """The interfaces that were considered, starting with the selected one."""
+    peak_megabits_per_second: int = 0
+    """The highest throughput of any interface that was selected for this job."""
     variables: Annotated[tuple[RankVariable, ...], Truncated(MAX_TABLE_ROWS)] = ()
     """The tuning variables that the agent sets for the ranks."""
     benchmark: BenchmarkSummary | None = None

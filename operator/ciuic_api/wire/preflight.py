@@ -43,6 +43,8 @@ class Variable(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     value: str
     reason: str
+    overridden: bool = False
+    """Whether the value is the user's."""
 
 
 class Interface(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -104,6 +106,7 @@ class Preflight(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     interfaces: tuple[Interface, ...] = ()
     probe_port: Int64 = 0
     probes: tuple[Probe, ...] = ()
+    benchmark_port: Int64 = 0
     benchmarks: tuple[BenchmarkResult, ...] = ()
 
     @property

@@ -74,6 +74,10 @@ class Cluster:
         labeled = self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods", query)["items"]
         return [pod for pod in labeled if _belongs_to(pod, job)]
 
+    def list_objects(self, path: str, selector: str = "") -> list[Json]:
+        """Return the objects at an API path that match a label selector."""
+        return list(self._json("GET", path, {"labelSelector": selector})["items"])
+
     def read_secret(self, name: str) -> dict[str, str]:
         """Return the Base64-decoded data of a Secret."""
         body = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{urllib.parse.quote(name)}")

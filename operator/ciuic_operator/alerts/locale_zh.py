@@ -104,6 +104,8 @@ CHINESE = Locale(
         Reason.WAITING_FOR_AGENTS: "Pod 已运行，但 agent 尚未连接到 Operator",
         Reason.AGENT_UNREACHABLE: "agent 心跳中断超过一分钟，请检查网络和 NetworkPolicy；"
         "运行中的 rank 不会重启，但无法检测训练卡死；若阻塞重启，该 Pod 可能被替换",
+        Reason.RUNNING_PREFLIGHT: "新 Pod 正在测量网络接口或运行基准测试",
+        Reason.PREFLIGHT_WARNING: "预检发现问题，但不影响训练启动",
         Reason.PREFLIGHT_FAILED: "Pod 预检失败，处理建议见详情；若任务曾正常运行且有可用节点，Pod 将重新调度",
         Reason.WAITING_FOR_STORE: "检查点存储无响应，任务无法继续",
         Reason.WAITING_FOR_CHECKPOINT: "Pod 超过一分钟仍未获取到检查点分片，训练无法开始",

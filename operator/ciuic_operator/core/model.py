@@ -14,6 +14,7 @@ from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
 from ciuic_api.wire.phases import Phase
+from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 
 from .phase_timeouts import compute_timeout_seconds
 
@@ -122,6 +123,8 @@ class Pod:
     status_message: str = ""
     """The kubelet explains the pod's status.reason in this message."""
     exit_message: str = ""
+    image_digest: str = ""
+    """The registry digest of the trainer container's image, or an empty string if it is unknown."""
     oom_killed: bool = False
     """True if the last termination of the trainer container had the reason OOMKilled."""
     exit_code: int | None = None
@@ -463,6 +466,9 @@ class Plan:
     actions: tuple[Action, ...] = ()
     directives: Mapping[str, Directive] = field(default_factory=dict)
     """The directives for agents are keyed by pod UID. Pods without an entry receive none."""
+    probes: Mapping[int, tuple[ProbeTarget, ...]] = field(default_factory=dict)
+    benchmarks: Mapping[int, BenchmarkRequest] = field(default_factory=dict)
+    """The preflight probes and benchmarks, keyed by slot, are added to the directives."""
     recheck_after: float = 30.0
     """The job is reconciled again after this many seconds, unless an event triggers it earlier."""
 

@@ -62,6 +62,7 @@ class _State(_Json, frozen=True):
 class _Container(_Json, frozen=True):
     name: str
     restart_count: int = 0
+    image_id: str = msgspec.field(default="", name="imageID")
     state: _State = _State()
     last_state: _State = _State()
 
@@ -204,6 +205,7 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             ran_seconds=_seconds_between(terminated.started_at, terminated.finished_at)
             if terminated is not None
             else 0.0,
+            image_digest=container.image_id.partition("@")[2],
             restarts=container.restart_count,
         ),
     )

@@ -11,7 +11,7 @@ from dataclasses import replace
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_operator.core.model import Job, Plan, World
 from ciuic_operator.core.status_limits import fit_to_schema
-from ciuic_operator.planner.lifecycle.directives import build_directives
+from ciuic_operator.planner.lifecycle.directives import add_measurements, build_directives
 from ciuic_operator.planner.reporting.conditions import update_warnings
 
 from .checkpoints import flush
@@ -137,4 +137,5 @@ def plan(world: World) -> Plan:
     result = grace_period.report_drain_loss(world, result)
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(result.status, persisted=world.job.status)
-    return replace(result, status=status, directives=build_directives(observed, status))
+    directives = add_measurements(result, build_directives(observed, status))
+    return replace(result, status=status, directives=directives)

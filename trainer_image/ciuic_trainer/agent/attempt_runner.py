@@ -11,7 +11,7 @@ from ciuic_trainer.agent.data.cache import ShardCache
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_trainer.agent.health.gpu import GpuMonitor
-from ciuic_trainer.agent.preflight.checks import run_checks
+from ciuic_trainer.agent.preflight.runner import PreflightRunner
 from ciuic_trainer.agent.ranks.group import RankGroup
 from ciuic_trainer.agent.util.attempt_marker import AttemptMarker
 from ciuic_trainer.agent.util.threads import Wakeup
@@ -52,7 +52,10 @@ class AttemptRunner:
         self.rendezvous: str | None = None
         """The `host:port` that the attempt uses for its rendezvous if this pod is slot 0."""
         self.ranks = RankGroup(launcher, setup.fork_server, wakeup.set, wakeup.set_threadsafe)
-        self.readiness = Readiness(lambda: run_checks(config, setup.environ), threads, wakeup.set)
+        self.readiness = Readiness(threads, wakeup.set)
+        self.preflight = PreflightRunner(
+            config, setup.environ, launcher, boot=pod.boot_id, threads=threads, on_change=wakeup.set
+        )
         self.gpus = GpuMonitor(wakeup.set_threadsafe)
         self.diagnostics = DiagnosticsRecorder(
             checkpoints.store, launcher.diagnostics_dir, threads, wakeup.set, self.gpus.get_diagnostics
@@ -83,6 +86,7 @@ class AttemptRunner:
             idle_seconds=self._checkpoints.poll_idle_seconds(time.monotonic()) if self._pod.is_terminating else 0.0,
             upload_seconds=self._checkpoints.get_upload_state().duration_seconds if self._pod.is_terminating else 0.0,
             unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
+            checking=not self.preflight.has_checked,
             importing=self.ranks.is_importing(time.monotonic()),
         )
 
@@ -177,7 +181,8 @@ class AttemptRunner:
         self._start_failure = None
         pod.interrupted_attempt = 0
         self.rendezvous = pod.launcher.open_rendezvous()
-        self.readiness.begin_attempt(self._checkpoints.verify_local, is_waiting_to_start)
+        self.readiness.begin_attempt(self._checkpoints.verify_local)
+        self.preflight.begin_attempt(is_waiting_to_start)
 
     def _start_ranks(self, directive: Directive) -> None:
         try:

@@ -5,6 +5,7 @@ import time
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Report
+from ciuic_api.wire.preflight import Preflight
 from ciuic_trainer.agent.health.resource_pressure import ResourceMonitor
 
 from .attempt_runner import AttemptRunner
@@ -58,7 +59,7 @@ class Reporter:
             run=checkpoints.scanner.run_state,
             restore_failed=checkpoints.restorer.checkpoint_failure,
             restore_wait=checkpoints.restorer.get_delay(now),
-            preflight=runner.readiness.preflight_result,
+            preflight=self._get_preflight(),
             rendezvous=runner.rendezvous,
             listener=checkpoints.peers.listener,
             peers=checkpoints.peers.get_heartbeats(),
@@ -90,7 +91,7 @@ class Reporter:
             ranks.read_startup_stage(),
             self._checkpoints.restorer.checkpoint_failure,
             runner.setup_failure,
-            runner.readiness.preflight_result,
+            self._get_preflight(),
             self._checkpoints.scanner.run_state,
             self._checkpoints.handoff.slot,
             self._checkpoints.handoff.received,
@@ -104,12 +105,18 @@ class Reporter:
         )
         return self._urgent_state != previous
 
+    def _get_preflight(self) -> Preflight | None:
+        """Return the preflight result, which also tells the operator that the snapshots have been verified."""
+        if self._runner.readiness.verified_snapshots is None:
+            return None
+        return self._runner.preflight.get_result(detailed=self._pod.local.state is AgentState.QUIESCED)
+
     def _list_local_checkpoints(self) -> tuple[CheckpointId, ...]:
         """Return the in-memory checkpoints: the verified ones between attempts, otherwise those in the buffer headers."""
         readiness, received = self._runner.readiness, self._checkpoints.handoff.received
         if received and not self._pod.local.started_attempt:
             return received  # The pod was still a spare, with no memory tier of its own, when it ran its checks.
-        if self._pod.local.state is AgentState.QUIESCED and readiness.preflight_result is not None:
+        if self._pod.local.state is AgentState.QUIESCED and readiness.verified_snapshots is not None:
             return readiness.verified_snapshots
         # An empty list while verification is still running would make the checkpoints look lost.
         return self._checkpoints.list_local()

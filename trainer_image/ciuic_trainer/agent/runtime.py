@@ -119,6 +119,8 @@ class Runtime:
         self._receive_rank_messages()  # a rank's last messages must be in the same report as its exit
         while True:
             before = pod.local
+            if pod.directive is not None and pod.directive.attempt == before.attempt:
+                self._runner.preflight.apply_directive(pod.directive)
             pod.local, effects = supervisor.step(before, pod.directive, self._runner.observe(), now)
             if pod.local.state is not before.state or pod.local.attempt != before.attempt:
                 logger.info("attempt %s: %s", pod.local.attempt, pod.local.state)

@@ -40,6 +40,8 @@ class Facts:
     """The duration of this pod's last checkpoint upload."""
     unsaved: bool = False
     """Whether the newest snapshot is memory-only, so that it is uploaded only if the operator requests it."""
+    checking: bool = False
+    """Whether the preflight checks, which provide variables for the ranks, are still running."""
     importing: bool = False
     """Whether the fork server is still importing modules."""
 
@@ -190,7 +192,7 @@ def _run_attempt(
         return _enter_state(local, AgentState.RESTORING, now), (Restore(directive),)
     if not directive.rendezvous:
         return local, ()  # a restarted operator has no report from slot 0 yet
-    if facts.importing:
+    if facts.importing or facts.checking:
         return local, ()
     return replace(_enter_state(local, AgentState.RUNNING, now), started_attempt=local.attempt), (Start(directive),)
 

@@ -78,17 +78,20 @@ class Network(Schema):
     interface: Annotated[
         str | None,
         Field(
-            max_length=15,
+            max_length=255,
             json_schema_extra=rules(
                 cel(
-                    "self.matches('^[A-Za-z0-9_.@-]+$')",
-                    "network.interface must be one interface name as `ip link` shows it, for example ib0",
+                    "self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$')"
+                    " && !self.startsWith('=^')",
+                    "network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0, =eth1,eth2"
+                    " or ^docker",
                 )
             ),
         ),
     ] = None
-    """The network interface for collective operations. Each pod checks that it exists and is up. By default, the
-    collective library chooses one."""
+    """The network interface for collective operations. `auto` measures the interfaces and selects the fastest that
+    connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names or prefixes, with `=` for exact
+    names and `^` to exclude. By default, the collective library chooses."""
     rdma: Rdma = Rdma()
 
 

@@ -11,7 +11,7 @@ from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Owner, Peer, Restore, RetentionPolicy
-from ciuic_operator.core.model import World
+from ciuic_operator.core.model import Plan, World
 from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.planner.checkpoints.flush import (
@@ -22,6 +22,7 @@ from ciuic_operator.planner.checkpoints.flush import (
 from ciuic_operator.planner.checkpoints.handoff import assign_handoffs, uses_snapshots
 from ciuic_operator.planner.checkpoints.selection import merge_attempts, select_tier
 from ciuic_operator.planner.recovery.drain import rank_grace_seconds
+from ciuic_operator.planner.preflight.gate import get_selected_interface
 
 from .suspend import STOP_SECONDS
 
@@ -66,12 +67,26 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
             for slot, agent in find_terminating_agents(world).items()
             if slot not in slots
         }
-    spare_directive = Directive(attempt=status.attempt, run=False, slot=SPARE, finish=common.finish)
+    spare_directive = Directive(
+        attempt=status.attempt, run=False, slot=SPARE, finish=common.finish, preflight_mode=common.preflight_mode
+    )
     by_pod |= {pod.uid: spare_directive for pod in world.spares}
     if status.ranks_started and status.state not in INACTIVE_STATES:
         for uid, handoff in assign_handoffs(world).items():
             by_pod[uid] = replace(spare_directive, handoff=handoff, token=common.token)
     return by_pod
+
+
+def add_measurements(plan: Plan, directives: dict[str, Directive]) -> dict[str, Directive]:
+    """Return the directives with the preflight probes and benchmarks that a plan requests."""
+    if not plan.probes and not plan.benchmarks:
+        return directives
+    return {
+        uid: replace(
+            directive, probes=plan.probes.get(directive.slot, ()), benchmark=plan.benchmarks.get(directive.slot)
+        )
+        for uid, directive in directives.items()
+    }
 
 
 def _is_draining_directory(world: World, status: JobStatus) -> bool:
@@ -145,6 +160,8 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
             for rule in get_active_rules(job)
         ),
         token=_derive_peer_token(world, status.attempt) if uses_snapshots(job) else "",
+        preflight_mode=job.spec.preflight.mode,
+        interface=get_selected_interface(status),
         finish=finish,
     )
 

@@ -12,6 +12,7 @@ from ciuic_operator.core.status import append_lineage_link, update_status
 from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint, to_skipped_samples
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.preflight import handle_unhealthy_pods
+from ciuic_operator.planner.preflight.gate import record_failed_checks, run_preflight
 
 from .directives import get_takeover_uid, lacks_takeover_annotation
 
@@ -166,7 +167,7 @@ def wait_for_quiescence(world: World) -> Plan | None:
         )
     pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, slot, status.attempt)]
     if not pending_slots:
-        return handle_unhealthy_pods(world)
+        return handle_unhealthy_pods(record_failed_checks(world))
     message = f"Waiting for slot {pending_slots[0]} to stop any old ranks and run preflight checks for attempt {status.attempt}."
     return make_plan(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
 
@@ -178,6 +179,12 @@ def _is_quiesced(report: Report, slot: int, attempt: int) -> bool:
 
 
 def start_ranks(world: World) -> Plan:
+    """Start the ranks once the pods have passed preflight together."""
+    checked = run_preflight(world)
+    return checked if isinstance(checked, Plan) else _start_checked_ranks(checked)
+
+
+def _start_checked_ranks(world: World) -> Plan:
     """Select the checkpoint to restore, record it in the lineage and allow the agents to start their ranks."""
     job, status, reports = world.job, world.job.status, world.reports
     run = reports[0].run

@@ -74,6 +74,7 @@ def needs_free_nodes(world: World) -> bool:
     failed = last is not None and seconds_since(last.at, world.now) <= job.watchdog_config.restarts.window_seconds
     return (
         failed
+        or job.status.reason in (Reason.RUNNING_PREFLIGHT, Reason.PREFLIGHT_FAILED)
         or job.status.diagnostics_request_time is not None
         or any(report.gpu_faults or describe_preflight_failure(report) for report in world.reports.values())
         or bool(find_lost_pods(world, SUSPECT_AFTER_SECONDS) or find_unreachable_pods(world))

@@ -4,9 +4,11 @@ If the spec may be the cause, the job waits for the user. If the node is the cau
 """
 
 import math
+from collections.abc import Mapping
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExclusionReason
+from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
 from ciuic_operator.core.status import has_made_progress
@@ -34,8 +36,11 @@ def handle_unhealthy_pods(world: World) -> Plan | None:
         for slot, report in world.reports.items()
         if report.preflight is not None and report.preflight.errors
     }
-    if not failed:
-        return _handle_broken_gpu(world)
+    return handle_failed_checks(world, failed) if failed else _handle_broken_gpu(world)
+
+
+def handle_failed_checks(world: World, failed: Mapping[int, Finding]) -> Plan:
+    """Move the first of the failed slots to another node, or wait for the user if the spec may be the cause."""
     slot, problem = next(iter(failed.items()))
     # A recorded failure also shows that the spec can pass, because ranks only start after preflight.
     passed_before = has_made_progress(world.job.status) or bool(world.job.status.failure_history)

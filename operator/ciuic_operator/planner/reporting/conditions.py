@@ -22,6 +22,7 @@ from ciuic_operator.diagnosis.stragglers import describe_straggler
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import spares
 from ciuic_operator.planner.placement.stragglers import describe_replacement
+from ciuic_operator.planner.preflight.gate import describe_warnings
 from ciuic_operator.pods.builder import pod_template_hash
 
 from .checkpoint_use import update_checkpoint_warnings
@@ -39,6 +40,7 @@ def update_warnings(world: World, plan: Plan) -> Plan:
     """Set or clear every warning condition in a plan, and add events for new warnings."""
     plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_describe_unknown_receivers(world)))
     plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_describe_ignored_spec(world)))
+    plan = with_warning(world, plan, ConditionKind.PREFLIGHT_WARNING, describe_warnings(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _check_log_rules(world))
     plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _check_resource_pressure(world))
     plan = update_checkpoint_warnings(world, plan)

@@ -8,7 +8,9 @@ import pytest
 from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.preflight import Interface
 from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_trainer.agent.preflight.network import resolve_interfaces
 from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.ipc.rank_env import RankEnv
 from tests.support.builders import job
@@ -50,6 +52,8 @@ def test_vendor_settings_reach_pods_and_ranks(
 
     (config,) = [entry["value"] for entry in container["env"] if entry["name"] == agent_config.ENV]
     launch = Launcher(agent_config.decode(config), {}, tmp_path, tmp_path / "scratch")
+    available = [Interface(name="ib0", address="10.0.0.1/24")]
+    launch.preflight_variables = resolve_interfaces(agent_config.decode(config), {}, available).variables
     environ = launch.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))[0].environ
     names = {name: value for name, value in environ.items() if name.endswith("_SOCKET_IFNAME")}
     assert names == interface | {"GLOO_SOCKET_IFNAME": "ib0"}

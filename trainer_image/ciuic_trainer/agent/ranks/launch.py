@@ -18,6 +18,7 @@ from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.preflight import Variable
 from ciuic_trainer.agent.prefork.fork_client import SINGLE_THREAD_ENV, ForkServer, plan_preload
 from ciuic_trainer.agent.prefork.fork_server import TRAINER_MODULES
 from ciuic_trainer.agent.prefork.interpreter import build_python_path, find_trainer_python
@@ -49,6 +50,18 @@ class RankSpec:
     progress_file: Path
 
 
+def get_pod_address(environ: Mapping[str, str]) -> str:
+    return environ.get("CIUIC_POD_IP") or "127.0.0.1"
+
+
+def find_interface_name(address: str) -> str | None:
+    """Return the network interface that has an IP address."""
+    interfaces: Mapping[str, list[Any]] = psutil.net_if_addrs()
+    return next(
+        (name for name, entries in interfaces.items() if any(entry.address == address for entry in entries)), None
+    )
+
+
 class Launcher:
     """Prepares the directories, environment, rendezvous socket and fork server for this pod's ranks."""
 
@@ -63,6 +76,8 @@ class Launcher:
         self.trackers: list[str] = (config.training or {}).get("trackers", [])
         self.checkpoint_environ: dict[str, str] = {}
         """The variables that name the checkpoint directory and the checkpoint restored in it."""
+        self.preflight_variables: tuple[Variable, ...] = ()
+        """The variables that the preflight checks have chosen. The last one of each name applies."""
         self._listener: socket.socket | None = None
         self._logged_preload: Preload | None = None
         scratch_dir.mkdir(parents=True, exist_ok=True)
@@ -70,7 +85,7 @@ class Launcher:
     @property
     def address(self) -> str:
         """The IP address at which other pods reach this pod."""
-        return self._environ.get("CIUIC_POD_IP") or "127.0.0.1"
+        return get_pod_address(self._environ)
 
     @property
     def world_size(self) -> int:
@@ -117,6 +132,16 @@ class Launcher:
         connection. A custom script binds the port itself. Raises OSError if no free port is found.
         """
         self.close_listener()
+        listener = self.listen_on_free_port()
+        port = listener.getsockname()[1]
+        if self._config.training is not None:
+            self._listener = listener
+        else:
+            listener.close()
+        return f"{self.address}:{port}"
+
+    def listen_on_free_port(self) -> socket.socket:
+        """Return a socket that listens on a random rendezvous port. Raises OSError if no free port is found."""
         family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
         for port in random.sample(RENDEZVOUS_PORTS, MAX_PORT_TRIES):
             listener = socket.socket(family)
@@ -126,11 +151,7 @@ class Launcher:
             except OSError:
                 listener.close()
                 continue
-            if self._config.training is not None:
-                self._listener = listener
-            else:
-                listener.close()
-            return f"{self.address}:{port}"
+            return listener
         raise OSError(
             f"no free rendezvous port: tried {MAX_PORT_TRIES} ports between {RENDEZVOUS_PORTS[0]} and {RENDEZVOUS_PORTS[-1]}"
         )
@@ -265,16 +286,27 @@ class Launcher:
             self._logged_preload = preload
         return None
 
-    def _find_pod_interface(self) -> str | None:
-        """Return the network interface with the pod's IP address.
-
-        Gloo would otherwise resolve the host name, which often gives 127.0.1.1 with host networking.
-        """
-        interfaces: Mapping[str, list[Any]] = psutil.net_if_addrs()
-        for name, addresses in interfaces.items():
-            if any(entry.address == self.address for entry in addresses):
-                return name
-        return None
+    def list_variables(self) -> tuple[Variable, ...]:
+        """Return the tuning variables of the ranks with their reasons. A value in the container's environment wins."""
+        threads = max(1, count_usable_cpus() // self._config.ranks_per_node)
+        defaults = {
+            "OMP_NUM_THREADS": (str(threads), "the pod's CPUs divided by its ranks"),
+            "DS_ACCELERATOR": (parse_vendor(self._config.accelerator).device, "follows spec.accelerator"),
+            "PYTHONUNBUFFERED": ("1", "log lines appear immediately"),
+            "PYTORCH_NVML_BASED_CUDA_CHECK": ("1", "keeps torch.cuda.is_available() from initializing CUDA"),
+        }
+        if (interface := find_interface_name(self.address)) is not None:
+            defaults["GLOO_SOCKET_IFNAME"] = (interface, "has the pod's IP; the host name may resolve to loopback")
+        if not self._config.command and "PYTORCH_ALLOC_CONF" not in self._environ:
+            reason = "avoids a cache flush in every step when GPU memory is nearly full"
+            defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
+        defaults |= {variable.name: (variable.value, variable.reason) for variable in self.preflight_variables}
+        return tuple(
+            Variable(name=name, value=self._environ[name], reason="set by the pod or the image", overridden=True)
+            if name in self._environ
+            else Variable(name=name, value=value, reason=reason)
+            for name, (value, reason) in defaults.items()
+        )
 
     def build_environ(self) -> dict[str, str]:
         """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults added."""
@@ -286,19 +318,7 @@ class Launcher:
             and not (self._config.store is not None and name in CREDENTIALS)
         }
         base["PYTHONPATH"] = build_python_path(base)
-        vendor = parse_vendor(self._config.accelerator)
-        if self._config.interface is not None:
-            for name, prefix in vendor.interface_env:
-                base.setdefault(name, f"{prefix}{self._config.interface}")
-        elif (interface := self._find_pod_interface()) is not None:
-            base.setdefault("GLOO_SOCKET_IFNAME", interface)
-        base.setdefault("OMP_NUM_THREADS", str(max(1, count_usable_cpus() // self._config.ranks_per_node)))
-        base.setdefault("DS_ACCELERATOR", vendor.device)
-        base.setdefault("PYTHONUNBUFFERED", "1")
-        base.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # keeps torch.cuda.is_available() from initializing CUDA
-        if not self._config.command and "PYTORCH_ALLOC_CONF" not in base:
-            # Otherwise the allocator flushes its cache in every step when memory is nearly full, which delays all ranks.
-            base.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+        base |= {variable.name: variable.value for variable in self.list_variables()}
         if self._uses_startup_hook:
             base["PYTHONPATH"] = os.pathsep.join(filter(None, (str(workers.SITE_DIR), base.get("PYTHONPATH"))))
         return base

@@ -1,0 +1,1 @@
+"""Compares and measures new pods before their ranks start."""

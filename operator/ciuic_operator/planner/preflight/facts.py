@@ -1,0 +1,65 @@
+"""Compares versions and settings across the pods of a job."""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ciuic_api.plurals import format_count
+from ciuic_api.status.preflight import ComparedFact
+from ciuic_api.wire.preflight import Finding, Severity
+from ciuic_operator.core.model import Pod, World
+
+MAX_FACTS, MAX_VALUES, MAX_NAMED_PODS = 16, 3, 3
+_RECREATE = "then suspend and resume the job; to start anyway, set preflight.mode: Warn"
+_VERSION = ("VersionMismatch", Severity.ERROR, f"give all pods the same image and mounted packages, {_RECREATE}")
+_OTHER = ("SettingMismatch", Severity.WARNING, "configure all nodes in the same way")
+_RULES = {
+    **dict.fromkeys(("Python", "torch", "CUDA", "NCCL", "DeepSpeed"), _VERSION),
+    "image": ("ImageMismatch", Severity.ERROR, f"pin the image by digest, {_RECREATE}"),
+    "MTU": ("MtuMismatch", Severity.ERROR, f"set the same MTU on all nodes, {_RECREATE}"),
+    "driver": ("DriverMismatch", Severity.WARNING, "install the same driver version on all nodes"),
+    "THP": ("HugePagesMismatch", Severity.WARNING, "use the same transparent huge page setting on all nodes"),
+}
+"""The code, severity and remedy for a difference in each fact."""
+
+
+class Comparison(NamedTuple):
+    rows: tuple[ComparedFact, ...]
+    findings: tuple[Finding, ...]
+    node_errors: Mapping[int, Finding]
+    """The errors that moving a pod to another node can fix, by slot."""
+
+
+def describe_pods(pods: Sequence[Pod]) -> str:
+    """Name the first pods and their nodes, and count the others."""
+    named = ", ".join(f"{pod.name} (node {pod.node or 'none'})" for pod in pods[:MAX_NAMED_PODS])
+    return f"{named} and {len(pods) - MAX_NAMED_PODS} more" if len(pods) > MAX_NAMED_PODS else named
+
+
+def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Comparison:
+    """Find the pods that differ from the majority, or from the oldest pod in a tie. Unknown values are not compared."""
+    groups: dict[str, dict[str, list[Pod]]] = {name: {} for name in _RULES}
+    for pod in sorted(world.current_pods.values(), key=lambda pod: pod.incarnation):
+        for name, value in {**facts[pod.slot], "image": pod.image_digest}.items():
+            if value and (name in groups or len(groups) < MAX_FACTS):
+                groups.setdefault(name, {}).setdefault(value, []).append(pod)
+    rows, findings, node_errors = [], [], {}
+    for name, by_value in groups.items():
+        if not by_value:
+            continue
+        (common, majority), *others = sorted(by_value.items(), key=lambda item: -len(item[1]))[:MAX_VALUES]
+        rows.append(ComparedFact(name=name, value=common, pods=len(majority)))
+        rows += [
+            ComparedFact(name=name, value=value, pods=len(pods), outliers=describe_pods(pods)) for value, pods in others
+        ]
+        if not others:
+            continue
+        code, severity, remedy = _RULES.get(name, _OTHER)
+        if name == "MTU" and world.job.spec.network.interface is None:
+            # The collective library may use another interface, and TCP adapts to the smaller MTU.
+            severity, remedy = Severity.WARNING, "set the same MTU on all nodes"
+        differences = " and ".join(f"{value} in {describe_pods(pods)}" for value, pods in others)
+        message = f"{name} is {differences}, but {common} in {format_count(len(majority), 'other pod')}"
+        findings.append(Finding(code=code, message=message, remedy=remedy, severity=severity))
+        if name == "MTU" and severity is Severity.ERROR:
+            node_errors = {pod.slot: findings[-1] for _, pods in others for pod in pods}
+    return Comparison(tuple(rows), tuple(findings), node_errors)

@@ -1,0 +1,101 @@
+"""Tests of the preflight checks that a pod runs on its own."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciuic_api.wire.preflight import Finding, Interface, PreflightMode, ProbeTarget, Severity, apply_mode
+from ciuic_trainer.agent.preflight.network import resolve_interfaces
+from ciuic_trainer.agent.preflight.probes import run_probe, start_probe_server
+from ciuic_trainer.agent.preflight.software import check_software
+from ciuic_trainer.agent.ranks.launch import Launcher
+from tests.support.builders import agent_config
+
+INTERFACES = [
+    Interface(name="eth0", address="10.0.0.1/24", has_pod_ip=True),
+    Interface(name="eth1"),
+    Interface(name="ib0", address="10.1.0.1/24", up=False),
+    Interface(name="ib1", address="10.2.0.1/24"),
+    Interface(name="ib10", address="10.2.0.2/24"),
+    Interface(name="lo", address="127.0.0.1/8"),
+]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "nccl", "gloo"),
+    [
+        ("ib1", "=ib1", "ib1"),
+        ("ib", "=ib1,ib10", "ib1"),
+        ("=ib10,eth0,ib7", "=ib10,eth0", "ib10"),
+        ("^ib1", "=eth0", "eth0"),
+        ("^=ib1,eth0", "=ib10", "ib10"),
+    ],
+)
+def test_nccl_syntax_resolves_to_usable_interfaces(pattern: str, nccl: str, gloo: str) -> None:
+    result = resolve_interfaces(agent_config(interface=pattern), {}, INTERFACES)
+    assert [variable.value for variable in result.variables] == [nccl, gloo] and not result.errors
+
+
+@pytest.mark.parametrize(
+    ("pattern", "code", "expected"),
+    [
+        ("ib0", "InterfaceDown", "is down; interfaces that are up: eth0, eth1, ib1, ib10, lo; delete the job"),
+        ("=ib", "InterfaceMissing", "does not exist in the pod; available interfaces: eth0, eth1, ib0, ib1"),
+        ("eth1", "InterfaceWithoutAddress", "has no IP address"),
+        ("ib1", "OverlappingSubnets", "ib1, ib10 share the subnet 10.2.0.0/24"),
+    ],
+)
+def test_interface_problems_are_explained(pattern: str, code: str, expected: str) -> None:
+    (finding,) = resolve_interfaces(agent_config(interface=pattern), {}, INTERFACES).findings
+    assert finding.code == code and expected in finding.full_message
+
+
+def test_user_variable_wins_with_a_warning(tmp_path: Path) -> None:
+    config, environ = agent_config(interface="eth0"), {"NCCL_SOCKET_IFNAME": "mine"}
+    result = resolve_interfaces(config, environ, INTERFACES)
+    launcher = Launcher(config, environ, tmp_path, tmp_path)
+    launcher.preflight_variables = result.variables
+    assert launcher.build_environ().items() >= {"NCCL_SOCKET_IFNAME": "mine", "GLOO_SOCKET_IFNAME": "eth0"}.items()
+    assert [finding.code for finding in result.findings] == ["InterfaceOverridden"] and not result.errors
+
+
+def test_probe_fails_if_another_agent_answers() -> None:
+    target = ProbeTarget(interface="lo", host="127.0.0.1", port=start_probe_server("aaa"), boot="bbb")
+    assert run_probe(target).megabits_per_second == 0
+
+
+@pytest.mark.parametrize(
+    ("cuda", "program", "expected"),
+    [("13.0", "python", [Severity.ERROR]), ("13.0", "/bin/sh", [Severity.WARNING]), ("12.8", "python", [])],
+)
+def test_old_driver_is_found_without_importing_torch(
+    tmp_path: Path, cuda: str, program: str, expected: list[Severity]
+) -> None:
+    files = {
+        "torch/__init__.py": "raise SystemExit",
+        "torch/version.py": f"debug = False\ncuda: Optional[str] = '{cuda}'\n",
+        "torch-2.9.0.dist-info/METADATA": "Name: torch\nVersion: 2.9.0\n",
+        "cuda.c": "int cuDriverGetVersion(int *version) { *version = 12040; return 0; }",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", "libcuda.so.1", "cuda.c"], cwd=tmp_path, check=True)
+    environ = {"PATH": str(Path(sys.executable).parent), "PYTHONPATH": str(tmp_path), "LD_LIBRARY_PATH": str(tmp_path)}
+    result = check_software(agent_config(accelerator="nvidia", command=(program, "train")), environ)
+    assert (result.facts["torch"], result.facts["CUDA"]) == ("2.9.0", cuda)
+    assert [finding.severity for finding in result.findings] == expected
+    assert all("CUDA 12.4; upgrade the driver to 580" in finding.full_message for finding in result.findings)
+
+
+def test_image_without_python_passes(tmp_path: Path) -> None:
+    result = check_software(agent_config(command=("train",)), {"PATH": str(tmp_path)})
+    assert not result.findings and "Python" not in result.facts
+
+
+@pytest.mark.parametrize("mode", PreflightMode)
+def test_enforced_finding_ignores_the_mode(mode: PreflightMode) -> None:
+    findings = (Finding(code="A", message="a", remedy="b", enforced=True),)
+    assert apply_mode(findings, mode) == findings

@@ -1,0 +1,47 @@
+"""Tests of `kubectl deepseek doctor`."""
+
+from unittest.mock import Mock
+
+import pytest
+from typer.testing import CliRunner
+
+from ciuic_api.status.job import State
+from ciuic_api.wire.preflight import Preflight, Variable
+from ciuic_cli.__main__ import app
+from ciuic_cli.client import kube
+from ciuic_cli.common.errors import ApiRejectedError
+from ciuic_operator.planner import plan
+from tests.support.builders import PODS, job, quiesced_report, status, world
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    fake = Mock(kube.Cluster, namespace="team")
+    fake.list_jobs.return_value = []
+    fake.list_objects.side_effect = ApiRejectedError("forbidden", code=403)
+    monkeypatch.setattr(kube, "connect", lambda *_: fake)
+    return fake
+
+
+def test_checks_without_permission_are_skipped(cluster: Mock) -> None:
+    result = CliRunner().invoke(app, ["doctor"])
+    assert result.exit_code == 0 and result.output.count("Skipped") == 3
+
+
+def test_operator_without_a_ready_pod_is_an_error(cluster: Mock) -> None:
+    cluster.list_objects.side_effect = [[{"metadata": {"namespace": "system", "name": "operator"}}], [], []]
+    result = CliRunner().invoke(app, ["doctor"])
+    assert result.exit_code == 1 and "operator has no ready pod" in result.output
+
+
+def test_differences_and_variables_are_listed(cluster: Mock) -> None:
+    variables = (Variable(name="NCCL_X", value="1\x1b", reason="because"),)
+    reports = {
+        slot: quiesced_report(slot, 1, preflight=Preflight(facts={"torch": f"2.{slot}"}, variables=variables))
+        for slot in (0, 1)
+    }
+    blocked = plan(world(job(status(State.PENDING, ranks_started=False)), PODS, reports)).status
+    cluster.get_job.return_value = {"status": blocked.to_json()}
+    result = CliRunner().invoke(app, ["doctor", "tiny"])
+    lines = {" ".join(line.split()) for line in result.output.splitlines()}
+    assert result.exit_code == 1 and {"torch 2.1 1 tiny-1-1 (node node1)", "NCCL_X 1 because"} <= lines

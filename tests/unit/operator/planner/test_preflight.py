@@ -1,0 +1,155 @@
+"""Tests of the comparison of pods, the interface selection and the replacement of slow nodes."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace as change
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.preflight import PreflightStatus
+from ciuic_api.wire.preflight import BenchmarkResult, Finding, Interface, Preflight, Probe
+from ciuic_operator.core.model import DeletePod, Node, World
+from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.planner import plan
+from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
+from ciuic_operator.planner.preflight.interfaces import select_interface
+from tests.support.builders import job, pod, quiesced_report, status, world
+
+
+def build_world(results: Sequence[Preflight], previous: PreflightStatus | None = None, **spec: Any) -> World:
+    count = len(results)
+    pending = status(State.PENDING, ranks_started=False, next_incarnation=count, preflight=previous)
+    nodes = [Node(name=f"node{slot}", ready=True, unreachable=False) for slot in range(count + 1)]
+    return world(
+        job(pending, nodes=count, **spec),
+        tuple(pod(slot) for slot in range(count)),
+        {slot: quiesced_report(slot, 1, preflight=result) for slot, result in enumerate(results)},
+        nodes={node.name: node for node in nodes},
+        free_nodes={nodes[-1].name: nodes[-1]},
+    )
+
+
+def list_codes(result: JobStatus) -> list[str]:
+    assert result.preflight is not None
+    return [finding.code for finding in result.preflight.findings]
+
+
+@pytest.mark.parametrize(
+    ("fact", "spec", "starts", "codes"),
+    [
+        ("torch", {}, False, ["VersionMismatch"]),
+        ("torch", {"preflight": {"mode": "Warn"}}, True, ["VersionMismatch"]),
+        ("torch", {"preflight": {"mode": "Off"}}, True, []),
+        ("driver", {}, True, ["DriverMismatch"]),
+        ("THP", {}, True, ["HugePagesMismatch"]),
+        ("MTU", {}, True, ["MtuMismatch"]),
+        ("MTU", {"network": {"interface": "ib0"}}, False, ["MtuMismatch"]),
+    ],
+)
+def test_difference_blocks_or_warns(fact: str, spec: dict[str, Any], starts: bool, codes: list[str]) -> None:
+    result = plan(build_world([Preflight(facts={fact: value}) for value in "122"], **spec)).status
+    assert (result.ranks_started, list_codes(result)) == (starts, codes)
+    message = (find_active_condition(result, ConditionKind.PREFLIGHT_WARNING) or result).message
+    assert (f"{fact} is 1 in tiny-0-0 (node node0), but 2 in 2 other pods" in message) == bool(codes)
+
+
+def test_replacement_pod_is_compared_but_a_restart_in_place_is_not() -> None:
+    passed = plan(build_world([Preflight()] * 2)).status.preflight
+    restart = build_world([Preflight()] * 2, passed, preflight={"benchmark": True})
+    assert plan(restart).status.ranks_started
+    pods = (pod(0, 2, image_digest="sha256:new"), pod(1, image_digest="sha256:old"))
+    result = plan(world(restart.job, pods, dict(restart.reports))).status
+    assert not result.ranks_started and "image is sha256:new in tiny-0-2" in result.message
+
+
+def test_oversized_results_are_truncated() -> None:
+    texts = [f"{index}" * 3000 for index in range(50)]
+    findings = tuple(Finding(code=text, message=text, remedy=text) for text in texts)
+    result = plan(build_world([Preflight(findings=findings, facts=dict.fromkeys(texts, "x" * 999))] * 2)).status
+    assert len(list_codes(result)) == 8 and len(result.model_dump_json()) < 20_000
+
+
+@pytest.mark.parametrize(
+    ("second", "megabits", "selected", "rejection"),
+    [
+        ({}, 9000, "ib0", "ib0 has a faster link (200000 Mbit/s)"),
+        ({"name": "ibp5"}, 9000, "ibp5", "ib0 has a faster link (200000 Mbit/s)"),
+        ({"address": "10.9.0.2/24"}, 9000, "ib0", "ib0 has a faster link (200000 Mbit/s)"),
+        ({}, 100, "eth0", "slower than eth0"),
+        ({}, 0, "eth0", "slot 0 cannot reach slot 1 at 10.1.0.2"),
+        ({"up": False}, 9000, "eth0", "down in slot 1"),
+        ({"name": "other", "address": "invalid"}, 9000, "eth0", "missing in slot 1"),
+    ],
+)
+def test_interface_selection(second: dict[str, Any], megabits: int, selected: str, rejection: str) -> None:
+    fast = Interface(name="ib0", address="10.1.0.1/24", link_megabits_per_second=200_000)
+    results = [
+        Preflight(interfaces=(Interface(name="eth0", address=f"10.0.{slot}.1/32", has_pod_ip=True), extra))
+        for slot, extra in enumerate((fast, change(fast, **{"address": "10.1.0.2/24"} | second)))
+    ]
+    selection = select_interface(results, "ab")
+    assert selection.pending
+    for slot, targets in selection.probes.items():
+        probes = (Probe(target=t, megabits_per_second=20_000 if t.interface == "eth0" else megabits) for t in targets)
+        results[slot] = change(results[slot], probes=tuple(probes))
+    selection = select_interface(results, "ab")
+    assert (selection.members[1].name, selection.candidates[1].reason) == (selected, rejection)
+
+
+def finish_benchmark(
+    count: int, slow: Collection[int] = (), weak: int = -1, error: str = "", replacements: int = 0, **policy: Any
+) -> World:
+    """Answer all benchmark requests. The `slow` slots have a slow link, and the `weak` slot computes slowly."""
+    results = [Preflight()] * count
+    for _ in range(4):
+        current = build_world(
+            results, PreflightStatus(replacements=replacements), preflight={"benchmark": True, **policy}
+        )
+        decision = plan(current)
+        requests = {entry.slot: entry.benchmark for entry in decision.directives.values() if entry.benchmark}
+        if not requests:
+            return current
+        assert needs_free_nodes(current.with_status(decision.status))
+        slow_keys = {request.key for slot, request in requests.items() if slot in slow}
+        for slot, request in requests.items():
+            megabits, gigaflops = 10 if request.key in slow_keys else 100, 10 if slot == weak else 100
+            result = BenchmarkResult(key=request.key, gigaflops=gigaflops, megabits_per_second=megabits, error=error)
+            results[slot] = Preflight(benchmarks=(*results[slot].benchmarks, result))
+    raise AssertionError("the benchmark needs more than three rounds")
+
+
+@pytest.mark.parametrize(
+    ("count", "slow", "named"),
+    [(1, [0], []), (2, [0], []), (3, [0], [0]), (4, [3], [3]), (5, [], []), (9, [2, 4], [2, 4])],
+)
+def test_only_pods_that_are_slow_with_two_partners_are_named(count: int, slow: list[int], named: list[int]) -> None:
+    result = plan(finish_benchmark(count, slow)).status.preflight
+    assert result is not None
+    assert [finding.message.split()[1] for finding in result.findings] == [pod(slot).name for slot in named]
+
+
+@pytest.mark.parametrize("fault", [{"slow": [2]}, {"weak": 2}])
+def test_slow_node_is_replaced(fault: dict[str, Any]) -> None:
+    current = finish_benchmark(4, **fault)
+    result = plan(current).status
+    assert not result.ranks_started and result.preflight is not None and result.preflight.replacements == 1
+    actions = plan(current.with_status(result)).actions
+    assert [action.name for action in actions if isinstance(action, DeletePod)] == ["tiny-2-2"]
+
+
+def test_slow_node_stays_at_the_limit_in_warn_mode_and_without_a_free_node() -> None:
+    for current in (
+        finish_benchmark(4, [2], replacements=2),
+        finish_benchmark(4, [2], mode="Warn"),
+        replace(finish_benchmark(4, [2]), free_nodes={}),
+    ):
+        result = plan(current).status
+        assert result.ranks_started and not result.excluded_nodes and list_codes(result) == ["SlowNetwork"]
+
+
+def test_image_without_torch_starts_with_a_warning() -> None:
+    result = plan(finish_benchmark(4, error="No module named 'torch'")).status
+    assert result.ranks_started and set(list_codes(result)) == {"BenchmarkFailed"}
