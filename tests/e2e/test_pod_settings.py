@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.e2e.conftest import Apply
+from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import script, wait_until
 
 pytestmark = pytest.mark.e2e
@@ -26,12 +27,12 @@ time.sleep(3600)
 """
 
 
-def test_pod_settings_reach_the_ranks(apply: Apply) -> None:
+def test_pod_settings_reach_the_ranks(apply: Apply, deepseek: Command) -> None:
     job = apply(
         script(
             "look",
             PRINT_SETTINGS,
-            network={"interface": "eth0"},
+            network={"interface": "auto"},
             memory={"shm": "96Mi", "transparentHugePages": "Never"},
             cache={"medium": "EmptyDir"},
         )
@@ -53,6 +54,8 @@ def test_pod_settings_reach_the_ranks(apply: Apply) -> None:
         "world": "2",
         "secret": [],
     }
+    doctor = deepseek("doctor", job.name, "-n", job.namespace, check=False)
+    assert doctor.returncode == 0 and "the fastest network that connects all pods" in doctor.stdout, doctor
 
 
 def test_user_env_wins(apply: Apply) -> None:

@@ -81,7 +81,9 @@ async def start_networked_job(
     job = NetworkedJob(spec, JobStatus(next_incarnation=nodes))
     async with AsyncExitStack() as cleanup:
         with enter_new_namespace():
-            switch = f"/proc/{os.getpid()}/fd/{cleanup.enter_context(CURRENT.open()).fileno()}"
+            descriptor = os.open(CURRENT, os.O_RDONLY)
+            cleanup.callback(os.close, descriptor)
+            switch = f"/proc/{os.getpid()}/fd/{descriptor}"
             for link in LINKS:
                 run(f"ip link add {link} up type bridge")
         for slot in range(nodes):

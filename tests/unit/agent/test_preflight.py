@@ -1,6 +1,5 @@
 """Tests of the preflight checks that a pod runs on its own."""
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from ciuic_trainer.agent.preflight.network import resolve_interfaces
 from ciuic_trainer.agent.preflight.probes import run_probe, start_probe_server
 from ciuic_trainer.agent.preflight.software import check_software
 from ciuic_trainer.agent.ranks.launch import Launcher
+from tests.support import c_library
 from tests.support.builders import agent_config
 
 INTERFACES = [
@@ -82,7 +82,7 @@ def test_old_driver_is_found_without_importing_torch(
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", "libcuda.so.1", "cuda.c"], cwd=tmp_path, check=True)
+    c_library.build(tmp_path / "cuda.c", tmp_path / "libcuda.so.1")
     environ = {"PATH": str(Path(sys.executable).parent), "PYTHONPATH": str(tmp_path), "LD_LIBRARY_PATH": str(tmp_path)}
     result = check_software(agent_config(accelerator="nvidia", command=(program, "train")), environ)
     assert (result.facts["torch"], result.facts["CUDA"]) == ("2.9.0", cuda)

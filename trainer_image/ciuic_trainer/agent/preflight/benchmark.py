@@ -28,7 +28,6 @@ async def run_benchmark(
     command = [find_rank_python(config, environ) or "python3", "-m", "ciuic_trainer.node_benchmark", config.accelerator]
     processes = {}
     try:
-        directory.mkdir(parents=True, exist_ok=True)
         with ExitStack() as cleanup:
             for local_rank in range(count):
                 file = directory / f"benchmark-{request.key}-{local_rank}.json"
@@ -36,7 +35,7 @@ async def run_benchmark(
                 processes[file] = _start_process(command, shared | rank, file)
                 cleanup.callback(processes[file].kill)
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                while (result := _poll_result(request.key, processes)) is None:
+                while (result := _poll_result(request.key, processes)) is None:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_SECONDS)
             return result
     except TimeoutError:
@@ -46,6 +45,7 @@ async def run_benchmark(
 
 
 def _start_process(command: list[str], environ: Mapping[str, str], file: Path) -> subprocess.Popen[bytes]:
+    file.parent.mkdir(parents=True, exist_ok=True)
     file.unlink(missing_ok=True)
     with file.with_suffix(".log").open("wb") as log:
         return subprocess.Popen(
