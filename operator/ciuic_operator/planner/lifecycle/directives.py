@@ -21,8 +21,8 @@ from ciuic_operator.planner.checkpoints.flush import (
 )
 from ciuic_operator.planner.checkpoints.handoff import assign_handoffs, uses_snapshots
 from ciuic_operator.planner.checkpoints.selection import merge_attempts, select_tier
-from ciuic_operator.planner.recovery.drain import rank_grace_seconds
 from ciuic_operator.planner.preflight.gate import get_selected_interface
+from ciuic_operator.planner.recovery.drain import rank_grace_seconds
 
 from .suspend import STOP_SECONDS
 
