@@ -1678,12 +1678,14 @@ spec:
                 properties:
                   interface:
                     type: string
-                    description: The network interface for collective operations. Each pod checks that it exists and is up.
-                      By default, the collective library chooses one.
-                    maxLength: 15
+                    description: 'The network interface for collective operations. `auto` measures the interfaces and selects
+                      the fastest that connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names
+                      or prefixes, with `=` for exact names and `^` to exclude. By default, the collective library chooses.'
+                    maxLength: 255
                     x-kubernetes-validations:
-                    - message: network.interface must be one interface name as `ip link` shows it, for example ib0
-                      rule: self.matches('^[A-Za-z0-9_.@-]+$')
+                    - message: network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0,
+                        =eth1,eth2 or ^docker
+                      rule: self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$') && !self.startsWith('=^')
                   rdma:
                     type: object
                     description: Configures RDMA devices for the training pods.
@@ -2438,6 +2440,9 @@ spec:
                           type: string
                           description: Why the interface was selected or rejected.
                           maxLength: 160
+                  peakMegabitsPerSecond:
+                    type: integer
+                    description: The highest throughput of any interface that was selected for this job.
                   variables:
                     type: array
                     description: The tuning variables that the agent sets for the ranks.
