@@ -115,8 +115,9 @@ def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
         server.start()
         stack.callback(server.stop)
         return server.config()
-    endpoint = stack.enter_context(serve_minio(directory, name) if name == "minio" else serve_dialects())
-    return StoreConfig(bucket=name, prefix="runs", endpoint=endpoint, path_style=True)
+    bucket = name if name in DIALECTS else "checkpoints"
+    endpoint = stack.enter_context(serve_minio(directory, bucket) if name == "minio" else serve_dialects())
+    return StoreConfig(bucket=bucket, prefix="runs", endpoint=endpoint, path_style=True)
 
 
 @pytest.fixture(scope="module", params=BACKENDS)
