@@ -16,10 +16,12 @@ from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.checkpoint import PVC_SCHEME
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_cli.client import kube
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.s3 import download_siblings
+from ciuic_cli.client.volume import read_siblings
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import CliError
 
@@ -68,18 +70,18 @@ def show_diagnostics(
 ) -> None:
     """Show stack traces, output and resource usage from the last failure or stall.
 
-    The diagnostics are read from the job's S3 bucket, or from its pods if that fails.
+    The diagnostics are read from the job's bucket or volume, or from its pods if that fails.
     """
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_job(name)
     failure, *older = list_failures(job)
-    files, location = _fetch_from_s3(cluster, job, failure)
+    files, location = _fetch_from_store(cluster, job, failure)
     if not files:
         files, location = _fetch_from_pods(cluster, job, failure), "stored in the pods until they are deleted"
     problem = "" if files else explain_missing(job, failure)
     while not files and older:
         failure = older.pop(0)
-        files, location = _fetch_from_s3(cluster, job, failure)
+        files, location = _fetch_from_store(cluster, job, failure)
     if not files:
         command = f"kubectl deepseek logs {job['metadata']['name']}{format_options(cluster)} --rank all"
         raise CliError(f"{problem}; `{command}` shows the ranks' output")
@@ -94,14 +96,16 @@ def show_diagnostics(
         print_hint(f"{format_count(len(files), 'file')} written to {save}.")
 
 
-def _fetch_from_s3(cluster: Cluster, job: Json, failure: Json) -> tuple[dict[str, bytes], str]:
-    """Return a failure's diagnostics files and their S3 prefix. Both are empty if the bucket is not accessible."""
+def _fetch_from_store(cluster: Cluster, job: Json, failure: Json) -> tuple[dict[str, bytes], str]:
+    """Return a failure's diagnostics files and their location. Both are empty if the store is not accessible."""
     uri = failure.get("diagnosticsURI")
     if not uri:
         return {}, ""
     checkpoint = job["spec"].get("checkpoint") or {}
     secret = checkpoint.get("secretName")
     try:
+        if uri.startswith(PVC_SCHEME):
+            return read_siblings(cluster, job, uri), uri.rpartition("/")[0]
         credentials = cluster.read_secret(secret) if secret else {}
         return download_siblings(uri, checkpoint, credentials), uri.rpartition("/")[0]
     except CliError as error:
