@@ -81,12 +81,13 @@ def run_export(environment: dict[str, str], arguments: list[str]) -> None:
     main(arguments)
 
 
+@pytest.mark.parametrize("source", ["s3", "directory"])
 def test_export_rebuilds_the_model_config(
-    context: ForkServerContext, s3: S3Server, store: S3Store, tmp_path: Path
+    context: ForkServerContext, s3: S3Server, store: S3Store, tmp_path: Path, source: str
 ) -> None:
     output = tmp_path / "model"
-    options = ["--endpoint", s3.endpoint, "--path-style", "--no-tokenizer"]
-    call(context, run_export, s3.environment(), [f"s3://{store.bucket}/{PREFIX}", str(output), *options])
+    run = [store.get_uri(PREFIX), "--endpoint", s3.endpoint, "--path-style"] if source == "s3" else [str(RUN_DIRECTORY)]
+    call(context, run_export, s3.environment(), [*run, str(output), "--no-tokenizer"])
     config = json.loads((output / "config.json").read_text())
     expected = {"model_type": "deepseek_v3", "kv_lora_rank": 4, "qk_nope_head_dim": 6, "max_position_embeddings": 16}
     assert {name: config[name] for name in expected} == expected
