@@ -86,6 +86,7 @@ The table shows the final held-out loss; lower is better.
 | LayerWise | {format_runs(losses["LayerWise"])} |
 
 Layer-wise warmup changes the loss by {describe_difference(losses["LayerWise"], losses["Uniform"])}
+Layer-wise warmup also shortens the average warmup, and this test does not separate the two effects.
 A run this small cannot predict the effect on a model with 60 layers.
 """
 
