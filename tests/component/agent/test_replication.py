@@ -10,8 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive, Listener, Peer, Report
+from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer, Report
 from ciuic_operator.planner.checkpoints.selection import Verdict, select_tier
 from ciuic_trainer.agent.peers import tls
 from ciuic_trainer.agent.peers.client import read_shard
@@ -23,6 +24,7 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config
 from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.processes.agents import quiesce_directive
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
@@ -213,3 +215,30 @@ async def test_shards_are_streamed_without_the_event_loop(tmp_path: Path) -> Non
     content, _ = await asyncio.to_thread(read_shard, server.listener, "token", checkpoint, lambda: True, 0)
     assert b"".join(content.chunks) == shard
     await server.stop()
+
+
+async def test_spare_copies_a_snapshot_and_frees_it_if_it_gets_another_slot(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
+    job = ReplicatedJob(agent_server, new_agent, tmp_path, settings={"memory_every_steps": 1})
+    job.start_pods()
+    spare, final = job.start_agent(2), CheckpointId(3, 1)
+    await job.wait_for_listeners()
+    await job.quiesce(1)
+    await job.start_attempt(1, None)
+    await job.train_to(3, 3)
+    source = (await job.wait_for_report(1, "a listener", lambda r: r.listener)).listener
+    assert source is not None
+    handoff = Handoff(slot=1, checkpoint=final, source=source)
+    await agent_server.send_directive(2, quiesce_directive(1, SPARE, handoff=handoff, token="token of 1"))
+    await agent_server.wait_for_report(2, "the copy", lambda r: r.local_checkpoints == (final,))
+
+    await agent_server.send_directive(2, quiesce_directive(2, SPARE))
+    report = await agent_server.wait_for_report(
+        2, "the next attempt", lambda r: r.attempt == 2 and r.preflight is not None
+    )
+    assert (report.handoff_slot, report.local_checkpoints, spare.in_memory(1)) == (1, (final,), [final])
+
+    await agent_server.send_directive(2, quiesce_directive(2, 0))
+    report = await agent_server.wait_for_report(2, "the cleanup", lambda r: r.attempt == 2 and r.handoff_slot is None)
+    assert (report.local_checkpoints, spare.in_memory(1)) == ((), [])
