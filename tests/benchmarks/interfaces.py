@@ -33,7 +33,8 @@ They share two virtual links. `tc` limits the pod network eth0 to {SLOW_MEGABITS
 | --- | --- | --- |
 {rows}
 
-The ratio follows from the chosen limit, so it neither confirms nor refutes the article's 30%. With RDMA, NCCL uses this
+If eth0 stays far below its limit, the load of the host dominates both results, and the difference is not reliable.
+Otherwise the ratio follows from the chosen limit. It neither confirms nor refutes the article's 30%. With RDMA, NCCL uses this
 interface only to set up connections.
 """
     benchmark_report.write(markdown, benchmark_report.TRICKS_FILE)
