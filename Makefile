@@ -6,7 +6,7 @@ export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
 
-.PHONY: help setup check test test-newest gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
+.PHONY: help setup check test test-newest test-cgroup-v2 gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
 
 help:       ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/: .*## /\t/' | expand -t 14
@@ -22,6 +22,9 @@ test: setup ## run all tests except soak tests, using the local cluster
 
 test-newest: setup ## apply the chart and the examples on the newest Kubernetes API server, built from source
 	$(IN_VENV) DEEPSEEKJOB_KUBERNETES=newest python -m pytest --timeout=3600 tests/component/operator/test_installation.py
+
+test-cgroup-v2: setup ## run a node of the local cluster and a real pod on cgroup v2, in a virtual machine
+	$(IN_VENV) python -m pytest tests/vm/test_node.py
 
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen

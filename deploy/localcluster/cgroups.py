@@ -1,7 +1,6 @@
 """Manage the /deepseekjob cgroup, which contains every process of the cluster so that `down` can find them all.
 
 Its children are `system` (daemons), `kubepods` (pods), `buildkit` (image builds) and one cgroup per additional node.
-cgroup v1 and hybrid hosts are tested. cgroup v2 support follows the kernel documentation but is untested.
 """
 
 from __future__ import annotations
@@ -35,6 +34,11 @@ def parse_hierarchies(mountinfo: str) -> list[Path]:
         if rest.split(" ", 1)[0] in ("cgroup", "cgroup2"):
             points.append(Path(fields.split(" ")[4]))
     return points
+
+
+def is_v2() -> bool:
+    """Return whether the host uses only cgroup v2. A hybrid host keeps its controllers in v1."""
+    return Path("/sys/fs/cgroup/cgroup.controllers").exists()
 
 
 def node_cgroup(node: Node) -> str:

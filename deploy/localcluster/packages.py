@@ -23,6 +23,7 @@ CLUSTER_PACKAGES = {
     "iproute2": "ip",
     "iptables": "iptables-save",
     "conntrack": "conntrack",
+    "kmod": "modprobe",
     "openssl": "openssl",
     "mount": "umount",
     "util-linux": "nsenter",

@@ -14,6 +14,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from localcluster import locking, packages
 from localcluster.layout import Layout
 
@@ -26,18 +28,23 @@ PACKAGES = {
     "ibverbs-providers": "/etc/libibverbs.d/rxe.driver",
 }
 BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
-KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests no_timer_check nowatchdog lpj=4000000"
+KERNEL_OPTIONS = (
+    "deepseekjob.guest console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests"
+    " no_timer_check nowatchdog lpj=4000000"
+)
 """Timer checks and calibration are skipped, because they fail when a busy host pauses the guest."""
 TIMEOUT_SECONDS = 2400
-
-
-def is_supported() -> bool:
-    """Return whether this host can download the guest's kernel and share its own programs with the guest."""
-    return platform.machine() == "x86_64" and platform.freedesktop_os_release()["ID"] == "debian"
+IS_SUPPORTED = (
+    platform.machine() == "x86_64" and sys.platform == "linux" and platform.freedesktop_os_release()["ID"] == "debian"
+)
+MARKS = [
+    pytest.mark.skipif(not IS_SUPPORTED, reason="the guest needs the kernel and programs of x86-64 Debian"),
+    pytest.mark.timeout(2 * TIMEOUT_SECONDS),
+]
 
 
 def run_module(module: str, directory: Path, *arguments: str, memory_mib: int = 1024) -> dict[str, Any]:
-    """Boot a guest, run a module in it as root, and return the JSON that it prints. Logs are kept in `directory`."""
+    """Boot a guest, run a module in it as root, and return the JSON that it prints last. Logs are kept in `directory`."""
     system = install_system(Layout.from_environment())
     python_path = ":".join(str(ROOT / name) for name in ("operator", "trainer_image", "deploy", "."))
     command = ["/usr/bin/env", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", f"PYTHONPATH={python_path}", sys.executable]
@@ -51,7 +58,7 @@ def run_module(module: str, directory: Path, *arguments: str, memory_mib: int = 
     ]  # fmt: skip
     try:
         subprocess.run(qemu, stdin=subprocess.DEVNULL, check=True, timeout=TIMEOUT_SECONDS)
-        return dict(json.loads(output.read_text()))
+        return dict(json.loads(output.read_text().strip().rpartition("\n")[2]))
     finally:
         if console.exists():
             print(console.read_text(errors="replace"))
