@@ -7,6 +7,9 @@ import msgspec
 
 from .lineage import Int64
 
+RDMA_UNAVAILABLE = "RdmaUnavailable"
+"""The code of the finding that a pod has no usable RDMA port."""
+
 Rate = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 
 

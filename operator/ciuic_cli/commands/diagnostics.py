@@ -33,6 +33,7 @@ RANK_FAILURE_REQUEST = 0
 """Diagnostics collected because a rank failed have this request number. Requests for stalls are numbered from 1."""
 MAX_FRAMES = 12
 MAX_LINES = 20
+MAX_PORTS = 32
 MAX_PODS = 16
 STATES = {
     "R": "running",
@@ -265,6 +266,7 @@ def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, node
         parts += ["", *facts[:MAX_PODS]]
     if len(facts) > MAX_PODS:
         parts.append(Text(f"and {len(facts) - MAX_PODS} more pods", "dim"))
+    parts += render_rdma_ports(slots)
     parts += [Text(f"slot {slot.get('slot')}: {slot['error']}", "yellow") for slot in slots if "error" in slot]
     return Group(*parts)
 
@@ -313,6 +315,23 @@ def _render_pod(slot: Json) -> Text | None:
     if load is not None:
         facts.append(f"node load average {load}")
     return Text(f"slot {slot.get('slot')}: {', '.join(facts)}", "dim") if facts else None
+
+
+def render_rdma_ports(slots: Sequence[Json]) -> list[Text]:
+    """Count the active RDMA ports, and list those that are inactive or have errors, most errors first."""
+    ports = [port | {"slot": slot["slot"]} for slot in slots for port in slot.get("rdma_ports", ())]
+    if not ports:
+        return []
+    suspects = [port for port in ports if port["state"] != "ACTIVE" or port["errors"]]
+    suspects.sort(key=lambda port: -sum(port["errors"].values()))
+    active = sum(port["state"] == "ACTIVE" for port in ports)
+    lines = [Text(f"\nActive RDMA ports: {active} of {len(ports)}", "dim")]
+    for port in suspects[:MAX_PORTS]:
+        counters = "".join(f", {name} {count}" for name, count in port["errors"].items())
+        lines.append(Text(f"slot {port['slot']}: {port['name']} is {port['state']}{counters}", "yellow"))
+    if len(suspects) > MAX_PORTS:
+        lines.append(Text(f"and {len(suspects) - MAX_PORTS} more ports; use --save to get all of them", "dim"))
+    return lines
 
 
 def _format_gpu_fault(fault: Json) -> str:

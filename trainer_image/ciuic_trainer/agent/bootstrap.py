@@ -1,6 +1,7 @@
 """Early startup of the agent. It starts the fork server first, so that its slow imports overlap with the agent's own."""
 
 import os
+import resource
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -42,6 +43,9 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     processes.become_subreaper()
     if config.disable_transparent_huge_pages:
         processes.disable_transparent_huge_pages()
+    if config.rdma:
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
     memory_dir = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
     memory_dir.mkdir(parents=True, exist_ok=True)
     scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)

@@ -4,9 +4,10 @@ import os
 import time
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, Report
+from ciuic_api.wire.messages import AgentState, RankState, Report, TransportUse
 from ciuic_api.wire.preflight import Preflight
 from ciuic_trainer.agent.health.resource_pressure import ResourceMonitor
+from ciuic_trainer.agent.rdma.transport import explain_transport, has_detectable_transport
 
 from .attempt_runner import AttemptRunner
 from .checkpoint_coordinator import CheckpointCoordinator
@@ -40,13 +41,15 @@ class Reporter:
         # Otherwise a report could claim that uploads are done and still omit the last checkpoint.
         uploads_done = self._are_uploads_done()
         upload = checkpoints.get_upload_state()
+        states = ranks.read_states(now)
         return Report(
             boot=pod.boot_id,
             sequence=self._sequence,
             incarnation=pod.config.incarnation,
             attempt=pod.local.attempt,
             state=pod.local.state,
-            ranks=ranks.read_states(now),
+            ranks=states,
+            transport=self._detect_transport(states),
             failure=runner.find_failure(now),
             launch=ranks.launch,
             hook_missing=pod.config.startup_hook and ranks.is_hook_missing(),
@@ -120,6 +123,13 @@ class Reporter:
             return readiness.verified_snapshots
         # An empty list while verification is still running would make the checkpoints look lost.
         return self._checkpoints.list_local()
+
+    def _detect_transport(self, states: tuple[RankState, ...]) -> TransportUse | None:
+        config, runner = self._pod.config, self._runner
+        if not states or not has_detectable_transport(config):
+            return None
+        transport = runner.ranks.transport.detect(max(state.step for state in states))
+        return explain_transport(transport, config, runner.preflight.get_result(detailed=False)) if transport else None
 
     def _are_uploads_done(self) -> bool:
         if self._runner.ranks.processes.count_alive():

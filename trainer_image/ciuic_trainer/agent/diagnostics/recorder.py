@@ -8,12 +8,14 @@ import json
 import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_trainer.agent.ranks.group import RankInfo
+from ciuic_trainer.agent.rdma.ports import describe_ports
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.base import StoreError
 from ciuic_trainer.system.redaction import redact_document
@@ -24,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 MAX_LOCAL_FILES = 8
 """The pod's disk retains only this many of the newest diagnostics files."""
+PORTS_TIMEOUT_SECONDS = 5.0
 Collector = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
 
 
@@ -41,6 +44,8 @@ class DiagnosticsRecorder:
     """Returns the current GPU faults and usage counters."""
     upload_threads: Executor = field(default_factory=lambda: ThreadPoolExecutor(2, "diagnostics"))
     """Uploads have their own threads, so that an S3 outage cannot delay a restore from memory."""
+    port_thread: Executor = field(default_factory=lambda: ThreadPoolExecutor(1, "rdma"))
+    """RDMA counters are read in their own thread, because a failed adapter can block it for minutes."""
     newest: Diagnostics | None = None
     _request_order: dict[tuple[int, int], int] = field(default_factory=dict)
     """The arrival order of each diagnostics request, keyed by attempt and request number."""
@@ -100,6 +105,9 @@ class DiagnosticsRecorder:
             stacks, details = (), {"error": repr(error)}
         self._publish(Diagnostics(attempt=attempt, request_id=number, stacks=stacks))
         header = {"attempt": attempt, "number": number, "slot": slot, **self.describe_gpus()}
+        with suppress(OSError):  # This includes TimeoutError.
+            reading = loop.run_in_executor(self.port_thread, describe_ports)
+            header["rdma_ports"] = await asyncio.wait_for(reading, PORTS_TIMEOUT_SECONDS)
         data = json.dumps(redact_document(header | details), indent=1).encode()
         try:
             await loop.run_in_executor(self.threads, lambda: self._write(f"a{attempt}-{number}.json", data))

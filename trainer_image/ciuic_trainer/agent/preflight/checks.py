@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Finding, Preflight
+from ciuic_trainer.agent.rdma.check import check_rdma
 
 from .network import RECREATE_ADVICE, check_network
 from .software import check_software
@@ -26,6 +27,7 @@ def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Pref
 
 CHECKS: tuple[Callable[[AgentConfig, Mapping[str, str]], Preflight], ...] = (
     check_network,
+    check_rdma,
     check_shared_memory,
     check_software,
 )

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -22,6 +23,7 @@ from ciuic_api.wire.messages import (
 )
 from ciuic_trainer.agent.prefork import fork_client
 from ciuic_trainer.agent.prefork.fork_client import ForkServer
+from ciuic_trainer.agent.rdma.transport import TransportDetector, has_open_device
 from ciuic_trainer.ipc import fault_injection, messages, workers
 from ciuic_trainer.ipc.progress import Activity, Progress, ProgressReader
 from ciuic_trainer.system import cgroup_memory
@@ -33,7 +35,7 @@ from .launch import Launcher
 from .log_watch import LogWatcher
 from .per_node import LauncherProcesses
 from .phase_times import summarize_phase_times
-from .processes import RankProcess, RankProcesses
+from .processes import RankProcess, RankProcesses, list_descendants
 from .reporting import (
     MetricsTracker,
     StartupStage,
@@ -92,6 +94,7 @@ class RankGroup:
         self._memory_at_start = cgroup_memory.MemoryStats()
         """The cgroup memory counters from when the ranks started, used to detect later OOM kills."""
         self.log = LogWatcher(time.monotonic, wake)
+        self.transport = TransportDetector(_uses_rdma_device)
         self.warnings: dict[str, RankWarning] = {}
         """The latest warning from the ranks for each reason."""
         self.rollback: Rollback | None = None
@@ -103,6 +106,7 @@ class RankGroup:
         self._readers, self._activity = {}, {}
         self._discovery = self.launch = None
         self.warnings, self.rollback = {}, None
+        self.transport = TransportDetector(_uses_rdma_device)
         self.log.begin_attempt()
         self.ensure_fork_server()
 
@@ -135,15 +139,19 @@ class RankGroup:
             if directive.per_node:
                 self.processes = LauncherProcesses(self._discovery, self._fork_server, self._wake)
                 self.processes.start_launcher(
-                    self._launcher.build_node_spec(specs[0]), [*self._readers], self.log.match_line
+                    self._launcher.build_node_spec(specs[0]), [*self._readers], self._match_line
                 )
                 return len(specs)
         for rank in specs:
             listener = self._launcher.get_listener_fd(directive.rendezvous) if rank.number == 0 else None
-            self.processes.start(rank.number, rank.command, rank.environ, listener, self.log.match_line, self._wake)
+            self.processes.start(rank.number, rank.command, rank.environ, listener, self._match_line, self._wake)
             fault_injection.write_pid_file(rank.environ, self.processes.members[rank.number].pid)
         self._launcher.close_listener()
         return len(specs)
+
+    def _match_line(self, rank: int, line: str, is_complete: bool) -> None:
+        self.log.match_line(rank, line, is_complete)
+        self.transport.match_line(line)
 
     def reap(self, now: float) -> list[RankProcess]:
         """Return the ranks that have just exited. `launch` is updated afterward, so that no exit is reported without it."""
@@ -277,3 +285,7 @@ class RankGroup:
 
     def _read_progress(self, rank: int) -> Progress | None:
         return self._readers[rank].read()
+
+
+def _uses_rdma_device() -> bool | None:
+    return has_open_device(list_descendants(os.getpid()))

@@ -167,7 +167,8 @@ def _forward_output(output: RankOutput, rank: RankProcess, on_line: LineCallback
     prefix = f"[rank {rank.rank}] ".encode()
     for line in output.read_lines(lambda text: on_line(rank.rank, render_line(text), b"\r" in text)):
         text = render_line(line)
-        if not JSON_RECORD_PREFIX.match(text):
+        # NCCL logs many lines while it shuts down, which would displace the error that caused the exit.
+        if not JSON_RECORD_PREFIX.match(text) and " NCCL INFO " not in text:
             rank.lines.append(redact(text))
         write_line(prefix + line)
         on_line(rank.rank, text, True)

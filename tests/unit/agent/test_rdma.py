@@ -1,0 +1,101 @@
+"""Tests of RDMA port selection and transport detection. tests/vm covers real devices."""
+
+import errno
+from dataclasses import replace
+from ipaddress import IPv6Address
+from pathlib import Path
+
+import pytest
+
+from ciuic_api.wire.messages import Transport
+from ciuic_trainer.agent.rdma.check import read_nccl_settings
+from ciuic_trainer.agent.rdma.ports import Gid, Port
+from ciuic_trainer.agent.rdma.selection import Inventory, matches_hca, select_ports
+from ciuic_trainer.agent.rdma.transport import TransportDetector
+
+IB = Port(device="mlx5_1", number=1, state="ACTIVE", link_layer="InfiniBand", gigabits_per_second=400)
+OTHER = replace(IB, device="mlx5_10")
+DOWN = replace(OTHER, state="DOWN")
+POD = Inventory(
+    ports=[IB], addresses={"10.0.0.1", "fd00::1", "fe80::1"}, settings={}, registrations=None, memlock_bytes=-1
+)
+ONLY_FIRST, DISABLED = {"NCCL_IB_HCA": "=mlx5_1:1"}, {"NCCL_IB_DISABLE": "1"}
+
+
+def roce(address: str, is_v2: bool = True) -> Port:
+    return replace(OTHER, link_layer="Ethernet", gids={5: Gid(IPv6Address(address), is_v2)})
+
+
+@pytest.mark.parametrize(
+    ("ports", "settings", "codes", "variables"),
+    [
+        ([IB, OTHER], {}, [], {}),
+        ([replace(IB, link_layer="Unknown")], {}, [], {}),
+        ([roce("fd00::1")], {}, [], {}),
+        ([IB, DOWN], {}, ["RdmaPortDown"], ONLY_FIRST),
+        ([IB, DOWN], ONLY_FIRST, [], {}),
+        ([IB, DOWN], {"NCCL_IB_HCA": "mlx5_1"}, ["RdmaPortDown"], {}),
+        ([IB], {"NCCL_IB_HCA": "mlx4"}, ["RdmaUnavailable", "RdmaDeviceMissing"], {}),
+        ([DOWN], {"NCCL_IB_DISABLE": "0"}, ["RdmaUnavailable", "RdmaPortDown"], {}),
+        ([IB, replace(OTHER, gigabits_per_second=100)], {}, ["RdmaPortMismatch"], ONLY_FIRST),
+        ([roce("::ffff:10.0.0.1"), IB], {}, ["RdmaPortMismatch"], ONLY_FIRST),
+        ([roce("::ffff:10.0.0.2")], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
+        ([roce("::ffff:10.0.0.1", is_v2=False)], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
+        ([roce("fe80::1")], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
+        ([roce("fe80::1")], {"NCCL_IB_GID_INDEX": "5"}, [], {}),
+        ([roce("fd00::1")], {"NCCL_IB_GID_INDEX": "3"}, ["RdmaUnavailable", "RdmaGidIndexInvalid"], DISABLED),
+    ],
+)
+def test_unusable_ports_are_excluded_unless_the_user_decides(
+    ports: list[Port], settings: dict[str, str], codes: list[str], variables: dict[str, str]
+) -> None:
+    result = select_ports(replace(POD, ports=ports, settings=settings | {"NCCL_DEBUG": "WARN"}), require=False)
+    assert [finding.code for finding in result.findings] == codes and not result.errors
+    assert {entry.name: entry.value for entry in result.variables} == variables
+
+
+def test_required_rdma_blocks_only_without_any_usable_port() -> None:
+    pod = replace(POD, ports=[DOWN, IB])
+    assert not select_ports(pod, require=True).errors
+    (error,) = select_ports(
+        replace(pod, registrations={IB.device: errno.ENOMEM}, memlock_bytes=65536), require=True
+    ).errors
+    assert error.enforced and "memlock limit is 64 KiB" in error.message
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matches"),
+    [
+        ("mlx5_1", True),
+        ("=mlx5_1", False),
+        ("^mlx5_1", False),
+        ("^=mlx5_1", True),
+        ("a,mlx5_10:1:0", True),
+        ("mlx5:2", False),
+    ],
+)
+def test_hca_patterns_follow_nccl(pattern: str, matches: bool) -> None:
+    assert matches_hca(OTHER, pattern) is matches
+
+
+def test_configuration_file_counts_as_user_settings(tmp_path: Path) -> None:
+    (tmp_path / ".nccl.conf").write_text("NCCL_IB_HCA==mlx5_1\nNCCL_DEBUG=WARN\n")
+    settings = read_nccl_settings({"HOME": str(tmp_path), "NCCL_DEBUG": "INFO"})
+    assert (settings["NCCL_IB_HCA"], settings["NCCL_DEBUG"]) == ("=mlx5_1", "INFO")
+
+
+@pytest.mark.parametrize(
+    ("network", "expected"), [("IB", "RDMA"), ("IBext_v8", "RDMA"), ("Socket", "Socket"), ("Libfabric", None)]
+)
+def test_transport_is_read_from_the_log(network: str, expected: str | None) -> None:
+    detector = TransportDetector(lambda: True)
+    detector.match_line(f"node:7:9 [0] NCCL INFO Using network {network}")
+    assert detector.detect(0) == expected
+
+
+@pytest.mark.parametrize(("last_sample", "expected"), [(False, Transport.SOCKET), (True, Transport.RDMA), (None, None)])
+def test_sockets_are_inferred_only_while_training_advances(
+    last_sample: bool | None, expected: Transport | None
+) -> None:
+    detector = TransportDetector(iter([False, False, last_sample]).__next__)
+    assert [detector.detect(step) for step in (0, 50, 50, 50, 51, 52, 53)] == [*[None] * 5, expected, expected]

@@ -1,0 +1,164 @@
+"""These pure functions decide which RDMA ports NCCL can use, and explain why it cannot use the others."""
+
+import errno
+import os
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity, Variable
+
+from .ports import Port
+
+PROBE_BYTES = 128 * 2**20
+"""This much memory must be registrable. It exceeds the default memlock limits, which range from 64 KiB to 64 MiB."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Inventory:
+    """The RDMA ports of a pod and everything else that determines whether they work."""
+
+    ports: Sequence[Port]
+    addresses: Collection[str]
+    """The IP addresses of the pod."""
+    settings: Mapping[str, str]
+    """The NCCL settings of the user and the image."""
+    registrations: Mapping[str, int] | None
+    """The errno from registering memory on each device that libibverbs supports, or None if the test did not run."""
+    memlock_bytes: int
+    """The locked memory limit. It is negative if there is none."""
+
+
+def select_ports(inventory: Inventory, require: bool) -> Preflight:
+    """Return a finding for each kind of problem, and the variables that keep NCCL away from unusable ports."""
+    pattern = inventory.settings.get("NCCL_IB_HCA", "")
+    candidates = [port for port in inventory.ports if matches_hca(port, pattern)]
+    problems = {port.name: problem for port in candidates if (problem := _check_port(port, inventory))}
+    if not pattern:
+        problems |= _find_mismatches([port for port in candidates if port.name not in problems])
+    usable = [port.name for port in candidates if port.name not in problems]
+    findings = _group_problems(problems) if candidates else [_explain_no_device(inventory, pattern)]
+    variables = []
+    if not usable:
+        # Many nodes have an unconnected port, so any other problem is the likelier cause.
+        cause = min(findings, key=lambda finding: finding.code == "RdmaPortDown")
+        summary = Finding(
+            code=RDMA_UNAVAILABLE,
+            message=f"the pod has no usable RDMA port: {cause.message}",
+            remedy=cause.remedy,
+            severity=Severity.ERROR if require else Severity.WARNING,
+            enforced=require,
+        )
+        findings.insert(0, summary)
+        if not pattern:
+            variables.append(Variable(name="NCCL_IB_DISABLE", value="1", reason="no RDMA port is usable"))
+    elif problems:
+        reason = f"excludes the unusable ports {', '.join(problems)}"
+        variables.append(Variable(name="NCCL_IB_HCA", value=f"={','.join(usable)}", reason=reason))
+    if "NCCL_DEBUG" not in inventory.settings:
+        variables += [
+            Variable(name="NCCL_DEBUG", value="INFO", reason="makes NCCL report which transport it uses"),
+            Variable(name="NCCL_DEBUG_SUBSYS", value="INIT,ENV", reason="limits NCCL's log to its initialization"),
+        ]
+    return Preflight(
+        findings=tuple(findings),
+        variables=tuple(variable for variable in variables if variable.name not in inventory.settings),
+        facts={"RDMA ports": str(len(usable))},
+    )
+
+
+def matches_hca(port: Port, pattern: str) -> bool:
+    """Return whether a value of NCCL_IB_HCA, in the form `[^][=]NAME[:PORT],...`, selects the port."""
+    excludes, pattern = pattern.startswith("^"), pattern.removeprefix("^")
+    is_exact = pattern.startswith("=")
+    for entry in filter(None, pattern.removeprefix("=").split(",")):
+        name, number, *_ = f"{entry}:".split(":")
+        matches_name = port.device == name if is_exact else port.device.startswith(name)
+        if matches_name and number in ("", str(port.number)):
+            return not excludes
+    return excludes or not pattern
+
+
+def _check_port(port: Port, inventory: Inventory) -> Finding | None:
+    if port.state != "ACTIVE":
+        remedy = "start the subnet manager" if port.state == "INIT" else "check the cable and the switch"
+        return _warn(
+            "RdmaPortDown", f"the port state is {port.state}", f"{remedy}, or exclude an unused port with NCCL_IB_HCA"
+        )
+    return _check_gids(port, inventory) or _check_registration(port, inventory)
+
+
+def _check_gids(port: Port, inventory: Inventory) -> Finding | None:
+    if port.link_layer != "Ethernet":
+        return None
+    index = inventory.settings.get("NCCL_IB_GID_INDEX", "")
+    if index.isdecimal():
+        if int(index) in port.gids:
+            return None
+        remedy = "remove the variable, so that NCCL finds the index in each pod"
+        return _warn("RdmaGidIndexInvalid", f"NCCL_IB_GID_INDEX is {index}, but that GID is empty", remedy)
+    for gid in port.gids.values():
+        is_routable = gid.address.ipv4_mapped is not None or not gid.address.is_link_local
+        if gid.is_roce_v2 and is_routable and str(gid.address.ipv4_mapped or gid.address) in inventory.addresses:
+            return None
+    remedy = "give the adapter an IP address in the pod with network.rdma.networks or the mode HostNetwork"
+    return _warn("RdmaGidMissing", "there is no RoCE v2 GID for an IP address of the pod", remedy)
+
+
+def _check_registration(port: Port, inventory: Inventory) -> Finding | None:
+    code = 0 if inventory.registrations is None else inventory.registrations.get(port.device)
+    if code == 0:
+        return None
+    if code is None:
+        remedy = "install libibverbs1 and ibverbs-providers (or rdma-core) in the image"
+        return _warn("RdmaLibraryMissing", "the image has no libibverbs that supports the adapter", remedy)
+    if code in (errno.ENOMEM, errno.EPERM) and 0 <= inventory.memlock_bytes <= PROBE_BYTES:
+        return _warn(
+            "RdmaMemlockLow",
+            f"memory cannot be registered because the memlock limit is {inventory.memlock_bytes // 1024} KiB",
+            "set network.rdma.runAsRoot to true, or LimitMEMLOCK=infinity for the node's container runtime",
+        )
+    message = f"registering memory failed with the error '{os.strerror(code)}'"
+    return _warn("RdmaRegistrationFailed", message, "check the node's kernel log and RDMA driver")
+
+
+def _find_mismatches(ports: Sequence[Port]) -> dict[str, Finding]:
+    """Find management and storage ports. NCCL cannot connect different link layers, and a slow port delays all ranks."""
+    if not ports:
+        return {}
+    best = max(ports, key=lambda port: (port.gigabits_per_second, port.link_layer == "InfiniBand"))
+    return {
+        port.name: _warn(
+            "RdmaPortMismatch",
+            f"the link is {_describe_link(port)}, but the fastest is {_describe_link(best)}",
+            "check the cable, or select the ports for training with NCCL_IB_HCA",
+        )
+        for port in ports
+        if port.link_layer != best.link_layer or port.gigabits_per_second < best.gigabits_per_second / 2
+    }
+
+
+def _describe_link(port: Port) -> str:
+    return f"{port.gigabits_per_second:g} Gb/s {port.link_layer}"
+
+
+def _group_problems(problems: Mapping[str, Finding]) -> list[Finding]:
+    ports: dict[Finding, list[str]] = {}
+    for name, problem in problems.items():
+        ports.setdefault(problem, []).append(name)
+    return [replace(problem, message=f"{problem.message} ({', '.join(names)})") for problem, names in ports.items()]
+
+
+def _explain_no_device(inventory: Inventory, pattern: str) -> Finding:
+    if inventory.ports:
+        remedy = f"remove it, or choose from {', '.join(port.name for port in inventory.ports)}"
+        return _warn("RdmaDeviceMissing", f"NCCL_IB_HCA is {pattern:.200}, which selects no port", remedy)
+    remedy = (
+        "check that the node's RDMA driver is loaded and that the resource or claim in network.rdma provides a device"
+    )
+    return _warn("RdmaDeviceMissing", "the container can open no device in /dev/infiniband", remedy)
+
+
+def _warn(code: str, message: str, remedy: str) -> Finding:
+    return Finding(code=code, message=message, remedy=remedy, severity=Severity.WARNING)
