@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import Transport, TransportUse
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.parse_job import parse
@@ -14,6 +15,7 @@ from ciuic_operator.core.status import find_active_condition
 from ciuic_operator.pods.builder import build_rank_pod
 from tests.component.operator.test_parse_job import body
 from tests.support.builders import NOW, PATH, PODS, job, status, training_report, world
+from tests.unit.operator.planner.test_preflight import build_world
 from tests.unit.operator.test_pod_builder import PLATFORM
 
 Json = dict[str, Any]
@@ -119,3 +121,11 @@ def test_required_rdma_fails_only_a_job_that_runs_over_sockets() -> None:
     assert (failed.state, failed.reason, alerts) == (State.FAILED, "TransportDegraded", [("Failed", False)])
     for uses in ((None, None), (RDMA, RDMA), (RDMA, SOCKET)):
         assert observe(status(), required, *uses)[0].state is State.RUNNING
+
+
+def test_pod_without_rdma_blocks_the_start_only_if_others_have_it() -> None:
+    finding = Finding(code=RDMA_UNAVAILABLE, message="no port", remedy="repair it", severity=Severity.WARNING)
+    broken = Preflight(findings=(finding,))
+    assert planner.plan(build_world([broken, broken])).status.ranks_started
+    mixed = planner.plan(build_world([Preflight(), broken])).status
+    assert not mixed.ranks_started and "slot 1: no port" in mixed.message

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from ciuic_api.status.preflight import MAX_ENTRIES, MAX_TABLE_ROWS, PreflightFinding, PreflightStatus, RankVariable
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables
-from ciuic_api.wire.preflight import Finding, Preflight, Severity, apply_mode
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity, apply_mode
 from ciuic_operator.core.model import World
 
 from .benchmark import Outcome, evaluate_benchmark
@@ -33,6 +33,10 @@ def assess_pods(world: World) -> Assessment:
     """Select the interface, compare the pods and evaluate the benchmark. Every slot must have reported."""
     spec, previous = world.job.spec, world.job.status.preflight or PreflightStatus()
     results = [report.preflight or Preflight() for report in world.reports.values()]
+    rdma_errors = _find_mixed_transports(results)
+    for slot, error in rdma_errors.items():
+        others = [finding for finding in results[slot].findings if finding.code != error.code]
+        results[slot] = replace(results[slot], findings=(error, *others))
     selection, findings = Selection(), _merge_pod_findings(world, results)
     if spec.network.interface == AUTO:
         selection = select_interface(results, [report.boot for report in world.reports.values()], previous.interface)
@@ -66,8 +70,23 @@ def assess_pods(world: World) -> Assessment:
         ),
     )
     return Assessment(
-        status=status, selection=selection, benchmark=benchmark, errors=errors, node_errors=comparison.node_errors
+        status=status,
+        selection=selection,
+        benchmark=benchmark,
+        errors=errors,
+        node_errors={**comparison.node_errors, **rdma_errors},
     )
+
+
+def _find_mixed_transports(results: Sequence[Preflight]) -> dict[int, Finding]:
+    """Return an error for each slot without RDMA if other slots have it, because NCCL could not connect them."""
+    errors = {
+        slot: replace(finding, severity=Severity.ERROR)
+        for slot, result in enumerate(results)
+        for finding in result.findings
+        if finding.code == RDMA_UNAVAILABLE
+    }
+    return errors if len(errors) < len(results) else {}
 
 
 def _merge_pod_findings(world: World, results: Sequence[Preflight]) -> list[Finding]:

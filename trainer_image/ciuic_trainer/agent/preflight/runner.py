@@ -12,6 +12,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, find_counterpart
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import (
+    RDMA_UNAVAILABLE,
     BenchmarkRequest,
     BenchmarkResult,
     Finding,
@@ -117,7 +118,7 @@ class PreflightRunner:
     async def _check_until_passed(self, is_waiting: Callable[[], bool]) -> None:
         if self._checked is None:
             await self._check()
-        while self._checked is not None and self._checked.errors:
+        while self._checked is not None and _may_block_start(self._checked):
             await asyncio.sleep(RETRY_SECONDS)
             if not is_waiting():
                 return
@@ -167,3 +168,8 @@ class PreflightRunner:
             logger.info("preflight benchmark: %.0f GFLOPS, %.0f Mbit/s", result.gigaflops, result.megabits_per_second)
         self._benchmarks = (*self._benchmarks, result)[-MAX_BENCHMARK_RESULTS:]
         self._on_change()
+
+
+def _may_block_start(result: Preflight) -> bool:
+    """Return whether a result has an error. Missing RDMA becomes one in the operator if other pods have RDMA."""
+    return bool(result.errors) or any(finding.code == RDMA_UNAVAILABLE for finding in result.findings)
