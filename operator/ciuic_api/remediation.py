@@ -39,6 +39,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.UNSCHEDULABLE: Remediation(_DESCRIBE),
     Reason.IMAGE_UNAVAILABLE: Remediation(_DESCRIBE),
     Reason.SPARE_NOT_READY: Remediation(_DESCRIBE),
+    Reason.REPLICATION_LAGGING: Remediation(_DESCRIBE),
     Reason.POD_CONFIG_ERROR: Remediation(_EVENTS),
     Reason.WAITING_FOR_OLD_PODS: Remediation(_PODS),
     Reason.AGENT_UNREACHABLE: Remediation(_ALL_LOGS),
