@@ -45,7 +45,7 @@ def test_new_job_resumes_from_a_volume(apply: Apply, deepseek: Command, namespac
     checkpoint = {"path": "pvc://shared/ckpts", "directory": "/tmp/output"}
     body = jobs.script("volume", SCRIPT, checkpoint=checkpoint, prefork="Never")
     job = apply(body)
-    assert "volume shared denies user 65532" in job.wait_reason("StoreRefused")["message"]
+    assert "Volume shared denies user 65532" in job.wait_reason("StoreRefused")["message"]
     volume.chmod(0o777)
     job.wait_committed(5)
 
