@@ -84,7 +84,7 @@ def build(layout: Layout, target: Target, destination: Path) -> None:
 
 def remove_caches(layout: Layout) -> None:
     """Delete Go's module and build caches in the background, because this takes minutes on some disks."""
-    if not layout.go.exists():
+    if not layout.go.exists() or locking.is_held(layout, "go-lock"):
         return
     with locking.exclusive(layout, "go-lock"):
         layout.go.rename(layout.cache / f"go-removed-{os.getpid()}")

@@ -39,6 +39,12 @@ def exclusive(layout: Layout, name: str = "lock", waiting_for: str = "") -> Iter
         yield
 
 
+def is_held(layout: Layout, name: str) -> bool:
+    """Return whether another command currently holds the named lock."""
+    with (layout.cache / name).open("a") as file:
+        return not _try_lock(file.fileno())
+
+
 def _try_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
