@@ -85,7 +85,7 @@ def print_buffers() -> None:
             patch.object(torch.nn.init, "kaiming_uniform_") as draw,
         ):
             engine = build(*arguments)
-        tensors: list[Any] = [call.kwargs.get("tensor", *call.args[:1]) for call in broadcast.call_args_list]
+        tensors: list[Any] = [call.args[0] if call.args else call.kwargs["tensor"] for call in broadcast.call_args_list]
         assert {tensor.dim() for tensor in tensors} == {1}, "no matrix is broadcast"
         assert not draw.called, "no matrix is drawn in full"
         print("\nBUFFERS", [float(buffer.sum()) for buffer in engine.module.buffers()], flush=True)

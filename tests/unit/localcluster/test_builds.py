@@ -53,10 +53,10 @@ def test_dangling_images_are_found() -> None:
 
 @pytest.mark.parametrize("image", builds.IMAGES.values(), ids=builds.IMAGES)
 def test_dockerfile_works_with_local_and_public_base_images(image: builds.Image) -> None:
-    text = (builds.ROOT / image.dockerfile).read_text()
+    text = (builds.ROOT / image.dockerfile).read_text().replace("\\\n", "")
     packages = re.search(r'^ARG PACKAGES="(.*)"$', text, re.MULTILINE)
     assert packages is not None
     assert set(packages[1].split()) <= set(images.BASE_PACKAGES)
     assert re.search(r"^ARG BASE=docker\.io/library/debian:", text, re.MULTILINE), "a public base is the default"
-    for source in re.findall(r"\bsource=([^,\s]+)", text):
+    for source in re.findall(r"type=bind,source=([^,\s]+)", text):
         assert (builds.ROOT / source).is_file()

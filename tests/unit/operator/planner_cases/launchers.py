@@ -4,9 +4,19 @@ from typing import Any
 
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.messages import Launch
+from ciuic_api.wire.messages import Launch, RankState
 from ciuic_operator.core.model import World
-from tests.support.builders import PODS, State, exited_report, job, quiesced_report, restarting, status, world
+from tests.support.builders import (
+    PODS,
+    State,
+    exited_report,
+    job,
+    quiesced_report,
+    restarting,
+    status,
+    training_report,
+    world,
+)
 from tests.unit.operator.planner_cases.fixtures import Case, Check, all_of, attempt, message_contains
 
 SCRIPT = ["bash", "run.sh"]
@@ -38,6 +48,19 @@ CASES: tuple[Case, ...] = (
             ("launchMode wins", starting_world(None, command=SCRIPT, launchMode="PerNode"), LaunchMode.PER_NODE),
             ("a detected mode is kept", starting_world(LaunchMode.PER_NODE, command=SCRIPT), LaunchMode.PER_NODE),
         )
+    ),
+    Case(
+        "a command that is idle after its workers succeeded is reported",
+        world(
+            job(status(), command=SCRIPT),
+            PODS,
+            {
+                slot: training_report(slot, ranks=(RankState(rank=slot, exit_code=0),), command_idle_seconds=10**6)
+                for slot in (0, 1)
+            },
+        ),
+        Reason.STALLED,
+        message_contains("is still running"),
     ),
     Case(
         "a launcher that appears at run time causes an uncounted restart",

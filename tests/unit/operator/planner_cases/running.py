@@ -2,6 +2,7 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import RestartBudget
+from ciuic_api.wire.messages import Transport, TransportUse
 from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Node
 from tests.support.builders import (
@@ -58,6 +59,16 @@ READY_NODE = Node(name="node1", ready=True, unreachable=False)
 TAINTED = pod(1, phase="Failed", status_reason="DeletionByTaintManager")
 
 CASES: tuple[Case, ...] = (
+    Case(
+        "a job that requires RDMA fails if it uses sockets",
+        world(
+            job(status(), network={"rdma": {"mode": "SharedDevice", "resourceName": "rdma/hca", "require": True}}),
+            PODS,
+            {slot: training_report(slot, transport=TransportUse(transport=Transport.SOCKET)) for slot in (0, 1)},
+        ),
+        Reason.TRANSPORT_DEGRADED,
+        lambda plan: plan.status.state is State.FAILED,
+    ),
     # Stalls
     Case(
         "a stall requests diagnostics",
