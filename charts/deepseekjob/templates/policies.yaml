@@ -46,7 +46,7 @@ spec:
         'ciuic.io/checkpoint-path is "' + variables.annotation.orValue('') + '" but spec.checkpoint.path is "'
         + variables.path.orValue('') + '"; make them equal or remove one of the two'
     - expression: >-
-        !variables.annotation.hasValue() || variables.annotation.value().matches('^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?$')
+        !variables.annotation.hasValue() || variables.annotation.value().matches('^(s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?|pvc://[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)$')
       messageExpression: >-
         'annotation ciuic.io/checkpoint-path is "' + variables.annotation.orValue('')
         + '" but must name a bucket of 3 to 63 lowercase characters; for example, use s3://my-bucket/deepseek-ckpts'
