@@ -66,7 +66,10 @@ def test_documented_cli_options_exist() -> None:
     assert len(documented) > 10
     for line in documented:
         name, *arguments = line.split()
-        options = {option for parameter in commands[name].params for option in parameter.opts} | {"--help"}
+        command = commands[name]
+        if arguments and hasattr(command, "commands"):
+            command = command.commands.get(arguments[0], command)
+        options = {option for parameter in command.params for option in parameter.opts} | {"--help"}
         assert {word for word in arguments if word.startswith("-")} <= options, line
 
 

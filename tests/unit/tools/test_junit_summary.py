@@ -6,6 +6,7 @@ from pathlib import Path
 from tests.support import ROOT
 from tools.junit_summary import main, totals
 
+TEST_PATH = r"(?<= )tests/[a-z0-9_./]+"
 RESULTS = '<testsuites><testsuite tests="{}" failures="{}" errors="{}" skipped="{}"/></testsuites>'
 
 
@@ -22,9 +23,11 @@ def test_missing_results_count_as_failure(tmp_path: Path) -> None:
 
 
 def test_every_test_belongs_to_exactly_one_suite() -> None:
-    named = re.findall(r"(?<= )tests/[a-z0-9/]+", (ROOT / "tools/test").read_text())
+    named = re.findall(TEST_PATH, (ROOT / "tools/test").read_text())
+    optional = re.findall(TEST_PATH, (ROOT / "Makefile").read_text())
     files = list((ROOT / "tests").rglob("test_*.py"))
     assert len(named) == len(set(named))
     for file in files:
         homes = [name for name in named if file.is_relative_to(ROOT / name)]
-        assert len(homes) == 1, f"{file} is in {homes}"
+        has_own_target = any(file.is_relative_to(ROOT / name) for name in optional)
+        assert len(homes) == 1 or (not homes and has_own_target), f"{file} is in {homes}"
