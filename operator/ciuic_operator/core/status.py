@@ -141,6 +141,11 @@ def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
     return update_status(status, lineage=tuple(links))
 
 
+def has_started_before(status: JobStatus) -> bool:
+    """Return whether the job's ranks have run, which shows that its spec can pass preflight."""
+    return has_made_progress(status) or bool(status.failure_history)
+
+
 def has_made_progress(status: JobStatus) -> bool:
     """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum uptime."""
     # A new job inherits the last checkpoint of its run before any of its own ranks have started.

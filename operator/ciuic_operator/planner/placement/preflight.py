@@ -11,7 +11,7 @@ from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
-from ciuic_operator.core.status import has_made_progress
+from ciuic_operator.core.status import has_started_before
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from ciuic_operator.planner.checkpoints.flush import (
@@ -42,9 +42,7 @@ def handle_unhealthy_pods(world: World) -> Plan | None:
 def handle_failed_checks(world: World, failed: Mapping[int, Finding]) -> Plan:
     """Move the first of the failed slots to another node, or wait for the user if the spec may be the cause."""
     slot, problem = next(iter(failed.items()))
-    # A recorded failure also shows that the spec can pass, because ranks only start after preflight.
-    passed_before = has_made_progress(world.job.status) or bool(world.job.status.failure_history)
-    if not passed_before or len(failed) > max(1, world.job.spec.nodes // 2):
+    if not has_started_before(world.job.status) or len(failed) > max(1, world.job.spec.nodes // 2):
         return make_blocked_plan(
             world, Reason.PREFLIGHT_FAILED, join_sentences(f"Preflight failed in slot {slot}: {problem.full_message}")
         )

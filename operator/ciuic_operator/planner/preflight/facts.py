@@ -7,14 +7,17 @@ from ciuic_api.plurals import format_count
 from ciuic_api.status.preflight import ComparedFact
 from ciuic_api.wire.preflight import Finding, Severity
 from ciuic_operator.core.model import Pod, World
+from ciuic_operator.core.status import has_started_before
 
 MAX_FACTS, MAX_VALUES, MAX_NAMED_PODS = 16, 3, 3
-_RECREATE = "then suspend and resume the job; to start anyway, set preflight.mode: Warn"
+_OVERRIDE = "to start anyway, set preflight.mode: Warn"
+_RECREATE = f"then suspend and resume the job; {_OVERRIDE}"
+_PIN = "suspend the job, pin spec.image by digest and resume it"
 _VERSION = ("VersionMismatch", Severity.ERROR, f"give all pods the same image and mounted packages, {_RECREATE}")
 _OTHER = ("SettingMismatch", Severity.WARNING, "configure all nodes in the same way")
 _RULES = {
     **dict.fromkeys(("Python", "torch", "CUDA", "NCCL", "DeepSpeed"), _VERSION),
-    "image": ("ImageMismatch", Severity.ERROR, f"pin the image by digest, {_RECREATE}"),
+    "image": ("ImageMismatch", Severity.ERROR, f"{_PIN}; {_OVERRIDE}"),
     "MTU": ("MtuMismatch", Severity.ERROR, f"set the same MTU on all nodes, {_RECREATE}"),
     "driver": ("DriverMismatch", Severity.WARNING, "install the same driver version on all nodes"),
     "THP": ("HugePagesMismatch", Severity.WARNING, "use the same transparent huge page setting on all nodes"),
@@ -57,6 +60,9 @@ def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Compa
         if name == "MTU" and world.job.spec.network.interface is None:
             # The collective library may use another interface, and TCP adapts to the smaller MTU.
             severity, remedy = Severity.WARNING, "set the same MTU on all nodes"
+        if name in ("image", "Python") and has_started_before(world.job.status):
+            # Rebuilding a tag must not stop a recovery, as long as the training libraries still match.
+            severity, remedy = Severity.WARNING, _PIN
         differences = " and ".join(f"{value} in {describe_pods(pods)}" for value, pods in others)
         message = f"{name} is {differences}, but {common} in {format_count(len(majority), 'other pod')}"
         findings.append(Finding(code=code, message=message, remedy=remedy, severity=severity))

@@ -12,7 +12,7 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.wire.preflight import BenchmarkResult, Finding, Interface, Preflight, Probe
 from ciuic_operator.core.model import DeletePod, Node, World
-from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.core.status import find_active_condition, update_status
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.preflight.interfaces import select_interface
@@ -63,6 +63,15 @@ def test_replacement_pod_is_compared_but_a_restart_in_place_is_not() -> None:
     pods = (pod(0, 2, image_digest="sha256:new"), pod(1, image_digest="sha256:old"))
     result = plan(world(restart.job, pods, dict(restart.reports))).status
     assert not result.ranks_started and "image is sha256:new in tiny-0-2" in result.message
+
+
+@pytest.mark.parametrize(("fact", "starts"), [("Python", True), ("NCCL", False)])
+def test_moved_tag_blocks_recovery_only_if_training_libraries_differ(fact: str, starts: bool) -> None:
+    before = build_world([Preflight(facts={fact: value}) for value in "21"])
+    pods = (pod(0, 2, image_digest="sha256:new"), pod(1, image_digest="sha256:old"))
+    has_run = update_status(before.job.status, min_uptime_reached=True)
+    result = plan(world(before.job, pods, dict(before.reports)).with_status(has_run)).status
+    assert (result.ranks_started, list_codes(result)) == (starts, ["VersionMismatch", "ImageMismatch"])
 
 
 def test_oversized_results_are_truncated() -> None:
