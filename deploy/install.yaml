@@ -1903,7 +1903,7 @@ spec:
                       type: array
                       description: The kinds of alerts to send to this receiver. Defaults to all kinds.
                       minItems: 1
-                      maxItems: 20
+                      maxItems: 21
                       items:
                         type: string
                         enum:
@@ -1915,6 +1915,7 @@ spec:
                         - CheckpointUnused
                         - CheckpointIgnored
                         - TransportDegraded
+                        - GracePeriodTooShort
                         - Stalled
                         - LogRuleTriggered
                         - GpuFault

@@ -1898,7 +1898,7 @@ spec:
                       type: array
                       description: The kinds of alerts to send to this receiver. Defaults to all kinds.
                       minItems: 1
-                      maxItems: 20
+                      maxItems: 21
                       items:
                         type: string
                         enum:
@@ -1910,6 +1910,7 @@ spec:
                         - CheckpointUnused
                         - CheckpointIgnored
                         - TransportDegraded
+                        - GracePeriodTooShort
                         - Stalled
                         - LogRuleTriggered
                         - GpuFault

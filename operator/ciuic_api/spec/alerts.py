@@ -27,6 +27,8 @@ class AlertKind(enum.StrEnum):
     """A custom script started from step 0 although a checkpoint was restored."""
     TRANSPORT_DEGRADED = "TransportDegraded"
     """The job requested RDMA but uses TCP sockets, or uses RDMA again."""
+    GRACE_PERIOD_TOO_SHORT = "GracePeriodTooShort"
+    """A final checkpoint would not fit in the pods' grace period, or fits again."""
     STALLED = "Stalled"
     """Training has stopped making progress, or has resumed."""
     LOG_RULE_TRIGGERED = "LogRuleTriggered"

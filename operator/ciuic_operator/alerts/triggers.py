@@ -44,6 +44,7 @@ CONDITIONS = (
     AlertKind.CHECKPOINT_UNUSED,
     AlertKind.CHECKPOINT_IGNORED,
     AlertKind.TRANSPORT_DEGRADED,
+    AlertKind.GRACE_PERIOD_TOO_SHORT,
     AlertKind.STALLED,
     AlertKind.LOG_RULE_TRIGGERED,
     AlertKind.GPU_FAULT,

@@ -5,7 +5,7 @@ from dataclasses import replace
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import INACTIVE_STATES, DrainDeadline, JobStatus
+from ciuic_api.status.job import INACTIVE_STATES, DrainDeadline, JobStatus, State
 from ciuic_operator.core.model import EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import Notice
 from ciuic_operator.core.status import find_active_condition, update_status
@@ -29,7 +29,9 @@ def check_grace_period(world: World, status: JobStatus) -> Notice:
     needed_seconds = step_seconds + UPLOADS_PER_DRAIN * seconds
     is_step_too_long = step_seconds > rank_grace_seconds(world)
     before = find_active_condition(status, ConditionKind.GRACE_PERIOD_TOO_SHORT)
-    if before is not None and (is_step_too_long or needed_seconds > CLEAR_FRACTION * period_seconds):
+    # Missing measurements, as after a restart of the operator or the ranks, do not resolve the warning.
+    is_unknown = not seconds or status.state is not State.RUNNING or bool(world.unreported_pods)
+    if before is not None and (is_unknown or is_step_too_long or needed_seconds > CLEAR_FRACTION * period_seconds):
         return Notice(before.message)
     if not seconds or (needed_seconds <= period_seconds and not is_step_too_long):
         return Notice()
