@@ -80,7 +80,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.CRASH_LOOP: Remediation(_FAILED_LOG),
     Reason.DIVERGED: Remediation(_RECREATE, "lower spec.training.learningRate.peak, or correct the data"),
     Reason.CHECKPOINTS_LOST: Remediation(
-        _RECREATE, "restore the checkpoints in S3, or choose another spec.checkpoint.run to start from step 0"
+        _RECREATE, "restore the checkpoints in the store, or choose another spec.checkpoint.run to start from step 0"
     ),
     Reason.STARTUP_DEADLINE_EXCEEDED: Remediation(_EVENTS),
     Reason.DEADLINE_EXCEEDED: Remediation(_RECREATE, "raise spec.runPolicy.activeDeadlineSeconds"),

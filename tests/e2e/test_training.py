@@ -94,7 +94,7 @@ def test_job_resumes_from_s3_after_losing_all_pods(
         job.delete_pod(slot, grace_seconds=0)
     status = job.wait_state("Complete")
     assert status["attempt"] >= 2
-    assert any(reason == "Restoring" and "from S3" in note for reason, note in job.events()), job.events()
+    assert any(reason == "Restoring" and "from the store" in note for reason, note in job.events()), job.events()
     assert_same_losses(job, uninterrupted.run)
     kept = [step for step, _ in s3.manifests(run_name)]
     assert kept[-1] == STEPS and len(kept) <= 4, "checkpoint.keep.last, and what an attempt was restored from"

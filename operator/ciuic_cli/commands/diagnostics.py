@@ -154,7 +154,7 @@ def explain_missing(job: Json, failure: Json) -> str:
         return "the pods have not collected diagnostics for the stall yet; try again in a few seconds"
     path = (job["spec"].get("checkpoint") or {}).get("path")
     stored = path or ANNOTATION_CHECKPOINT_PATH in (job["metadata"].get("annotations") or {})
-    s3 = "the upload to S3 failed" if stored else "nothing was uploaded because checkpoint.path is not set"
+    s3 = "the upload to the store failed" if stored else "nothing was uploaded because checkpoint.path is not set"
     return (
         f"no diagnostics exist for the failure at {failure['at']}: either {failure['reason']} produces none, or the"
         f" pods have terminated and {s3}"

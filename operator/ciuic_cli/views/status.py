@@ -134,7 +134,7 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         table.add_row("excluded", Text(f"node {node}"))
     checkpoints = []
     if job.last_committed:
-        checkpoints.append(_format_checkpoint(job.last_committed, "S3", now))
+        checkpoints.append(_format_checkpoint(job.last_committed, "store", now))
     if job.last_checkpoint and job.last_checkpoint.tier in (Tier.MEMORY, Tier.DIRECTORY):
         checkpoints.insert(0, _format_checkpoint(job.last_checkpoint, job.last_checkpoint.tier, now))
     if checkpoints:

@@ -58,7 +58,7 @@ def test_flush_uploads_the_final_content(s3: S3Server, file: Path, caplog: pytes
     s3.stop()
     file.write_text("one\ntwo\nthree\n")
     flush(uploader)
-    assert len(caplog.messages) == 1 and "cannot upload log files to S3" in caplog.messages[0]
+    assert len(caplog.messages) == 1 and "cannot upload log files to the store" in caplog.messages[0]
 
 
 def test_appended_line_is_uploaded_periodically(s3: S3Server, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +97,7 @@ def test_unreadable_file_does_not_block_others(s3: S3Server, file: Path, caplog:
     uploader.start()
     flush(uploader)
     assert (s3.bucket_path / KEY).read_text() == "one\n"
-    assert len(caplog.messages) == 1 and "cannot upload mlflow.db to S3" in caplog.messages[0]
+    assert len(caplog.messages) == 1 and "cannot upload mlflow.db to the store" in caplog.messages[0]
 
 
 async def test_logs_are_uploaded_before_uploads_done_is_reported(

@@ -117,7 +117,7 @@ async def test_slots_restore_from_memory_s3_and_peer(
     for agent in job.agents[1:]:
         await agent.wait_for_log("fetched checkpoint 4.a1 from ")
     sources = [re.findall(r"fetched checkpoint 4.a1 from (.*)", agent.log) for agent in job.agents]
-    assert sources == [[], ["S3"], ["the peer's memory"]]
+    assert sources == [[], ["the store"], ["the peer's memory"]]
 
 
 async def test_shard_request_requires_the_current_token(

@@ -29,7 +29,7 @@ def test_corrupt_shard_is_detected(s3: S3Server, run: CheckpointRepository) -> N
     checkpoint = save(run, 10, FIRST)
     corrupt_file(file(s3, f"steps/{checkpoint}/rank-00001"))
     assert read(run, checkpoint, 0) == content(checkpoint, 0)
-    with pytest.raises(DamagedCheckpointError, match="rank-00001 in S3 fails its checksum"):
+    with pytest.raises(DamagedCheckpointError, match="rank-00001 in the store fails its checksum"):
         read(run, checkpoint, 1)
 
 
@@ -47,7 +47,7 @@ def test_corruption_in_transit_is_retried(
 
     monkeypatch.setattr(S3Store, "_read_range", damaged_once)
     assert read(run, checkpoint, 1) == content(checkpoint, 1)
-    assert "rank-00001 in S3 failed its checksum once" in caplog.text
+    assert "rank-00001 in the store failed its checksum once" in caplog.text
 
 
 def test_truncated_or_missing_shard_is_detected(s3: S3Server, run: CheckpointRepository) -> None:
@@ -98,7 +98,7 @@ def test_resharding_reads_only_the_needed_ranges(
 
 def test_resharding_detects_corruption(s3: S3Server, large: CheckpointId) -> None:
     corrupt_file(file(s3, f"steps/{large}/rank-00001"))
-    with pytest.raises(DamagedCheckpointError, match="rank-00001 in S3 fails its checksum"):
+    with pytest.raises(DamagedCheckpointError, match="rank-00001 in the store fails its checksum"):
         read(new_run(s3, world_size=1), large, 0)
 
 

@@ -149,8 +149,8 @@ def test_rank_failure_takes_precedence_over_the_newest_stall() -> None:
     [
         ({}, {}, "nothing was uploaded because checkpoint.path is not set"),
         ({"checkpoint": {"memory": {"everySteps": 5}}}, {}, "nothing was uploaded because checkpoint.path is not set"),
-        ({"checkpoint": {"path": "s3://b/c"}}, {}, "the upload to S3 failed"),
-        ({}, {"ciuic.io/checkpoint-path": "s3://b/c"}, "the upload to S3 failed"),
+        ({"checkpoint": {"path": "s3://b/c"}}, {}, "the upload to the store failed"),
+        ({}, {"ciuic.io/checkpoint-path": "s3://b/c"}, "the upload to the store failed"),
     ],
 )
 def test_missing_diagnostics_are_explained(spec: dict[str, Any], annotations: dict[str, str], explanation: str) -> None:

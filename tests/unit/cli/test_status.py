@@ -47,7 +47,7 @@ def test_completed_job_shows_its_recovery() -> None:
     assert "120 of 120" in text and "100 %" in text and "remaining" not in text
     assert "attempt      2, from checkpoint 55.a1" in text
     assert "restarts     1 (1 after failures, 0 after disruptions)" in text
-    assert "checkpoints  S3 120.a2, " in text
+    assert "checkpoints  store 120.a2, " in text
     assert "failure      RankKilled, 30s ago, recovered in 11s" in text
     assert "Rank 1 (slot 1, pod tiny-1-1, node node1) was killed by SIGKILL" in text
     assert "next" not in text, "nothing is left to do for a complete job"

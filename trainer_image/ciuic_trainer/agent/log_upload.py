@@ -79,7 +79,7 @@ class LogUploader:
                             self._store.upload(f"{self._prefix}/{file.relative_to(self._directory)}", stream)
                     except (OSError, sqlite3.Error) as error:  # affects only this file; S3 errors have other types
                         if file not in self._unreadable:
-                            logger.warning("cannot upload %s to S3: %s", file.name, error)
+                            logger.warning("cannot upload %s to the store: %s", file.name, error)
                         self._unreadable.add(file)
                         self._uploaded[file] = 0, 0, time.monotonic()
                         continue
@@ -87,7 +87,7 @@ class LogUploader:
                 failing = False
             except Exception as error:  # noqa: BLE001 - the thread must survive, because shutdown waits for it
                 if not failing:
-                    logger.warning("cannot upload log files to S3: %s", error)
+                    logger.warning("cannot upload log files to the store: %s", error)
                 failing = True
             self._finished_flushes = requested
             self._wakeup.wait(POLL_SECONDS)

@@ -84,12 +84,12 @@ class ShardReader:
                     number += 1
                     if number == len(self.manifest.shards[source].crc32s):
                         raise DamagedCheckpointError(
-                            f"rank-{source:05d} in S3 is not a valid shard: it is shorter than its header"
+                            f"rank-{source:05d} in the store is not a valid shard: it is shorter than its header"
                         )
                     (block,) = (block for _, block in self._read([_Block(source, number)]))
                     header_bytes = memoryview(bytes(header_bytes) + bytes(block))
             except ShardFormatError as error:
-                raise DamagedCheckpointError(f"rank-{source:05d} in S3 is not a valid shard: {error}") from error
+                raise DamagedCheckpointError(f"rank-{source:05d} in the store is not a valid shard: {error}") from error
             headers[source], cached_blocks[source] = parsed, (number, block)
         return headers, cached_blocks
 
@@ -123,9 +123,9 @@ class ShardReader:
                 # Rule out corruption in transit, because a checkpoint reported as damaged is never used again.
                 (data,) = self.store.read_ranges([part], self.is_needed)
                 if not self._is_valid(block, data):
-                    raise DamagedCheckpointError(f"rank-{block.source:05d} in S3 fails its checksum")
+                    raise DamagedCheckpointError(f"rank-{block.source:05d} in the store fails its checksum")
                 logger.warning(
-                    "rank-%05d in S3 failed its checksum once but was valid when downloaded again", block.source
+                    "rank-%05d in the store failed its checksum once but was valid when downloaded again", block.source
                 )
             yield block, memoryview(data)
 

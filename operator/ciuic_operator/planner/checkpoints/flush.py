@@ -161,8 +161,8 @@ def wait_for_flush(world: World, pods: Sequence[Pod]) -> Plan | None:
         if unhealthy is None:
             return None
         message = (
-            f"Pod {unhealthy.name} is unhealthy, but it holds a shard of checkpoint {newest} and uploads to S3 are failing."
-            " The pod will be replaced when the upload succeeds. Check that S3 is reachable."
+            f"Pod {unhealthy.name} is unhealthy, but it holds a shard of checkpoint {newest} and uploads to the store are failing."
+            " The pod will be replaced when the upload succeeds. Check that the store is reachable."
         )
         return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
     timeout_seconds = max(FIRST_CONNECT_TIMEOUT_SECONDS, termination_grace_seconds(world.job))
@@ -170,7 +170,9 @@ def wait_for_flush(world: World, pods: Sequence[Pod]) -> Plan | None:
         find_uploadable_snapshot(world) is None or flush_wait_seconds(world) >= timeout_seconds
     ):
         return None
-    message = f"Checkpoint {newest} exists only in memory. Uploading it to S3 before pod {pods[0].name} is replaced."
+    message = (
+        f"Checkpoint {newest} exists only in memory. Uploading it to the store before pod {pods[0].name} is replaced."
+    )
     return make_plan(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
 
 

@@ -127,7 +127,7 @@ def select_checkpoint(
         return _start_from(newest, _describe_source(newest, reports, nodes, local_tier), refused, note)
     if (abandoned := _find_abandoned_checkpoint(manifests, status, attempts)) is not None:
         return _start_from(
-            abandoned, "S3", refused, "The job had rolled back past this checkpoint, but no older one remains."
+            abandoned, "the store", refused, "The job had rolled back past this checkpoint, but no older one remains."
         )
     # An attempt record in S3 tells a new job that checkpoints existed. A restarting job relies on its status instead, because
     # it may have been interrupted between writing the record and committing the checkpoint.
@@ -149,7 +149,7 @@ def select_checkpoint(
         message = f"{verb} the custom script. The operator does not manage its checkpoints."
         return Selection(verdict=Verdict.START, reason=Reason.SCRIPT_STARTED, message=message)
     if status.parent is not None:
-        message = "No checkpoint is available in S3 or in memory yet. Restarting from step 0."
+        message = "No checkpoint is available in the store or in memory yet. Restarting from step 0."
         return Selection(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
     return Selection(verdict=Verdict.START, reason=Reason.FIRST_START, message="Starting a new run from step 0.")
 
@@ -181,14 +181,14 @@ def _describe_restore_errors(status: JobStatus, run: RunState | None) -> str:
     errors = [f"{entry.step}.a{entry.attempt} cannot be read" for entry in reversed(status.quarantined)]
     if errors:
         errors.append(f"last error: {status.quarantined[-1].message}")
-    return "; ".join([*errors, *refused]) or "S3 has no usable checkpoint"
+    return "; ".join([*errors, *refused]) or "the store has no usable checkpoint"
 
 
 def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int, local_tier: Tier) -> str:
-    """Describe where a checkpoint is restored from. The source is "S3" if any slot has to download its shards."""
+    """Describe where a checkpoint is restored from. The source is the store if any slot has to download its shards."""
     tiers = {slot: select_tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
     if Tier.S3 in tiers.values():
-        return "S3"
+        return "the store"
     peer_slots = [str(slot) for slot, source in tiers.items() if source == Tier.PEER]
     if not peer_slots:
         return "the checkpoint directory" if local_tier is Tier.DIRECTORY else "memory"

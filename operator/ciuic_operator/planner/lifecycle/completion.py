@@ -89,7 +89,7 @@ def complete_job(world: World) -> Plan | None:
             or find_unreachable_pods(world)
         ):
             # The result is safe, so a pod that crashes, hangs or disconnects during shutdown needs no restart.
-            return _mark_complete(world, "Training finished and the final checkpoint is in S3.")
+            return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
     if len(reports) < world.job.spec.nodes:
         return None
     if not steps and any(received_sigterm(world, pod) for pod in world.current_pods.values()):
@@ -101,9 +101,7 @@ def complete_job(world: World) -> Plan | None:
         return make_plan(world, status, State.RUNNING, Reason.TRAINING, message, recheck_after=5.0)
     committed = status.last_committed.step if status.last_committed is not None else 0
     if committed < steps:
-        message = (
-            f"All ranks exited successfully after step {steps}, but the last checkpoint in S3 is at step {committed}."
-        )
+        message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
         fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, message=message, fingerprint="last checkpoint")
         return restart_or_fail(world, status, fault)
     return _mark_complete(world, f"{format_all_ranks(world.job.spec.world_size)} exited successfully.")

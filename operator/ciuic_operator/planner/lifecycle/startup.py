@@ -144,7 +144,7 @@ def wait_for_quiescence(world: World) -> Plan | None:
     """Wait until every agent reports that its old ranks have exited and its preflight checks have passed."""
     status, reports = world.job.status, world.reports
     if status.attempt == 0:
-        message = "Waiting for the agent in slot 0 to scan S3 for existing checkpoints."
+        message = "Waiting for the agent in slot 0 to scan the store for existing checkpoints."
         return make_plan(world, status, starting_state(status), Reason.WAITING_FOR_AGENTS, message, recheck_after=5.0)
     stuck = [
         pod
@@ -193,7 +193,7 @@ def _start_checked_ranks(world: World) -> Plan:
         if refusal is not None:
             return refusal
     if job.has_store and (run is None or run.scanned_attempt != status.attempt):
-        message = "Scanning S3 for the latest checkpoints."
+        message = "Scanning the store for the latest checkpoints."
         return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     never_ran = not status.lineage or all(link.attempt != status.parent for link in status.lineage)
     if job.has_store and never_ran and run is not None and run.store is not StoreState.OK:
@@ -203,7 +203,7 @@ def _start_checked_ranks(world: World) -> Plan:
         )
     is_taking_over = run is not None and run.owner is not None and run.owner.uid != job.uid
     if job.has_store and (never_ran or is_taking_over) and (run is None or run.claimed_attempt != status.attempt):
-        message = "Recording in S3 that this job owns the checkpoint run."
+        message = "Recording in the store that this job owns the checkpoint run."
         return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     if run is not None and run.store is StoreState.OK:
         status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)

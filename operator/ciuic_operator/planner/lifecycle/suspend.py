@@ -65,7 +65,7 @@ def _describe_suspension(world: World, stopped: bool, timed_out: bool) -> str:
     may_be_running, newest = has_running_ranks(world) or world.reconnecting, find_unsaved_snapshot(world)
     if timed_out and not stopped:
         waited = int(seconds_since(world.job.status.state_since, world.now))
-        return f"The final checkpoint was not uploaded to S3 within {waited} s. Deleting the pods without it."
+        return f"The final checkpoint was not uploaded to the store within {waited} s. Deleting the pods without it."
     if may_be_running and world.job.spec.checkpoint is None:
         return "Stopping the ranks before deleting the pods."
     if may_be_running and world.job.status.ranks_started:
@@ -73,7 +73,7 @@ def _describe_suspension(world: World, stopped: bool, timed_out: bool) -> str:
     if newest is not None and find_uploadable_snapshot(world) is None:
         return f"Deleting the pods. In-memory checkpoint {newest} will be lost because some shards exist only as peer replicas."
     if newest is not None:
-        return f"Checkpoint {newest} exists only in memory. Uploading it to S3 before deleting the pods."
+        return f"Checkpoint {newest} exists only in memory. Uploading it to the store before deleting the pods."
     if stopped or not world.job.status.ranks_started:
         return "No ranks are running. Deleting the pods."
     return "No ranks are running. Waiting for uploads to finish before deleting the pods."

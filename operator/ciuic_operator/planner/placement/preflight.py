@@ -79,7 +79,7 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
     if timeout_seconds == UNREACHABLE_SECONDS:
         elapsed_seconds, cause = startup_wait_seconds(world), "the problem may be temporary"
     else:
-        elapsed_seconds, cause = flush_wait_seconds(world), "it holds a newer checkpoint than S3"
+        elapsed_seconds, cause = flush_wait_seconds(world), "it holds a newer checkpoint than the store"
     if elapsed_seconds < timeout_seconds:
         return make_blocked_plan(
             world, Reason.PREFLIGHT_FAILED, f"{summary} The pod is not replaced yet because {cause}."

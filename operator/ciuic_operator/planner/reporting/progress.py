@@ -88,7 +88,7 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
     if world.job.spec.uses_checkpoint_directory:  # Only the script knows its checkpoint interval.
         was_slow = any(entry.reason == UploadHealth.SLOW for entry in status.conditions)
         if any(upload.pending > 1 and (was_slow or upload.waiting_seconds > STALE_SECONDS) for upload in uploads):
-            return UploadHealth.SLOW, "The script saves checkpoints faster than they are uploaded to S3."
+            return UploadHealth.SLOW, "The script saves checkpoints faster than they are uploaded to the store."
         return UploadHealth.HEALTHY, ""
     checkpoint, committed = world.job.spec.checkpoint, status.last_committed
     steps_behind = (status.step or 0) - (committed.step if committed is not None else 0)
@@ -102,9 +102,7 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
         return UploadHealth.HEALTHY, ""
     waiting = max([upload.waiting_seconds for upload in uploads], default=0.0)
     if waiting > STALE_SECONDS or slow:
-        message = (
-            f"The newest checkpoint in S3 is {steps_behind} steps old, and no upload has finished for {int(waiting)} s."
-        )
+        message = f"The newest stored checkpoint is {steps_behind} steps old, and no upload has finished for {int(waiting)} s."
         return UploadHealth.SLOW, message
     return UploadHealth.HEALTHY, ""
 

@@ -216,7 +216,7 @@ def test_suspension_during_a_restart_flushes_the_snapshot() -> None:
     assert not deletes("tiny-0-0", "tiny-1-1")(plan)
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(after_upload(advance(before, plan))))
     late = planner.plan(advance(before, plan, 301.0))
-    assert deletes("tiny-0-0", "tiny-1-1")(late) and "was not uploaded to S3 within 301 s" in late.message
+    assert deletes("tiny-0-0", "tiny-1-1")(late) and "was not uploaded to the store within 301 s" in late.message
 
 
 def test_suspension_during_backoff_flushes_the_snapshot() -> None:

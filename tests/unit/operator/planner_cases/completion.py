@@ -269,7 +269,7 @@ CASES: tuple[Case, ...] = (
         ),
         Reason.SUSPENDING,
         all_of(
-            message_contains("was not uploaded to S3 within", "Deleting the pods without it"),
+            message_contains("was not uploaded to the store within", "Deleting the pods without it"),
             deletes("tiny-0-0", "tiny-1-1"),
         ),
     ),

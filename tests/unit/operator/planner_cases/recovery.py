@@ -156,10 +156,10 @@ CASES: tuple[Case, ...] = (
         all_of(no_action, excludes(), message_contains("the problem may be temporary")),
     ),
     Case(
-        "preflight fails in a pod with a newer checkpoint than S3",
+        "preflight fails in a pod with a newer checkpoint than the store",
         preflight_world(RAN_BEFORE, 1, local_checkpoints=(checkpoint(16),)),
         Reason.PREFLIGHT_FAILED,
-        all_of(no_action, excludes(), message_contains("a newer checkpoint than S3")),
+        all_of(no_action, excludes(), message_contains("a newer checkpoint than the store")),
     ),
     Case(
         "preflight fails in a pod with the only checkpoint",
@@ -169,7 +169,7 @@ CASES: tuple[Case, ...] = (
             local_checkpoints=(checkpoint(16),),
         ),
         Reason.PREFLIGHT_FAILED,
-        all_of(no_action, excludes(), message_contains("a newer checkpoint than S3")),
+        all_of(no_action, excludes(), message_contains("a newer checkpoint than the store")),
     ),
     Case(
         "a pod stops moving after preflight failed on two other nodes",

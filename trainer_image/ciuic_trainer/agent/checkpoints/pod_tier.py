@@ -162,7 +162,7 @@ def _fetch_shard(
         if isinstance(peer_error, StoreUnreachableError):
             raise peer_error from None
         raise
-    return "S3"
+    return "the store"
 
 
 def _write_shard(

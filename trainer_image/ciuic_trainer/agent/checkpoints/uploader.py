@@ -428,7 +428,7 @@ class Uploader:
                 for candidate, waiting in self._uncommitted.items()
                 if candidate.step > checkpoint.step
             }
-        logger.info("checkpoint %s committed to S3", checkpoint)
+        logger.info("checkpoint %s committed to the store", checkpoint)
 
     def _abandon(self, checkpoint: CheckpointId) -> None:
         """Stop trying to commit a checkpoint that cannot be completed."""
@@ -440,7 +440,7 @@ class Uploader:
         """Delete one expired checkpoint, if any. Deleting thousands of shards takes minutes, so uploads have priority."""
         deleted = next(self._deletions, None)
         if deleted is not None:
-            logger.info("deleted checkpoint %s from S3", deleted)
+            logger.info("deleted checkpoint %s from the store", deleted)
         return deleted is not None
 
     def _delete_expired(self, context: UploadContext) -> Iterator[CheckpointId]:
