@@ -22,7 +22,7 @@ PROGRAMS = {
 }
 UNUSED_STDLIB = shutil.ignore_patterns(
     *("__pycache__", "config-*", "*curses*", "*dbm*", "distutils", "ensurepip", "lib2to3", "nis.*", "pydoc*"),
-    *("readline.*", "sitecustomize.py", "test", "_test*", "turtle.py", "unittest", "venv"),
+    *("readline.*", "sitecustomize.py", "test", "_test*", "turtle.py", "venv"),
 )
 AWS_SERVICES = ("s3", "signin", "sso", "sso-oidc", "sts")
 """The agent calls S3, and boto3's credential providers call the others."""
