@@ -69,9 +69,10 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     job.wait_state("Running")
     uids = job.uids()
     deepseek("chaos", "disk", "target", "--rank", "1", "-n", namespace)
-    status = job.wait("the condition is set", lambda status: _has_condition(status, "ResourcePressure"))
+    # The condition can already be set if the host's disk is nearly full.
+    status = job.wait("/dev/shm is reported", lambda status: "left in /dev/shm" in str(status.get("conditions")))
     (short,) = (item["message"] for item in status["conditions"] if item["type"] == "ResourcePressure")
-    assert short.endswith(" MiB of 64 MiB left in /dev/shm; raise memory.shm.") and job.pod_name(1) in short
+    assert " MiB of 64 MiB left in /dev/shm; raise memory.shm" in short and job.pod_name(1) in short
     output = deepseek("chaos", "memory", "target", "--rank", "1", "-n", namespace).stdout
     assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))

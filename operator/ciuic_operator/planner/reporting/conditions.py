@@ -158,11 +158,11 @@ def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: i
 
 
 def _check_resource_pressure(world: World) -> Notice:
-    """Report the first pod under resource pressure. Other pods are not counted, because each change would emit an event."""
+    """Report the pod with the most resource warnings. Other pods are not counted, because each change would emit an event."""
     affected = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
     if not affected:
         return Notice()
-    slot, problems = affected[0]
+    slot, problems = max(affected, key=lambda entry: len(entry[1]))
     pod = world.current_pods[slot]
     others = " Other pods are also under resource pressure." if len(affected) > 1 else ""
     return Notice(f"Pod {pod.name} (node {pod.node or 'none'}) {', and '.join(problems)}.{others}", slot)
