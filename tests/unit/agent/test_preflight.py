@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.wire.preflight import Finding, Interface, PreflightMode, ProbeTarget, Severity, apply_mode
+from ciuic_trainer.agent.preflight import checks
 from ciuic_trainer.agent.preflight.network import resolve_interfaces
 from ciuic_trainer.agent.preflight.probes import run_probe, start_probe_server
 from ciuic_trainer.agent.preflight.software import check_software
@@ -99,3 +100,12 @@ def test_image_without_python_passes(tmp_path: Path) -> None:
 def test_enforced_finding_ignores_the_mode(mode: PreflightMode) -> None:
     findings = (Finding(code="A", message="a", remedy="b", enforced=True),)
     assert apply_mode(findings, mode) == findings
+
+
+def test_crashed_check_keeps_the_results_of_other_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = agent_config(interface="ib1")
+    network = resolve_interfaces(config, {}, INTERFACES)
+    monkeypatch.setattr(checks, "CHECKS", (lambda *_: 1 / 0, lambda *_: network))
+    result = checks.run_checks(config, {})
+    assert [finding.code for finding in result.errors] == ["CheckFailed"]
+    assert result.variables == network.variables

@@ -33,9 +33,21 @@ CHECKS: tuple[Callable[[AgentConfig, Mapping[str, str]], Preflight], ...] = (
 )
 
 
+def describe_failed_check(error: Exception) -> Preflight:
+    """Return the result of a check that raised an exception."""
+    message = f"a preflight check could not run: {error!r}"
+    remedy = "set preflight.mode: Warn to start without it"
+    return Preflight(findings=(Finding(code="CheckFailed", message=message, remedy=remedy),))
+
+
 def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
     """Run all checks and combine their results. `environ` is the container's environment."""
-    results = [check(config, environ) for check in CHECKS]
+    results = []
+    for check in CHECKS:
+        try:
+            results.append(check(config, environ))
+        except Exception as error:  # In mode Warn, the ranks still need the variables from the other checks.
+            results.append(describe_failed_check(error))
     return Preflight(
         findings=tuple(finding for result in results for finding in result.findings),
         variables=tuple(variable for result in results for variable in result.variables),

@@ -15,7 +15,6 @@ from ciuic_api.wire.preflight import (
     RDMA_UNAVAILABLE,
     BenchmarkRequest,
     BenchmarkResult,
-    Finding,
     Preflight,
     PreflightMode,
     Probe,
@@ -27,7 +26,7 @@ from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.agent.util.threads import run_in_thread
 
 from .benchmark import run_benchmark
-from .checks import run_checks
+from .checks import describe_failed_check, run_checks
 from .network import has_lost_link
 from .probes import run_probe, start_probe_server
 
@@ -127,9 +126,7 @@ class PreflightRunner:
     async def _check(self) -> None:
         result = await run_in_thread(self._threads, self._run_checks)
         if isinstance(result, Exception):
-            message = f"the preflight checks could not run: {result!r}"
-            remedy = "set preflight.mode: Warn to start without them"
-            result = Preflight(findings=(Finding(code="CheckFailed", message=message, remedy=remedy),))
+            result = describe_failed_check(result)
         if self._checked is None or result.findings != self._checked.findings:
             for finding in apply_mode(result.findings, self._mode):
                 level = logging.ERROR if finding.severity is Severity.ERROR else logging.WARNING
