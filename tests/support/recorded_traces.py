@@ -14,6 +14,8 @@ from tests.support import ROOT
 DIRECTORY = ROOT / "tests/sim/recorded"
 AT_ANY_TIME = "Diagnostics for the failure"
 """This event follows an asynchronous upload, so its position in the trace varies."""
+HOST_DEPENDENT_REASON = "ResourcePressure"
+"""Every job gets this event if the host's disk is nearly full."""
 
 PodTransitions = dict[str, list[tuple[str, float]]]
 """Maps "slot-incarnation" to the pod's states, each with the time in seconds at which it was observed."""
@@ -21,7 +23,11 @@ PodTransitions = dict[str, list[tuple[str, float]]]
 
 def assert_matches_trace(name: str, events: Iterable[tuple[str, str]], transitions: PodTransitions) -> None:
     """Assert that events and pod states match a recorded trace. Durations are recorded but not compared."""
-    reasons = [str(reason) for reason, message in events if not message.startswith(AT_ANY_TIME)]
+    reasons = [
+        str(reason)
+        for reason, message in events
+        if reason != HOST_DEPENDENT_REASON and not message.startswith(AT_ANY_TIME)
+    ]
     if os.environ.get("GOLDEN") == "write":
         durations = {
             pod: [(state, round(at - before, 2)) for (_, before), (state, at) in pairwise(history)]
@@ -30,7 +36,7 @@ def assert_matches_trace(name: str, events: Iterable[tuple[str, str]], transitio
         text = json.dumps({"events": reasons, "pods": durations}, indent=1)
         (DIRECTORY / f"{name}.json").write_text(text + "\n")
     expected = load_trace(name)
-    assert reasons == expected["events"]
+    assert reasons == expected["events"], reasons
     assert {pod: [state for state, _ in history[1:]] for pod, history in transitions.items()} == {
         pod: [state for state, _ in history] for pod, history in expected["pods"].items()
     }
