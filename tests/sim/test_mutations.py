@@ -35,7 +35,7 @@ Choose = Callable[[JobStatus, dict[int, Report], int, bool], Selection]
 def patch_selection(patch: Patch, broken: Callable[[Choose, JobStatus, dict[int, Report], int], Selection]) -> None:
     original = selection.select_checkpoint
     patch.setattr(
-        startup, "select_checkpoint", lambda status, reports, nodes, has_store: broken(original, status, reports, nodes)
+        startup, "select_checkpoint", lambda status, reports, nodes, *_: broken(original, status, reports, nodes)
     )
 
 
