@@ -46,7 +46,7 @@ def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
     for check in CHECKS:
         try:
             results.append(check(config, environ))
-        except Exception as error:  # In mode Warn, the ranks still need the variables from the other checks.
+        except Exception as error:  # noqa: BLE001 - In mode Warn, ranks need the variables from the other checks.
             results.append(describe_failed_check(error))
     return Preflight(
         findings=tuple(finding for result in results for finding in result.findings),
