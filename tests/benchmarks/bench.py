@@ -110,7 +110,7 @@ def parse_timestamp(text: str) -> float:
 
 def measure_recoveries(job: jobs.TrainingJob, tier: str, on_progress: Callable[[], None]) -> list[float]:
     """Repeatedly kill slot 1's rank and return the seconds until the next completed step."""
-    wipe = tier == "S3"
+    wipe = tier == "the store"
     samples = []
     for _ in range(KILLS):
         attempt = int(job.status()["attempt"])
@@ -213,7 +213,7 @@ def main() -> None:
             job = jobs.TrainingJob(kubectl, namespace, "kills", {})
             job.wait_step(1)
             memory = measure_recoveries(job, "memory", on_progress)
-            s3 = measure_recoveries(job, "S3", on_progress)
+            s3 = measure_recoveries(job, "the store", on_progress)
     finally:
         kubectl("delete", "namespace", namespace, "--wait=false", check=False)
     markdown = report(plans, starts, memory, s3)
