@@ -2370,7 +2370,7 @@ spec:
                           - Warning
                         message:
                           type: string
-                          description: What was found, and in which pods.
+                          description: A description of the problem and the affected pods.
                           maxLength: 512
                         remedy:
                           type: string

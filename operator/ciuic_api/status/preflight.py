@@ -18,7 +18,7 @@ class PreflightFinding(Schema):
     severity: Severity
     """An Error prevents the ranks from starting."""
     message: Annotated[str, Truncated(512)]
-    """What was found, and in which pods."""
+    """A description of the problem and the affected pods."""
     remedy: Annotated[str, Truncated(512)]
     """How to resolve the problem."""
 

@@ -37,7 +37,7 @@ MARKER_PROBLEM = (
 
 @dataclass(kw_only=True)
 class WatchedAttempt:
-    """What the watcher knows about the attempt that wrote to the directory most recently."""
+    """The state of the attempt that wrote to the directory most recently."""
 
     number: int = 0
     slot: int = 0
