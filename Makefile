@@ -6,7 +6,7 @@ export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
 
-.PHONY: help setup check test test-newest test-cgroup-v2 gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
+.PHONY: help setup check test test-newest test-cgroup-v2 test-network gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
 
 help:       ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/: .*## /\t/' | expand -t 14
@@ -25,6 +25,9 @@ test-newest: setup ## apply the chart and the examples on the newest Kubernetes 
 
 test-cgroup-v2: setup ## run a node of the local cluster and a real pod on cgroup v2, in a virtual machine
 	$(IN_VENV) python -m pytest tests/vm/test_node.py
+
+test-network: setup ## select an interface and find a slow pod on throttled links (needs an idle machine)
+	$(IN_VENV) python -m pytest -m soak tests/component/agent/test_preflight.py
 
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen
