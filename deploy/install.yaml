@@ -1842,6 +1842,44 @@ spec:
                     description: The size limit of an EmptyDir cache. By default, only the node's disk limits it.
                     pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
+              scheduling:
+                type: object
+                description: Controls how the job's pods get their nodes. To use Kueue, set the label kueue.x-k8s.io/queue-name
+                  on the job.
+                default: {}
+                properties:
+                  gangScheduler:
+                    type: string
+                    description: Schedules all pods or none with a PodGroup. `Volcano` uses the Volcano scheduler. `Kubernetes`
+                      uses the native PodGroup API of Kubernetes 1.37 or later.
+                    enum:
+                    - Volcano
+                    - Kubernetes
+                  queue:
+                    type: string
+                    description: The Volcano queue of the job. Defaults to the queue named `default`.
+                    minLength: 1
+                    maxLength: 253
+                  topology:
+                    type: object
+                    description: Places all pods in one topology domain, such as a rack. Requires Kueue or a gang scheduler.
+                    required:
+                    - key
+                    properties:
+                      key:
+                        type: string
+                        description: The node label that identifies the domain. With Volcano and without Kueue, it is the
+                          name of a HyperNode tier.
+                        minLength: 1
+                        maxLength: 253
+                      mode:
+                        type: string
+                        description: '`Required` waits until one domain has room for all pods. `Preferred` uses several domains
+                          if necessary.'
+                        default: Required
+                        enum:
+                        - Required
+                        - Preferred
               runPolicy:
                 type: object
                 description: Controls suspension, deadlines and cleanup of the job.

@@ -15,6 +15,7 @@ from ciuic_api.training.spec import Training
 
 from .alerts import AlertRoute
 from .checkpoint import Checkpoint
+from .scheduling import Scheduling
 from .watchdog import Watchdog
 
 MAX_ARGUMENTS = 4096
@@ -201,6 +202,7 @@ class JobSpec(Schema):
     preflight: PreflightPolicy = PreflightPolicy()
     memory: Memory = Memory()
     cache: Cache | None = None
+    scheduling: Scheduling = Scheduling()
     run_policy: RunPolicy = RunPolicy()
     alerts: Annotated[tuple[AlertRoute, ...] | None, Field(max_length=8)] = None
     """The receivers that get alerts about this job."""

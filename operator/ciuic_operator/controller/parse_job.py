@@ -17,6 +17,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3, Checkpoint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.validation import find_trainer_container
+from ciuic_api.spec.scheduling import parse_queue_request
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.model import Job
@@ -98,6 +99,7 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
         restart_request=annotations.get(names.ANNOTATION_RESTART, "")[:64],
+        queue=parse_queue_request(labels, annotations),
         deleting="deletionTimestamp" in meta,
         problems=tuple(problems),
         pod_error=pod_error,

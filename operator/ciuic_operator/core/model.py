@@ -10,6 +10,7 @@ from typing import Any
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.scheduling import QueueRequest, is_externally_scheduled
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
@@ -54,6 +55,8 @@ class Job:
     """The user excluded these nodes with the annotation ciuic.io/avoid-nodes."""
     restart_request: str = ""
     """A change in this value of the annotation ciuic.io/restarted-at requests a restart."""
+    queue: QueueRequest | None = None
+    """The Kueue settings, or None if the job has no queue label."""
     deleting: bool = False
     problems: tuple[tuple[Reason, str], ...] = ()
     """These validation errors, each a reason and a message, prevent the job from running."""
@@ -70,6 +73,11 @@ class Job:
     def deprioritized_nodes(self) -> tuple[str, ...]:
         """Return the nodes that new pods should use only if no other node is available."""
         return tuple(entry.node for entry in self.status.excluded_nodes if not entry.required)
+
+    @property
+    def is_externally_scheduled(self) -> bool:
+        """Return whether Kueue or a gang scheduler decides when the job gets its nodes."""
+        return is_externally_scheduled(self.spec.scheduling, self.queue)
 
     @property
     def has_store(self) -> bool:

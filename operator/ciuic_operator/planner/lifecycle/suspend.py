@@ -20,21 +20,31 @@ STOP_SECONDS = int(SUSPEND_TIMEOUT_SECONDS / 2)
 
 def suspend_job(world: World) -> Plan:
     """Suspend a job: stop its ranks, wait for the final checkpoint to be uploaded, then delete its pods."""
+    if (plan := release_pods(world, Reason.SUSPENDING)) is not None:
+        return plan
+    message = "The job is suspended. Set runPolicy.suspend to false to resume it."
+    return make_plan(world, world.job.status, State.SUSPENDED, Reason.SUSPENDED, message, recheck_after=3600.0)
+
+
+def release_pods(world: World, reason: Reason, cause: str = "") -> Plan | None:
+    """Take the next step toward deleting all pods after a final checkpoint. Return None once the pods are gone.
+
+    `cause` is a sentence that begins each status message.
+    """
     status = world.job.status
     timeout_seconds = UPLOAD_TIMEOUT_SECONDS if _is_uploading(world) else SUSPEND_TIMEOUT_SECONDS
     timed_out = status.state is State.SUSPENDING and seconds_since(status.state_since, world.now) > timeout_seconds
     if all(_is_gone(pod, world, timed_out or status.state is State.SUSPENDED) for pod in world.pods):
-        message = "The job is suspended. Set runPolicy.suspend to false to resume it."
-        return make_plan(world, status, State.SUSPENDED, Reason.SUSPENDED, message, recheck_after=3600.0)
+        return None
     rollback = find_rollback_request(world)
     if rollback is not None and status.rollback is None:
         status = record_rollback(status, rollback)
     reports = world.reports
     stopped = len(reports) == len(world.current_pods) and all(report.uploads_done for report in reports.values())
-    message = _describe_suspension(world, stopped, timed_out)
+    message = f"{cause} {_describe_suspension(world, stopped, timed_out)}".lstrip()
     if status.state is not State.SUSPENDING:
         status = clear_stall(world, status)
-        return make_plan(world, status, State.SUSPENDING, Reason.SUSPENDING, message, urgent=True, recheck_after=0.0)
+        return make_plan(world, status, State.SUSPENDING, reason, message, urgent=True, recheck_after=0.0)
     remaining = [pod for pod in world.pods if not pod.deleting]
     unsaved = find_uploadable_snapshot(world)
     actions: tuple[Action, ...] = ()
@@ -42,7 +52,7 @@ def suspend_job(world: World) -> Plan:
     if is_saved or timed_out or world.other_operator_pods:
         # Agents bound to another operator receive no directives. SIGTERM makes them stop gracefully instead.
         actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job is suspended") for pod in remaining)
-    return make_plan(world, status, State.SUSPENDING, Reason.SUSPENDING, message, actions=actions, recheck_after=5.0)
+    return make_plan(world, status, State.SUSPENDING, reason, message, actions=actions, recheck_after=5.0)
 
 
 def _is_uploading(world: World) -> bool:
