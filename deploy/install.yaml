@@ -2111,6 +2111,9 @@ spec:
                 enum:
                 - RDMA
                 - Socket
+              nodes:
+                type: integer
+                description: The number of rank pods while an elastic job has fewer than spec.nodes. Otherwise it is absent.
               ready:
                 type: string
                 description: Pods with a connected agent out of all rank pods, such as `7/8`.

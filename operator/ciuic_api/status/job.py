@@ -456,6 +456,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first starts."""
     transport: Transport | None = None
     """How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown or with one pod."""
+    nodes: int | None = None
+    """The number of rank pods while an elastic job has fewer than spec.nodes. Otherwise it is absent."""
     ready: str = ""
     """Pods with a connected agent out of all rank pods, such as `7/8`."""
     spares: str | None = None

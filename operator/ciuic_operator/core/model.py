@@ -64,6 +64,16 @@ class Job:
     """The entry of `problems` that prevents creating pods, even for a job that has run before. Empty if there is none."""
 
     @property
+    def nodes(self) -> int:
+        """Return the current number of rank pods. It is below spec.nodes while an elastic job is shrunk."""
+        return self.status.nodes or self.spec.nodes
+
+    @property
+    def world_size(self) -> int:
+        """Return the current number of ranks."""
+        return self.nodes * self.spec.ranks_per_node
+
+    @property
     def excluded_nodes(self) -> tuple[str, ...]:
         """Return the nodes that new pods must not use: those excluded by the user, then those excluded after failures."""
         failed = [entry.node for entry in self.status.excluded_nodes if entry.required]
@@ -288,7 +298,7 @@ class World:
             slot: pod
             for pod in self.reachable_spares
             if (slot := self.agents[pod.uid].report.handoff_slot) is not None
-            and slot in range(self.job.spec.nodes)
+            and slot in range(self.job.nodes)
             and slot not in self.current_pods
         }
 

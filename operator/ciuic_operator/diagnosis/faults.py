@@ -135,7 +135,7 @@ def _is_awaiting_restart(world: World, slot: int) -> bool:
 
 def _find_unhealthy_slots(world: World) -> list[int]:
     """Return the slots that have no running pod or whose agent reports anything other than normally running ranks."""
-    current, reports, slots = world.current_pods, world.reports, range(world.job.spec.nodes)
+    current, reports, slots = world.current_pods, world.reports, range(world.job.nodes)
     attempt, running = world.job.status.attempt, AgentState.RUNNING
     missing = [slot for slot in slots if slot not in current or _is_awaiting_restart(world, slot)]
     unhealthy = [

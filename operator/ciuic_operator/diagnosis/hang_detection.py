@@ -62,7 +62,7 @@ def find_stall(world: World) -> Stall | None:
     One rank within its timeout rules out a stall, because all the others may be waiting for it in a collective.
     """
     status, agents = world.job.status, world.slot_agents
-    if len(agents) < world.job.spec.nodes:
+    if len(agents) < world.job.nodes:
         return None
     stall: Stall | None = None
     for agent in agents.values():
@@ -90,7 +90,7 @@ def find_stalled_command(world: World) -> tuple[int, float] | None:
         for slot, report in world.reports.items()
         if report.command_idle_seconds is not None
     }
-    if not idle_seconds or sum(rank.exit_code == 0 for rank in world.ranks) < world.job.spec.world_size:
+    if not idle_seconds or sum(rank.exit_code == 0 for rank in world.ranks) < world.job.world_size:
         return None
     timeout = find_silence_timeout(world.ranks[0], world.job.watchdog_config.timeouts) or MIN_SCRIPT_TIMEOUT_SECONDS
     return (min(idle_seconds), timeout) if min(idle_seconds.values()) >= timeout else None

@@ -61,7 +61,7 @@ def find_lost_pods(world: World, seconds: float = HEARTBEAT_TIMEOUT_SECONDS) -> 
         return ()
     # In a shared outage, pods disconnect and reconnect at slightly different times. Count each pod as affected from its
     # first missed heartbeat until its connection is stable again.
-    if 2 * sum(not _is_stable(world.slot_agents.get(slot)) for slot in world.current_pods) > world.job.spec.nodes:
+    if 2 * sum(not _is_stable(world.slot_agents.get(slot)) for slot in world.current_pods) > world.job.nodes:
         return ()
     # A pod whose container is waiting to restart is not lost, and it still holds its snapshots.
     running = [
@@ -103,7 +103,7 @@ def find_unreachable_pods(world: World) -> tuple[Pod, ...]:
     """Return the running pods that have not reached the operator for a minute although at least half of the pods do."""
     unreachable = [world.current_pods[slot] for slot in (*world.unreported_pods, *world.stale_agents)]
     # After an outage that affected all pods, some reconnect earlier than others.
-    if not unreachable or 2 * sum(map(_is_past_reconnect_grace, world.slot_agents.values())) < world.job.spec.nodes:
+    if not unreachable or 2 * sum(map(_is_past_reconnect_grace, world.slot_agents.values())) < world.job.nodes:
         return ()
     return tuple(
         pod
@@ -167,9 +167,7 @@ def _measure_outage(world: World, pod: Pod) -> PodOutage:
     heartbeat_age = math.inf if agent is None else agent.heartbeat_age_seconds
     peer_outages = _collect_peer_outages(world, pod)
     unreachable = [
-        peer
-        for slot in get_peer_slots(pod.slot, world.job.spec.nodes)
-        if (peer := world.current_pods.get(slot)) is not None
+        peer for slot in get_peer_slots(pod.slot, world.job.nodes) if (peer := world.current_pods.get(slot)) is not None
     ]
     unreachable = [peer for peer in unreachable if not _is_fresh(world.slot_agents.get(peer.slot))]
     if not peer_outages or any(
@@ -181,7 +179,7 @@ def _measure_outage(world: World, pod: Pod) -> PodOutage:
 
 def _collect_peer_outages(world: World, pod: Pod) -> list[float]:
     """Return how many seconds the pod has been unreachable according to each peer that is connected to the operator."""
-    peers = (world.slot_agents.get(slot) for slot in get_peer_slots(pod.slot, world.job.spec.nodes))
+    peers = (world.slot_agents.get(slot) for slot in get_peer_slots(pod.slot, world.job.nodes))
     agent = world.slot_agents.get(pod.slot)
     heartbeat_age = world.server_uptime_seconds if agent is None else agent.heartbeat_age_seconds
     return [

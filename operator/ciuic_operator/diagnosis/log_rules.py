@@ -85,7 +85,7 @@ def find_matches(world: World) -> Iterator[Finding]:
 def find_missing_lines(world: World) -> Iterator[Finding]:
     """Yield a finding for each log rule whose expected line was not printed in time."""
     reports = _select_reports(world, AgentState.RUNNING)
-    if len(reports) < world.job.spec.nodes:
+    if len(reports) < world.job.nodes:
         return
     if not all(world.slot_agents[slot].fresh for slot in reports):
         return

@@ -35,7 +35,7 @@ def find_unsaved_snapshot(world: World) -> CheckpointId | None:
 
 def find_terminating_agents(world: World) -> Mapping[int, Agent]:
     """Return, by slot, the connected agents of terminating pods that have no replacement yet. They can still upload."""
-    terminating = (pod for pod in world.pods if pod.deleting and pod.slot in range(world.job.spec.nodes))
+    terminating = (pod for pod in world.pods if pod.deleting and pod.slot in range(world.job.nodes))
     unreplaced = (pod for pod in terminating if world.newest_pods[pod.slot] is pod and pod.uid in world.agents)
     return {pod.slot: agent for pod in unreplaced if (agent := world.agents[pod.uid]).fresh}
 
@@ -43,7 +43,7 @@ def find_terminating_agents(world: World) -> Mapping[int, Agent]:
 def find_uploadable_snapshot(world: World) -> CheckpointId | None:
     """Return the newest memory-only snapshot if every pod can upload its own shard. Peer replicas are never uploaded."""
     newest, agents = find_unsaved_snapshot(world), {**find_terminating_agents(world), **world.slot_agents}.values()
-    if newest is None or len(agents) < world.job.spec.nodes:
+    if newest is None or len(agents) < world.job.nodes:
         return None
     is_complete = all(
         newest in agent.report.local_checkpoints and agent.heartbeat_age_seconds < UNREACHABLE_SECONDS
@@ -139,7 +139,7 @@ def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
     remaining |= world.handoff_reports
     tip = status.attempt if status.ranks_started else status.parent
     attempts = merge_attempts(status, world.reports[0].run if 0 in world.reports else None)
-    snapshots = find_usable_snapshots(status, remaining, world.job.spec.nodes)
+    snapshots = find_usable_snapshots(status, remaining, world.job.nodes)
     restorable = filter_by_lineage(snapshots, tip, attempts) if tip is not None else []
     return not restorable or restorable[0] < newest
 

@@ -52,7 +52,7 @@ def assign_handoffs(world: World) -> Mapping[str, Handoff]:
 
 def is_handoff_complete(world: World) -> bool:
     """Return whether all ranks have exited and their last snapshot can be restored without any terminating pod."""
-    nodes = world.job.spec.nodes
+    nodes = world.job.nodes
     if not uses_snapshots(world.job) or len(world.current_pods) == nodes or world.stale_agents:
         return False
     reports = [agent.report for agent in (*find_terminating_agents(world).values(), *world.slot_agents.values())]

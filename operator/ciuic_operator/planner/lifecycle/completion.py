@@ -90,7 +90,7 @@ def complete_job(world: World) -> Plan | None:
         ):
             # The result is safe, so a pod that crashes, hangs or disconnects during shutdown needs no restart.
             return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
-    if len(reports) < world.job.spec.nodes:
+    if len(reports) < world.job.nodes:
         return None
     if not steps and any(received_sigterm(world, pod) for pod in world.current_pods.values()):
         return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
@@ -104,7 +104,7 @@ def complete_job(world: World) -> Plan | None:
         message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
         fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, message=message, fingerprint="last checkpoint")
         return restart_or_fail(world, status, fault)
-    return _mark_complete(world, f"{format_all_ranks(world.job.spec.world_size)} exited successfully.")
+    return _mark_complete(world, f"{format_all_ranks(world.job.world_size)} exited successfully.")
 
 
 def _get_committed_step(world: World) -> int:

@@ -38,7 +38,7 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     checkpoint = None
     if status.ranks_started and status.restored is not None:
         checkpoint = CheckpointId(status.restored.step, status.restored.attempt)
-    slots, reports, nodes = world.current_pods, world.reports, world.job.spec.nodes
+    slots, reports, nodes = world.current_pods, world.reports, world.job.nodes
     if common.run and rendezvous is None:
         # Ranks cannot start until slot 0 reconnects and reports the rendezvous address.
         slots = {
@@ -101,7 +101,7 @@ def _should_claim_run(world: World, status: JobStatus) -> bool:
 
 def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     """Return the peers of each slot in the heartbeat ring."""
-    current, reports, nodes = world.current_pods, world.reports, world.job.spec.nodes
+    current, reports, nodes = world.current_pods, world.reports, world.job.nodes
     if len(current) < nodes and world.job.status.ranks_started:
         # A terminating pod stays in the ring, so that its final snapshot is replicated.
         terminating = find_terminating_agents(world)

@@ -52,7 +52,7 @@ def report_running(world: World) -> Plan:
 
 
 def _describe_training_ranks(world: World) -> str:
-    ranks, unreachable = world.job.spec.world_size, len(find_disconnected_pods(world))
+    ranks, unreachable = world.job.world_size, len(find_disconnected_pods(world))
     exited = [rank.rank for rank in world.ranks if rank.exit_code == 0] if world.job.spec.training is None else []
     if len(exited) == ranks:
         return "All ranks exited successfully. Waiting for the command to finish"
@@ -76,7 +76,7 @@ def _has_started_training(world: World, status: JobStatus) -> bool:
     """Return whether all pods have launched their ranks and, with the built-in trainer, a new step has completed."""
     reports = world.reports
     ready = (AgentState.RUNNING, AgentState.EXITED)
-    if len(reports) < world.job.spec.nodes:
+    if len(reports) < world.job.nodes:
         return False
     if any(report.attempt != status.attempt or report.state not in ready for report in reports.values()):
         return False

@@ -207,7 +207,7 @@ def _start_checked_ranks(world: World) -> Plan:
         return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     if run is not None and run.store is StoreState.OK:
         status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
-    selection = select_checkpoint(status, dict(reports), job.spec.nodes, job.has_store, job.local_tier)
+    selection = select_checkpoint(status, dict(reports), job.nodes, job.has_store, job.local_tier)
     if selection.verdict == Verdict.FAIL:
         return fail_job(world, status, selection.reason, selection.message)
     if selection.verdict == Verdict.WAIT:

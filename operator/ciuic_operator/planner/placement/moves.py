@@ -56,7 +56,7 @@ def has_time_to_prepare(world: World, pod: Pod) -> bool:
 def count_replacements(world: World) -> int:
     """Return how many spares the job needs for pods that are about to move or are terminating."""
     moves = list_planned_moves(world)
-    vacant = world.job.spec.nodes - len(world.current_pods)
+    vacant = world.job.nodes - len(world.current_pods)
     if not moves and vacant <= 0:
         return 0
     existing = min(len(world.spares), len(moves) + vacant)

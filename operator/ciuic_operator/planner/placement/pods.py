@@ -118,7 +118,7 @@ def apply_node_exclusions(world: World) -> Plan | None:
 def create_missing_pods(world: World) -> Plan | None:
     """Create a pod for every slot that has no active one, and clean up old terminated pods."""
     job, status = world.job, world.job.status
-    empty_slots = [slot for slot in range(job.spec.nodes) if slot not in world.current_pods]
+    empty_slots = [slot for slot in range(job.nodes) if slot not in world.current_pods]
     if not empty_slots:
         return None
     missing = [slot for slot in empty_slots if not _is_in_rejection_backoff(world, slot)]
@@ -261,7 +261,7 @@ def _is_blocked_by_node(world: World, pod: Pod) -> bool:
     has_run = pod.running_since is not None or pod.restarts or pod.exit_message
     if has_run or pod.node is None or _has_tried_another_node(world):
         return False
-    if pod_age_seconds(world, pod) < FIRST_CONNECT_TIMEOUT_SECONDS or 2 * len(world.slot_agents) < world.job.spec.nodes:
+    if pod_age_seconds(world, pod) < FIRST_CONNECT_TIMEOUT_SECONDS or 2 * len(world.slot_agents) < world.job.nodes:
         return False
     reason, _ = explain_pending_pod(world, pod)
     return bool(pod.init_error) or reason in (Reason.IMAGE_UNAVAILABLE, Reason.POD_CONFIG_ERROR)

@@ -42,7 +42,7 @@ def handle_unhealthy_pods(world: World) -> Plan | None:
 def handle_failed_checks(world: World, failed: Mapping[int, Finding]) -> Plan:
     """Move the first of the failed slots to another node, or wait for the user if the spec may be the cause."""
     slot, problem = next(iter(failed.items()))
-    if not has_started_before(world.job.status) or len(failed) > max(1, world.job.spec.nodes // 2):
+    if not has_started_before(world.job.status) or len(failed) > max(1, world.job.nodes // 2):
         return make_blocked_plan(
             world, Reason.PREFLIGHT_FAILED, join_sentences(f"Preflight failed in slot {slot}: {problem.full_message}")
         )

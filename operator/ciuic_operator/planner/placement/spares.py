@@ -28,7 +28,7 @@ AUTOSCALER_GRACE_SECONDS = 60.0
 def promote_spares(world: World) -> Plan | None:
     """Assign spare pods to slots whose pod is missing or unscheduled."""
     status, current = world.job.status, world.current_pods
-    missing = [slot for slot in range(world.job.spec.nodes) if slot not in current]
+    missing = [slot for slot in range(world.job.nodes) if slot not in current]
     # A spare may occupy the node that an unscheduled pod is waiting for, so it replaces that pod too.
     unscheduled = [slot for slot, pod in current.items() if pod.node is None]
     candidates = _list_promotable(world)

@@ -49,4 +49,4 @@ def _is_fully_measured(world: World) -> bool:
     """Return whether the job is training and every rank has reported a current compute time."""
     if world.stale_agents or world.job.status.diagnostics_request_time is not None:
         return False
-    return sum(rank.compute_seconds > 0 and rank.exit_code is None for rank in world.ranks) == world.job.spec.world_size
+    return sum(rank.compute_seconds > 0 and rank.exit_code is None for rank in world.ranks) == world.job.world_size

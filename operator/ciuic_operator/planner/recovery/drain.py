@@ -130,14 +130,14 @@ def describe_drain_wait(world: World) -> str:
     terminating = {
         pod.slot: world.agents[pod.uid]
         for pod in world.pods
-        if pod.slot in range(job.spec.nodes)
+        if pod.slot in range(job.nodes)
         and pod.uid in world.agents
         and (pod.deleting or pod.status_reason in EVICTIONS or received_sigterm(world, pod))
         and world.agents[pod.uid].fresh
     }
     agents = {**terminating, **world.slot_agents}
     ranks = [rank for agent in agents.values() for rank in agent.report.ranks]
-    if not terminating and len(world.slot_agents) == job.spec.nodes:
+    if not terminating and len(world.slot_agents) == job.nodes:
         return ""  # No pod is terminating, so no snapshot is at risk.
     for agent in agents.values():
         report = agent.report
@@ -156,7 +156,7 @@ def describe_drain_wait(world: World) -> str:
     if _is_reconnecting(world):
         return "A pod is terminating. Waiting for all agents to reconnect in case the ranks are writing a final checkpoint."
     stopped = all(rank.exit_code == STOPPED_EXIT_CODE for rank in ranks)
-    if len(agents) < job.spec.nodes and not stopped:
+    if len(agents) < job.nodes and not stopped:
         return ""  # The checkpoint cannot be completed without the missing pod.
     if stopped and all(agent.report.uploads_done for agent in agents.values()):
         return ""
@@ -165,7 +165,7 @@ def describe_drain_wait(world: World) -> str:
 
 def _is_reconnecting(world: World) -> bool:
     """Return whether any running pod, including a terminating one, has yet to reconnect after an operator restart."""
-    newest = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.spec.nodes))
+    newest = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.nodes))
     return world.server_uptime_seconds < RECONNECT_SECONDS and any(
         pod.phase == "Running" and pod.uid not in world.agents for pod in newest
     )

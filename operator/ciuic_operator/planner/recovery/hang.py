@@ -134,7 +134,7 @@ def collect_diagnostics(world: World) -> tuple[JobStatus, dict[int, Diagnostics]
     }
     # A negative age means that the clock was set back, which is treated as a timeout.
     is_pending = (
-        len(bundles) < world.job.spec.nodes
+        len(bundles) < world.job.nodes
         and 0 <= seconds_since(status.diagnostics_request_time, world.now) < DIAGNOSTICS_TIMEOUT_SECONDS
     )
     return status, None if is_pending else bundles

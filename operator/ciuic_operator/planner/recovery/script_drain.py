@@ -64,7 +64,7 @@ def _list_slot_pods(world: World) -> list[Pod]:
     return [
         pod
         for slot, pod in world.newest_pods.items()
-        if slot in range(world.job.spec.nodes) and (pod.active or pod.incarnation not in replaced)
+        if slot in range(world.job.nodes) and (pod.active or pod.incarnation not in replaced)
     ]
 
 

@@ -69,7 +69,7 @@ def report_drain_loss(world: World, plan: Plan) -> Plan:
 
 
 def _record_deadline(world: World, plan: Plan) -> Plan:
-    pods = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.spec.nodes))
+    pods = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.nodes))
     periods = [pod.deletion_grace_seconds for pod in pods if pod.deletion_grace_seconds]
     if not periods:
         return plan

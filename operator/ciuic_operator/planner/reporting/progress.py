@@ -40,7 +40,7 @@ def aggregate_reports(world: World) -> JobStatus:
     """Return the job status updated with the steps, metrics, checkpoints and readiness that the agents report."""
     status, reports = refresh_exclusions(world), world.reports
     connected = sum(agent.connected for agent in world.slot_agents.values())
-    ready = f"{connected}/{world.job.spec.nodes}"
+    ready = f"{connected}/{world.job.nodes}"
     status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
     if not status.ranks_started:
         status = update_status(
@@ -61,7 +61,7 @@ def aggregate_reports(world: World) -> JobStatus:
         slow_rank=detect_straggler(status.slow_rank, current_reports, world.now) if status.ranks_started else None,
     )
     status = update_straggler_exclusions(world, status)
-    all_connected = connected == world.job.spec.nodes
+    all_connected = connected == world.job.nodes
     if not all_connected and world.server_uptime_seconds < RECONNECT_SECONDS:
         return status  # Agents are still reconnecting after an operator restart.
     if reports:  # Without reports, upload health is unknown.
@@ -168,7 +168,7 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
     )
     if best is not None and (previous is None or best.step > previous.step or is_abandoned):
         status = update_status(status, last_committed=_make_checkpoint_record(best, Tier.S3, world))
-    nodes = world.job.spec.nodes
+    nodes = world.job.nodes
     if len(reports) == nodes or (len(world.current_pods) < nodes and not world.reconnecting):
         snapshot = next(iter(filter_by_lineage(find_usable_snapshots(status, reports, nodes), tip, attempts)), None)
         status = update_status(status, last_checkpoint=_select_newest_checkpoint(world, status, snapshot))
@@ -193,7 +193,7 @@ def _update_phase_durations(world: World, status: JobStatus, reports: list[Repor
         status = update_status(status, phase_durations=(), longest_pause_seconds=None, phase_durations_hash=key)
     pause_seconds = update_longest_pause(status.longest_pause_seconds, reports, custom_script=spec.training is None)
     durations = update_phase_durations(status.phase_durations, reports)
-    if len(reports) == spec.nodes:
+    if len(reports) == world.job.nodes:
         durations = shrink_step_duration(durations, reports, pause_seconds)
     return update_status(status, phase_durations=durations, longest_pause_seconds=pause_seconds)
 

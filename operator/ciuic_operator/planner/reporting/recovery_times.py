@@ -58,7 +58,7 @@ def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
     if entry.reason == Reason.LOG_RULE_TRIGGERED and entry.slot is not None:
         return after  # Ranks can keep making progress after logging a real error.
     reports = [report for report in world.reports.values() if report.attempt == entry.attempt]
-    if len(reports) < world.job.spec.nodes or (find_completed_step(reports) or 0) <= entry.step:
+    if len(reports) < world.job.nodes or (find_completed_step(reports) or 0) <= entry.step:
         return after
     counts = after.restarts.model_copy(update={"false_positive": after.restarts.false_positive + 1})
     return update_status(
@@ -91,7 +91,7 @@ def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
     if after.restored is None:
         return Tier.NONE
     checkpoint = CheckpointId(after.restored.step, after.restored.attempt)
-    nodes = world.job.spec.nodes
+    nodes = world.job.nodes
     tiers = {select_tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
     return next((slowest for slowest in (Tier.S3, Tier.PEER) if slowest in tiers), world.job.local_tier)
 
@@ -106,7 +106,7 @@ def _count_finished_stages(world: World, after: JobStatus) -> int:
         return STAGES.index("kill")
     if not after.ranks_started:
         return STAGES.index("pods")
-    if len(reports) < world.job.spec.nodes or any(report.state not in LAUNCHED for report in reports):
+    if len(reports) < world.job.nodes or any(report.state not in LAUNCHED for report in reports):
         return STAGES.index("restore")
     if any(rank.phase in (*LOADING_PHASES, Phase.SCRIPT) for report in reports for rank in report.ranks):
         return STAGES.index("start")

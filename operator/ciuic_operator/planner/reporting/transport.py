@@ -21,7 +21,7 @@ def enforce_required_rdma(world: World) -> Plan | None:
     if not world.job.spec.network.rdma.require:
         return None
     transports = _collect_transports(world)
-    if sum(use.transport is Transport.SOCKET for use in transports.values()) < world.job.spec.nodes:
+    if sum(use.transport is Transport.SOCKET for use in transports.values()) < world.job.nodes:
         return None
     notice = _describe_sockets(world, transports)
     message = f"{notice.message} The job failed because network.rdma.require is true."
@@ -35,7 +35,7 @@ def update_transport(world: World, plan: Plan) -> Plan:
     transport = plan.status.transport
     if notice.message:
         transport = Transport.SOCKET
-    elif len(transports) == world.job.spec.nodes:
+    elif len(transports) == world.job.nodes:
         transport = Transport.RDMA
     if transport is not plan.status.transport:
         plan = replace(plan, status=update_status(plan.status, transport=transport))
