@@ -35,6 +35,13 @@ gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 images:     ## build all images into the local cluster
 	set -e; for name in operator agent trainer; do python3 deploy/localcluster build-image $$name; done
 
+.PHONY: release docs
+release:    ## push the images, the chart and the wheel to REGISTRY, such as registry.example.com/ml
+	@python3 -m tools.release
+
+docs: setup ## build the documentation site into site/ and check its links
+	$(IN_VENV) mkdocs build --strict
+
 demo:       ## start a cluster, train a small model, kill a rank and watch the job recover
 	@python3 -m tools.demo
 

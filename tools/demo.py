@@ -1,8 +1,7 @@
 """Run the demo: install the operator, start a training job, kill one rank and show the recovery.
 
-CLUSTER=local (the default) uses the local cluster. CLUSTER=kubeconfig uses the current context, where the images must
-be pullable and the S3 endpoint in deploy/examples/tiny.yaml must be reachable. This module needs no third-party
-packages, so it can check the host before anything is installed.
+CLUSTER=local (the default) uses the local cluster. CLUSTER=kubeconfig uses the current context and pushes the images to
+REGISTRY. This module needs no third-party packages, so it can check the host before anything is installed.
 """
 
 import json
@@ -16,9 +15,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from localcluster import preflight
+from localcluster import builds, preflight
 from localcluster.layout import Layout
 from localcluster.output import Failure, report
+from tools import release
 from tools.python_environment import ensure_environment
 
 ROOT = Path(__file__).parent.parent
@@ -26,8 +26,12 @@ LOCALCLUSTER = [sys.executable, str(ROOT / "deploy" / "localcluster")]
 NAMESPACE = "deepseekjob-demo"
 SYSTEM_NAMESPACE = "deepseekjob-system"
 JOB = "tiny"
+PULL_SECRET = "deepseekjob-demo-pull"
+DEMO_LABEL = "ciuic.io/demo=true"
+"""Marks a Helm release that the demo may upgrade and uninstall."""
 KILL_AT_STEP = 45
-TIMEOUT_SECONDS = 900.0
+TIMEOUT_SECONDS = 1800.0
+"""This includes the time for a remote node to pull the trainer image."""
 KILL_RANK_SCRIPT = f"""
 import os, pathlib, signal, time
 from ciuic_trainer.ipc.progress import ProgressReader
@@ -74,6 +78,49 @@ def start_cluster() -> None:
     os.environ["KUBECONFIG"] = str(layout.kubeconfig)
 
 
+def has_own_installation() -> bool:
+    """Return whether the current context has an operator that the demo did not install."""
+    selector = ("-l", "app.kubernetes.io/name=deepseekjob")
+    operators = run("kubectl", "get", "deployments", "--all-namespaces", *selector, "-o", "name", quiet=True)
+    return bool(operators.strip()) and not is_demo_installed()
+
+
+def is_demo_installed() -> bool:
+    return bool(run("helm", "list", "-n", SYSTEM_NAMESPACE, "--selector", DEMO_LABEL, "--short", quiet=True).strip())
+
+
+def publish_images() -> str:
+    """Push the images to REGISTRY for the current context, and return the chart values that select them."""
+    registry = release.Registry.from_environment()
+    context = run("kubectl", "config", "current-context", quiet=True).strip()
+    if (credentials := os.environ.get("PULL_CREDENTIALS")) and not Path(credentials).is_file():
+        raise Failure(
+            f"PULL_CREDENTIALS is {credentials!r}, which is not a file. Give the path of a Docker config.json."
+        )
+    if has_own_installation():
+        raise Failure(
+            f"The context {context} already has a DeepSeekJob operator, and the demo would replace it."
+            " Run `kubectl deepseek selftest` to try that installation."
+        )
+    print_heading(f"Pushing the images to {registry.prefix} for the context {context}")
+    tag = f"{release.read_version()}-demo.{int(time.time())}"  # Nodes would not pull a tag that they already have.
+    release.push_images(registry, tag)
+    values = f"image.repository={registry.repository('operator')},image.tag={tag}"
+    values += f",trainerImage={registry.repository('trainer')}:{tag}"
+    return f"{values},imagePullSecrets[0].name={PULL_SECRET}" if credentials else values
+
+
+def create_namespace(namespace: str) -> None:
+    """Create a namespace, with a pull secret if PULL_CREDENTIALS names a Docker config.json."""
+    commands = [["namespace", namespace]]
+    if credentials := os.environ.get("PULL_CREDENTIALS"):
+        source = f"--from-file=.dockerconfigjson={credentials}"
+        commands.append(["secret", "generic", PULL_SECRET, "--type=kubernetes.io/dockerconfigjson", source])
+    for command in commands:
+        manifest = run("kubectl", "-n", namespace, "create", *command, "--dry-run=client", "-o", "json", quiet=True)
+        run("kubectl", "apply", "--server-side", "-f", "-", stdin=manifest, quiet=True)
+
+
 def install_plugin() -> Path:
     """Install `kubectl deepseek` into the cache and return its path. It runs the code in this checkout."""
     python = ensure_environment("cli", compile_bytecode=False) / "bin/python"
@@ -85,33 +132,40 @@ def install_plugin() -> Path:
     return plugin
 
 
-def install_chart(local: bool) -> None:
+def install_chart(local: bool, image_values: str) -> None:
     """Install or upgrade the chart and wait for the operator to be ready."""
     print_heading(f"Installing the chart into namespace {SYSTEM_NAMESPACE}")
     chart = str(ROOT / "charts" / "deepseekjob")
-    # Reset the values only locally. On a user's cluster, the previous values name the image registry.
-    values = ["--reset-values", "--set", "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest"] if local else []
+    values = ["--reset-values", "--set", image_values, "--set", f"chaos.allowed={str(local).lower()}"]
     namespace = ("-n", SYSTEM_NAMESPACE)
-    for release in json.loads(run("helm", "list", *namespace, "--pending", "-o", "json", quiet=True)):
+    create_namespace(SYSTEM_NAMESPACE)
+    for pending in json.loads(run("helm", "list", *namespace, "--pending", "-o", "json", quiet=True)):
         # Helm cannot upgrade a release that an interrupted demo left pending. Jobs and their pods are not affected.
-        run("helm", "uninstall", release["name"], *namespace, "--wait")
-    run("helm", "upgrade", "--install", "deepseekjob", chart, *namespace, "--create-namespace", *values, quiet=True)
+        run("helm", "uninstall", pending["name"], *namespace, "--wait")
+    run("helm", "upgrade", "--install", "deepseekjob", chart, *namespace, "--labels", DEMO_LABEL, *values, quiet=True)
     if local:  # A rebuilt image has the same tag, so the Deployment does not change.
         run("kubectl", "-n", SYSTEM_NAMESPACE, "rollout", "restart", "deployment/deepseekjob", quiet=True)
     run("kubectl", "-n", SYSTEM_NAMESPACE, "rollout", "status", "deployment/deepseekjob", "--timeout=180s")
 
 
-def submit_job() -> None:
+def submit_job(local: bool) -> None:
     """Submit the example job to an empty namespace."""
     print_heading(f"Submitting deploy/examples/tiny.yaml to namespace {NAMESPACE}")
     run("kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found", quiet=True)
-    run("kubectl", "create", "namespace", NAMESPACE, quiet=True)
+    create_namespace(NAMESPACE)
     examples = ROOT / "deploy" / "examples"
-    run("kubectl", "-n", NAMESPACE, "apply", "-f", str(examples / "tiny-secret.yaml"))
     read = ("create", "--dry-run=client", "-o", "json", "-f", str(examples / "tiny.yaml"))
     job = json.loads(run("kubectl", "-n", NAMESPACE, *read, quiet=True))
-    # Checkpoints outlive the job. Use a new run name, or a repeated demo would already be complete.
-    job["spec"]["checkpoint"]["run"] = f"demo/{int(time.time())}"
+    spec = job["spec"]
+    if local:
+        run("kubectl", "-n", NAMESPACE, "apply", "-f", str(examples / "tiny-secret.yaml"))
+        # Checkpoints outlive the job. Use a new run name, or a repeated demo would already be complete.
+        spec["checkpoint"]["run"] = f"demo/{int(time.time())}"
+    else:
+        print("This job keeps its checkpoints in memory. To survive a lost node, a job also needs checkpoint.path.")
+        spec["checkpoint"] = {"memory": spec["checkpoint"]["memory"]}
+    if os.environ.get("PULL_CREDENTIALS"):
+        spec["podTemplate"]["spec"]["imagePullSecrets"] = [{"name": PULL_SECRET}]
     run("kubectl", "-n", NAMESPACE, "apply", "-f", "-", stdin=json.dumps(job))
 
 
@@ -178,17 +232,22 @@ def remove_demo(local: bool) -> None:
         run(*LOCALCLUSTER, "down")
     else:  # Delete the job first, while the operator can still finalize it.
         run("kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found")
-        run("helm", "uninstall", "deepseekjob", "-n", SYSTEM_NAMESPACE, "--ignore-not-found")
+        if is_demo_installed():
+            run("helm", "uninstall", "deepseekjob", "-n", SYSTEM_NAMESPACE)
+            run("kubectl", "delete", "secret", PULL_SECRET, "-n", SYSTEM_NAMESPACE, "--ignore-not-found")
 
 
 def run_demo(local: bool) -> None:
     if local:
         preflight.check_host(Layout.from_environment())
         start_cluster()
+        image_values = f"trainerImage={builds.IMAGES['trainer'].name}"
+    else:
+        image_values = publish_images()
     print_heading("Installing the kubectl plugin")
     plugin = install_plugin()
-    install_chart(local)
-    submit_job()
+    install_chart(local, image_values)
+    submit_job(local)
     print_heading(f"Watching the job. Killing rank 1 after step {KILL_AT_STEP} to show recovery")
     watch_job(plugin)
     print_summary(local)

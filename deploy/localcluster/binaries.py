@@ -53,6 +53,11 @@ NEWEST_KUBERNETES = Target(
 TARGETS = (PAUSE, CONTAINERD, BUILDKIT, VERSITYGW, NEWEST_KUBERNETES)
 
 APT_CONTAINERD = AptPackage("containerd", CONTAINERD.executables)
+HELM = Package(
+    "kubernetes-helm-4.2.0-h519d9b9_0.conda",
+    "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b",
+    ("helm",),
+)
 
 _SERVER = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 _NODE = ("kubelet", "kube-proxy")
@@ -65,11 +70,7 @@ _COMMON = (
         "c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e",
         ("coredns",),
     ),
-    Package(
-        "kubernetes-helm-4.2.0-h519d9b9_0.conda",
-        "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b",
-        ("helm",),
-    ),
+    HELM,
 )
 KUBERNETES: dict[str, tuple[Source, ...]] = {
     "1.31": (

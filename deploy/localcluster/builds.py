@@ -47,14 +47,22 @@ def qualify_name(name: str) -> str:
 
 
 def build(
-    layout: Layout, name: str, dockerfile: Path, context: Path, arguments: dict[str, str], target: str = ""
+    layout: Layout,
+    name: str,
+    dockerfile: Path,
+    context: Path,
+    arguments: dict[str, str],
+    target: str = "",
+    *,
+    push: bool = False,
 ) -> None:
-    """Build a Dockerfile with the given build arguments and unpack the image into the first node's store."""
+    """Build a Dockerfile and unpack the image into the first node's store, or with `push`, upload it to its registry."""
     for path in (dockerfile, context):
         if not path.exists():
             raise Failure(f"{path} does not exist. Pass a Dockerfile with --file and a directory with --context.")
     arguments = {"BASE": ensure_base(layout)} | arguments
     log = layout.log / f"build-{name.replace('/', '_').replace(':', '_')}.log"
+    export = "push=true,store=false" if push else "unpack=true"
     with registries.prepare_build_options(layout) as registry_options:
         command = [
             str(layout.bin / "buildctl"), "--addr", f"unix://{layout.buildkit_socket}", "build",
@@ -63,13 +71,13 @@ def build(
             "--opt", f"filename={dockerfile.name}", "--opt", "image-resolve-mode=local", "--opt", f"target={target}",
             *(part for key, value in arguments.items() for part in ("--opt", f"build-arg:{key}={value}")),
             *registry_options,
-            "--output", f"type=image,name={qualify_name(name)},unpack=true,compression=zstd,compression-level=1",
+            "--output", f"type=image,name={qualify_name(name)},{export},compression=zstd,compression-level=1",
         ]  # fmt: skip
         with progress(f"Building image {name}") as step:
             status = run_logged(command, log, step)
             if status != 0:
                 raise Failure(f"Cannot build {name} from {dockerfile}. Fix the error in the log and try again.", log)
-    print_message(f"{qualify_name(name)} is in the node's image store")
+    print_message(f"{qualify_name(name)} {'was pushed' if push else 'is in the image store of the node'}")
 
 
 def build_project_image(layout: Layout, short_name: str, arguments: dict[str, str]) -> None:

@@ -35,10 +35,6 @@ def test_chart_defaults_to_the_locally_built_operator_image() -> None:
     assert f"image: {builds.IMAGES['operator'].name}\n" in (builds.ROOT / "deploy/install.yaml").read_text()
 
 
-def test_demo_installs_the_chart_with_the_built_trainer_image() -> None:
-    assert f"trainerImage={builds.IMAGES['trainer'].name}" in (builds.ROOT / "tools/demo.py").read_text()
-
-
 def test_agent_image_pins_the_tested_versions() -> None:
     agent, dev = (
         set(re.findall(r"^\S+==\S+", (builds.ROOT / f"requirements/{name}.txt").read_text(), re.MULTILINE))

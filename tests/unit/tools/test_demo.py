@@ -14,12 +14,15 @@ from tools import demo
 
 @pytest.fixture
 def command_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Replace kubectl and helm with stubs, and return the file that records their arguments."""
+    """Replace kubectl and helm with stubs, and return the file that records their arguments.
+
+    The stubs print the variables KUBECTL_OUTPUT and HELM_OUTPUT.
+    """
     log = tmp_path / "commands.log"
     log.touch()
     for name in ("kubectl", "helm"):
         program = tmp_path / name
-        program.write_text(f'#!/bin/sh\necho {name} "$@" >> {log}\n')
+        program.write_text(f'#!/bin/sh\necho {name} "$@" >> {log}\necho ${name.upper()}_OUTPUT\n')
         program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("DEEPSEEKJOB_CACHE", str(tmp_path / "cache"))
@@ -30,13 +33,23 @@ def demo_down(cluster: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["make", "demo-down", f"CLUSTER={cluster}"], cwd=ROOT, capture_output=True, text=True)
 
 
-def test_demo_down_removes_only_the_demo_from_a_user_cluster(command_log: Path) -> None:
+@pytest.mark.parametrize("demo_release", ["deepseekjob", ""])
+def test_demo_down_removes_only_the_demo_from_a_user_cluster(
+    command_log: Path, monkeypatch: pytest.MonkeyPatch, demo_release: str
+) -> None:
+    monkeypatch.setenv("HELM_OUTPUT", demo_release)
     result = demo_down("kubeconfig")
     assert result.returncode == 0, result.stderr
-    assert [line.split()[:4] for line in command_log.read_text().splitlines()] == [
-        ["kubectl", "delete", "namespace", "deepseekjob-demo"],
-        ["helm", "uninstall", "deepseekjob", "-n"],
-    ]
+    assert "kubectl delete namespace deepseekjob-demo" in command_log.read_text()
+    assert ("helm uninstall deepseekjob" in command_log.read_text()) == bool(demo_release)
+
+
+def test_demo_does_not_replace_an_existing_installation(command_log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REGISTRY", "registry.example.com/ml")
+    monkeypatch.setenv("KUBECTL_OUTPUT", "deployment.apps/deepseekjob")
+    with pytest.raises(Failure, match="already has a DeepSeekJob operator"):
+        demo.run_demo(local=False)
+    assert "upgrade" not in command_log.read_text()
 
 
 def test_unknown_cluster_is_rejected(command_log: Path) -> None:
