@@ -1,8 +1,8 @@
 # Runs a custom script instead of the built-in trainer. Scripts written for torchrun work unchanged: RANK, WORLD_SIZE,
 # LOCAL_RANK, MASTER_ADDR and MASTER_PORT are set. This example targets the local cluster. On other clusters, set
-# spec.image.
+# spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
 #
-#   kubectl apply -f deploy/examples/custom-script.yaml
+#   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/custom-script.yaml
 #   kubectl deepseek logs custom-script --rank 0 --follow
 apiVersion: v1
 kind: ConfigMap
@@ -19,38 +19,36 @@ data:
     import torch.distributed as dist
     from torch.nn.parallel import DistributedDataParallel
 
-    STEPS = 300
+    STEPS = int(os.environ["STEPS"])
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.manual_seed(0)
     true_weights = torch.randn(8, 1)
     model = torch.nn.Linear(8, 1)
 
-    # The operator restarts a failed script, but the script must restore its own state. Rank 0 saves it in /cache, which
-    # survives process restarts. An EmptyDir cache is deleted with its pod, so use a shared volume or S3 to survive pod
-    # loss. The other ranks receive the step by broadcast and the parameters from DDP.
-    saved = pathlib.Path(os.environ.get("CIUIC_CACHE_DIR", "."), "state.pt")
-    first = torch.tensor([0])
-    if rank == 0 and saved.exists():
-        state = torch.load(saved)
+    # After a failure, the agent restores the newest complete checkpoint on every pod and passes its path to the script.
+    first = 0
+    if resume_from := os.environ.get("CIUIC_RESUME_FROM"):
+        state = torch.load(pathlib.Path(resume_from, "state.pt"))
         model.load_state_dict(state["model"])
-        first[0] = state["step"]
-    dist.broadcast(first, 0)
+        first = state["step"]
     if rank == 0:
-        print(f"starting at step {int(first)}", flush=True)
+        print(f"starting at step {first}", flush=True)
     model = DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
-    for step in range(int(first) + 1, STEPS + 1):
+    for step in range(first + 1, STEPS + 1):
         generator = torch.Generator().manual_seed(step * 1000 + rank)
         x = torch.randn(32, 8, generator=generator)
         loss = torch.nn.functional.mse_loss(model(x), x @ true_weights)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        if rank == 0 and step % 10 == 0:
-            torch.save({"step": step, "model": model.module.state_dict()}, saved.with_suffix(".new"))
-            saved.with_suffix(".new").rename(saved)
+        if rank == 0 and step % 50 == 0:
+            checkpoint = pathlib.Path(f"/tmp/output/step-{step}")
+            checkpoint.mkdir(parents=True, exist_ok=True)
+            torch.save({"step": step, "model": model.module.state_dict()}, checkpoint / "state.pt")
+            (checkpoint / ".complete").touch()  # This marker tells the agent to upload the checkpoint.
             print(f"step {step} loss {loss.item():.6f}", flush=True)
         time.sleep(0.1)
     dist.destroy_process_group()
@@ -65,9 +63,11 @@ spec:
   nodes: 2
   accelerator: cpu
   command: [python, /scripts/train.py]
-  cache:
-    medium: EmptyDir
-    size: 64Mi
+  checkpoint:
+    directory: /tmp/output # where the script saves
+    path: s3://ckpt/demo # where the checkpoints are uploaded
+    secretName: tiny-s3
+    s3: {endpoint: "http://10.88.0.1:7070", region: us-east-1}
   podTemplate:
     spec:
       volumes:
@@ -77,6 +77,8 @@ spec:
       containers:
         - name: trainer
           env:
+            - name: STEPS
+              value: "3000" # about 5 minutes
             - name: OMP_NUM_THREADS
               value: "1"
           volumeMounts:

@@ -15,28 +15,30 @@ pytestmark = pytest.mark.e2e
 
 
 def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
-    """Apply an example's ConfigMap and return its job manifest."""
+    """Apply an example's ConfigMap and Secret, and return its job manifest."""
+    kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET | {"metadata": {"name": "tiny-s3"}})
     config, job = yaml.safe_load_all((ROOT / f"deploy/examples/{name}.yaml").read_text())
     kubectl("apply", "-n", namespace, "-f", "-", stdin=config)
     return dict(job)
 
 
 def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str) -> None:
-    job = apply(example("custom-script", kubectl, namespace))
+    body = example("custom-script", kubectl, namespace)
+    body["spec"]["podTemplate"]["spec"]["containers"][0]["env"][0] = {"name": "STEPS", "value": "300"}
+    job = apply(body)
     job.wait_state("Running")
-    wait_until("the script has saved its state", lambda: "step 20 loss" in job.log(), job.describe)
+    wait_until("the script has saved its state", lambda: "step 50 loss" in job.log(), job.describe)
     job.signal_ranks(1)
     status = job.wait_state("Complete")
     assert (status["attempt"], status["restarts"]["total"]) == (2, 1)
     wait_until("its last line", lambda: "step 300 loss" in job.log(), job.describe)
     first, second = map(int, re.findall(r"starting at step (\d+)", job.log()))
-    assert first == 0 and second >= 20
+    assert first == 0 and second >= 50
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["accelerate", "hf-trainer"])
 def test_library_example_resumes(apply: Apply, kubectl: Command, namespace: str, name: str) -> None:
-    kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET | {"metadata": {"name": "tiny-s3"}})
     job = apply(example(name, kubectl, namespace))
     job.wait_committed(50)
     job.signal_ranks(1)
