@@ -7,33 +7,10 @@ import pytest
 import typer.main
 import yaml
 
-from ciuic_api import KIND
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.training.spec import Training
 from ciuic_cli.__main__ import app
 from tests.support import ROOT
-
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-TEXTS = {str(page.relative_to(ROOT)): page.read_text() for page in PAGES}
-SAMPLES = [
-    (page, sample)
-    for page, text in TEXTS.items()
-    for block in re.findall(r"```yaml\n(.*?)```", text, re.S)
-    for sample in yaml.safe_load_all(block)
-    if "receivers" not in sample.get("alerts", ())  # test_alerts.py checks the chart values.
-    and sample.get("kind", KIND) == KIND
-]
-BASE: dict[str, Any] = {"nodes": 2, "training": {"steps": 9}, "checkpoint": {"path": "s3://my-bucket/ckpts"}}
-
-
-def complete_spec(sample: dict[str, Any]) -> dict[str, Any]:
-    """Expand a partial YAML sample into a complete job spec."""
-    spec = sample.get("spec", sample)
-    if {"apiVersion", "command"} & {*sample, *spec}:
-        return dict(spec)
-    if set(spec) <= {field.alias for field in Training.model_fields.values()}:
-        spec = {"training": spec}
-    return {**BASE, **spec, "training": {**BASE["training"], **spec.get("training", {})}}
+from tests.support.documentation import SAMPLES, TEXTS, complete_spec
 
 
 @pytest.mark.parametrize(("page", "sample"), SAMPLES, ids=[f"{page}-{next(iter(sample))}" for page, sample in SAMPLES])
@@ -76,5 +53,5 @@ def test_documented_cli_options_exist() -> None:
 def test_documented_image_tags_match_the_chart_version() -> None:
     chart = yaml.safe_load((ROOT / "charts/deepseekjob/Chart.yaml").read_text())
     tags = [tag for text in TEXTS.values() for tag in re.findall(r"/ml/deepseek-train:([\w.]+)", text)]
-    tags += re.findall(r"deepseekjob-operator:([\w.]+)", TEXTS["README.md"])
+    tags += [tag for text in TEXTS.values() for tag in re.findall(r"charts/deepseekjob --version ([\w.]+)", text)]
     assert len(tags) > 4 and {*tags} == {chart["appVersion"]}

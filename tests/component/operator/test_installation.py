@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
 from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME
 from tests.support import ROOT
+from tests.support.documentation import SAMPLES, complete_spec
 from tests.support.processes import api_server
 from tests.support.processes.api_server import ESTABLISHED, ApiServer, free_ports
 from tests.support.processes.operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
@@ -44,6 +46,7 @@ async def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> No
     files = [f"--filename={file}" for file in EXAMPLES.glob("*.yaml") if file != LABEL_EXAMPLE]
     result = server.run("apply", *files)
     assert (result.returncode, result.stderr) == (0, "")
+    assert_documented_jobs_are_accepted(server)
 
     async with run_installed_operator(server, tmp_path):
         for namespace, commands in {
@@ -75,6 +78,20 @@ async def test_install_yaml_and_examples_apply(server: ApiServer, tmp_path: Path
 
     server.kubectl("apply", "-f", str(manifest))
     assert read_ca_bundle(server) == ca_bundle
+
+
+def assert_documented_jobs_are_accepted(server: ApiServer) -> None:
+    """Dry-run every job sample in the documentation, and the examples in subdirectories."""
+    jobs = [
+        {"apiVersion": API_VERSION, "kind": KIND, "spec": complete_spec(sample)}
+        | {"metadata": sample.get("metadata", {}) | {"name": f"{Path(page).stem.lower().replace('.', '-')}-{index}"}}
+        for index, (page, sample) in enumerate(SAMPLES)
+    ]
+    files = [f"--filename={file}" for file in EXAMPLES.glob("*/*.yaml")]
+    server.kubectl("create", "namespace", "documentation")
+    options = ["--dry-run=server", "--validate=strict", "-n", "documentation", *files, "-f", "-"]
+    result = server.run("apply", *options, stdin={"apiVersion": "v1", "kind": "List", "items": jobs})
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 def assert_label_moves_to_spec(server: ApiServer, namespace: str, commands: list[str]) -> None:
