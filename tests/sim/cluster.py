@@ -149,7 +149,7 @@ class Cluster:
     @property
     def steps(self) -> int:
         assert self.spec.training is not None
-        return self.spec.training.steps
+        return self.spec.training.get_steps()
 
     @property
     def replicates(self) -> bool:

@@ -183,9 +183,11 @@ spec:
                 type: object
                 description: Configures the built-in DeepSpeed ZeRO-3 trainer. The defaults suit the Tiny test model. For
                   any other model, set at least sequenceLength, learningRate and data.
-                required:
-                - steps
                 x-kubernetes-validations:
+                - message: 'training needs exactly one of steps and epochs; for example, set steps: 1000 or epochs: 3'
+                  rule: has(self.steps) != has(self.epochs)
+                - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode
+                  rule: '!has(self.epochs) || self.accumulation.mode != ''Dynamic'''
                 - message: training.rankWeights has no effect with autoRankWeights; remove one of the two
                   rule: '!has(self.rankWeights) || !self.autoRankWeights'
                 - message: training.rankWeights and autoRankWeights require a microBatchSize above 1, because each rank gets
@@ -206,12 +208,11 @@ spec:
                   rule: (!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) || self.model.parameters
                     <= 100000000) || self.learningRate.peak <= 0.002
                 - message: 'training.data is required for this model: the bundled sample text is only for the Tiny test model;
-                    set training.data.path to the output of ciuic-tokenize, or for a smoke test set training.data.sources
-                    to [{path: /opt/ciuic/data/kjv}]'
+                    set training.data.path to your data, or for a smoke test set training.data.sources to [{path: /opt/ciuic/data/kjv}]'
                   rule: has(self.data.sources) || self.data.path != '/opt/ciuic/data/kjv' || !(has(self.model.config) || has(self.model.pretrained)
                     || has(self.model.preset) && self.model.preset != 'Tiny')
                 - message: training.profile.fromStep must not exceed steps; lower it
-                  rule: '!has(self.profile) || self.profile.fromStep <= self.steps'
+                  rule: '!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps'
                 - message: training.linearPrecision.bf16 requires precision fp8; set that, or remove the list
                   rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap) ||
                     (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)
@@ -232,10 +233,17 @@ spec:
                 properties:
                   steps:
                     type: integer
-                    description: The total number of optimizer steps to train for.
+                    description: The total number of optimizer steps to train for. Set either this or `epochs`.
                     x-kubernetes-validations:
                     - message: training.steps must be from 1 to 1000000000; it is the number of optimizer steps
                       rule: self >= 1 && self <= 1000000000
+                  epochs:
+                    type: number
+                    description: The number of passes over the training data, which may be a fraction. The trainer converts
+                      it to steps when it has read the data, and reports them in `status.progress.totalSteps`.
+                    x-kubernetes-validations:
+                    - message: training.epochs must be from 0.001 to 1000000; it is the number of passes over the data
+                      rule: self >= 0.001 && self <= 1000000
                   model:
                     type: object
                     description: The model to train. Choose a DeepSeek preset and optionally override individual sizes, which
@@ -497,22 +505,29 @@ spec:
                           rule: self.startsWith('/') || self.startsWith('s3://')
                   data:
                     type: object
-                    description: 'The training data, as token shards created by the `ciuic-tokenize` command in the trainer
-                      image. Packed documents are isolated: position IDs restart after each end-of-document token, and attention
-                      does not cross it.'
+                    description: 'The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize`
+                      command in the trainer image. Documents and conversations that are packed into one sample are isolated:
+                      position IDs restart at each of them, and attention does not cross between them.'
                     default:
                       path: /opt/ciuic/data/kjv
+                      textField: text
+                      promptFormat: Chat
+                      heldOutEvery: 20
+                      overlongRecords: Truncate
                     x-kubernetes-validations:
                     - message: training.data.path has no effect when sources is set; move it into sources or remove it
                       rule: '!has(self.sources) || self.path == ''/opt/ciuic/data/kjv'''
                     - message: training.data.sources needs a weight above 0; raise one of them
                       rule: '!has(self.sources) || self.sources.exists(s, s.weight > 0)'
+                    - message: training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more
+                      rule: self.heldOutEvery != 1
                     properties:
                       path:
                         type: string
-                        description: A directory in the pod, or `s3://bucket/prefix`, that contains manifest.json, tokenizer.json
-                          and the shards. S3 data uses the endpoint, region and credentials of `checkpoint`, and is prefetched
-                          to `cache`. The default is sample text for the Tiny model only.
+                        description: 'A path in the pod or an S3 URI. It names the output directory of `ciuic-tokenize`, or
+                          raw data: a file, a directory or a pattern such as `/data/train-*.parquet`. S3 data uses the endpoint,
+                          region and credentials of `checkpoint`, and needs `cache`. The default is sample text for the Tiny
+                          model only.'
                         default: /opt/ciuic/data/kjv
                         minLength: 1
                         maxLength: 1024
@@ -548,6 +563,51 @@ spec:
                               x-kubernetes-validations:
                               - message: training.data.sources[].weight must be from 0 to 1000; 0 disables a source
                                 rule: self >= 0 && self <= 1000
+                      tokenizer:
+                        type: string
+                        description: The model whose tokenizer and chat template are applied to raw data, in the same format
+                          as `training.model.pretrained`, which is the default.
+                        minLength: 1
+                        maxLength: 1024
+                      chatTemplate:
+                        type: string
+                        description: A Jinja chat template for raw data. It replaces the template of the tokenizer.
+                        minLength: 1
+                        maxLength: 32768
+                      textField:
+                        type: string
+                        description: The field that holds the text or the list of messages in raw records. Records with `messages`,
+                          `conversations`, `prompt` and `completion`, or `instruction` and `output` are recognized without
+                          it.
+                        default: text
+                        minLength: 1
+                        maxLength: 253
+                      promptFormat:
+                        type: string
+                        description: How raw records with a string `prompt` and `completion` are rendered. `Chat` applies
+                          the chat template, if the tokenizer has one. `Plain` joins the two strings and appends the end token,
+                          as TRL does.
+                        default: Chat
+                        enum:
+                        - Chat
+                        - Plain
+                      heldOutEvery:
+                        type: integer
+                        description: One in this many raw records is held out for evaluation. With 0, all records are used
+                          for training, and there is no evaluation.
+                        default: 20
+                        x-kubernetes-validations:
+                        - message: training.data.heldOutEvery must be from 0 to 1000000000; 20 holds out 5%, and 0 holds out
+                            nothing
+                          rule: self >= 0 && self <= 1000000000
+                      overlongRecords:
+                        type: string
+                        description: What happens to a conversation with more tokens than `sequenceLength`. `Truncate` keeps
+                          its beginning, and `Skip` leaves it out. The job reports how many are affected.
+                        default: Truncate
+                        enum:
+                        - Truncate
+                        - Skip
                   sequenceLength:
                     description: The number of tokens per sample. `auto` selects the largest power of two that the memory,
                       data and model allow at the first start, and keeps it for the run. For `auto`, the model's limit is
@@ -3144,6 +3204,13 @@ spec:
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.steps may change only while the job is suspended; set runPolicy.suspend: true and wait for the
+            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+          fieldPath: .spec
+        - rule: ((has(self.spec.training) && has(self.spec.training.epochs)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.epochs))
+            && (!(has(self.spec.training) && has(self.spec.training.epochs)) || self.spec.training.epochs == oldSelf.spec.training.epochs))
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
+          message: 'training.epochs may change only while the job is suspended; set runPolicy.suspend: true and wait for the
             state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.data)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data))

@@ -7,7 +7,7 @@ from typing import Any
 
 from ciuic_api.spec.pod.rdma import find_rdma_errors
 from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
-from ciuic_api.training.spec import DATA_REQUIRED
+from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED
 
 from .job import JobSpec
 from .log_rules import find_rule_errors
@@ -84,6 +84,8 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
     errors = [f"{error}; change it and apply the job again" for error in find_rule_errors(rules).values()]
     if spec.training is not None and spec.training.lacks_data():
         errors.append(DATA_REQUIRED)
+    if spec.training is not None and (spec.training.steps is None) == (spec.training.epochs is None):
+        errors.append(LENGTH_REQUIRED)
     return errors
 
 

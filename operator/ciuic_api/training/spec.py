@@ -33,14 +33,26 @@ MAX_SAMPLE_MODEL_PARAMETERS = 10_000_000
 """A resized Tiny preset with more parameters than this needs its own data."""
 DATA_REQUIRED = (
     "training.data is required for this model: the bundled sample text is only for the Tiny test model; set training.data.path"
-    f" to the output of ciuic-tokenize, or for a smoke test set training.data.sources to [{{path: {SAMPLE_DATA_PATH}}}]"
+    f" to your data, or for a smoke test set training.data.sources to [{{path: {SAMPLE_DATA_PATH}}}]"
 )
 
 
-class Data(Schema):
-    """The training data, as token shards created by the `ciuic-tokenize` command in the trainer image.
+class PromptFormat(enum.StrEnum):
+    CHAT = "Chat"
+    PLAIN = "Plain"
 
-    Packed documents are isolated: position IDs restart after each end-of-document token, and attention does not cross it.
+
+class OverlongRecords(enum.StrEnum):
+    TRUNCATE = "Truncate"
+    SKIP = "Skip"
+
+
+class Data(Schema):
+    """The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize` command in the
+    trainer image.
+
+    Documents and conversations that are packed into one sample are isolated: position IDs restart at each of them, and
+    attention does not cross between them.
     """
 
     model_config = ConfigDict(
@@ -53,16 +65,39 @@ class Data(Schema):
                 "!has(self.sources) || self.sources.exists(s, s.weight > 0)",
                 "training.data.sources needs a weight above 0; raise one of them",
             ),
+            cel(
+                "self.heldOutEvery != 1",
+                "training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more",
+            ),
         )
     )
 
     path: Annotated[str, directory_field("training.data.path")] = SAMPLE_DATA_PATH
-    """A directory in the pod, or `s3://bucket/prefix`, that contains manifest.json, tokenizer.json and the shards. S3
-    data uses the endpoint, region and credentials of `checkpoint`, and is prefetched to `cache`. The default is sample
-    text for the Tiny model only."""
+    """A path in the pod or an S3 URI. It names the output directory of `ciuic-tokenize`, or raw data: a file, a
+    directory or a pattern such as `/data/train-*.parquet`. S3 data uses the endpoint, region and credentials of
+    `checkpoint`, and needs `cache`. The default is sample text for the Tiny model only."""
     sources: Annotated[tuple[Source, ...] | None, Field(min_length=1, max_length=32)] = None
     """Several datasets that are mixed by weight, as an alternative to `path`. You can change the weights while the job is
     suspended; each dataset then resumes from its previous position."""
+    tokenizer: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
+    """The model whose tokenizer and chat template are applied to raw data, in the same format as
+    `training.model.pretrained`, which is the default."""
+    chat_template: Annotated[str | None, Field(min_length=1, max_length=32768)] = None
+    """A Jinja chat template for raw data. It replaces the template of the tokenizer."""
+    text_field: Annotated[str, Field(min_length=1, max_length=253)] = "text"
+    """The field that holds the text or the list of messages in raw records. Records with `messages`, `conversations`,
+    `prompt` and `completion`, or `instruction` and `output` are recognized without it."""
+    prompt_format: PromptFormat = PromptFormat.CHAT
+    """How raw records with a string `prompt` and `completion` are rendered. `Chat` applies the chat template, if the
+    tokenizer has one. `Plain` joins the two strings and appends the end token, as TRL does."""
+    held_out_every: Annotated[
+        int, bounded("training.data.heldOutEvery", 0, 10**9, "20 holds out 5%, and 0 holds out nothing")
+    ] = 20
+    """One in this many raw records is held out for evaluation. With 0, all records are used for training, and there is
+    no evaluation."""
+    overlong_records: OverlongRecords = OverlongRecords.TRUNCATE
+    """What happens to a conversation with more tokens than `sequenceLength`. `Truncate` keeps its beginning, and `Skip`
+    leaves it out. The job reports how many are affected."""
 
     def all_sources(self) -> tuple[Source, ...]:
         return self.sources or (Source(path=self.path),)
@@ -118,6 +153,7 @@ def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
     return Field(json_schema_extra={"x-kubernetes-int-or-string": True, "minimum": low, "maximum": high} | rules(rule))
 
 
+LENGTH_REQUIRED = "training needs exactly one of steps and epochs; for example, set steps: 1000 or epochs: 3"
 EXPERTS_NEED_STAGE_3 = (
     "training.expertParallel needs ZeRO stage 3: lower stages keep all weights on every rank; set"
     " training.deepspeed.zero_optimization.stage to 3, or expertParallel to 1"
@@ -130,6 +166,11 @@ class Training(Schema):
 
     model_config = ConfigDict(
         json_schema_extra=rules(
+            cel("has(self.steps) != has(self.epochs)", LENGTH_REQUIRED),
+            cel(
+                "!has(self.epochs) || self.accumulation.mode != 'Dynamic'",
+                "training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode",
+            ),
             cel(
                 "!has(self.rankWeights) || !self.autoRankWeights",
                 "training.rankWeights has no effect with autoRankWeights; remove one of the two",
@@ -165,7 +206,7 @@ class Training(Schema):
                 DATA_REQUIRED,
             ),
             cel(
-                "!has(self.profile) || self.profile.fromStep <= self.steps",
+                "!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps",
                 "training.profile.fromStep must not exceed steps; lower it",
             ),
             cel(
@@ -196,8 +237,13 @@ class Training(Schema):
         )
     )
 
-    steps: Annotated[int, bounded("training.steps", 1, 10**9, "it is the number of optimizer steps")]
-    """The total number of optimizer steps to train for."""
+    steps: Annotated[int | None, bounded("training.steps", 1, 10**9, "it is the number of optimizer steps")] = None
+    """The total number of optimizer steps to train for. Set either this or `epochs`."""
+    epochs: Annotated[
+        float | None, bounded("training.epochs", 0.001, 10**6, "it is the number of passes over the data")
+    ] = None
+    """The number of passes over the training data, which may be a fraction. The trainer converts it to steps when it has
+    read the data, and reports them in `status.progress.totalSteps`."""
     model: Model = Model()
     data: Data = Data()
     sequence_length: Annotated[
@@ -279,6 +325,12 @@ class Training(Schema):
     wandb or mlflow Python package in the image."""
     deepspeed: DeepSpeed | None = None
     deepspeed_config_map: ConfigMapKey | None = None
+
+    def get_steps(self) -> int:
+        """Return the total number of optimizer steps. Raises ValueError if `epochs` has not been converted to steps yet."""
+        if self.steps is None:
+            raise ValueError("training.steps is not known before the trainer has read the data")
+        return self.steps
 
     def get_micro_batch_size(self) -> int:
         """Return the micro-batch size per rank, or its lower bound of 1 if `auto` has not been resolved yet."""

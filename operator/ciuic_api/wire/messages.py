@@ -71,6 +71,8 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The exit code is None while the process runs, and the negated signal number if a signal killed it."""
     compute_seconds: Seconds = 0.0
     """The rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
+    total_steps: Int64 = 0
+    """The step at which the built-in trainer ends, or 0 if it is not known yet."""
     first_step: Int64 | None = None
     """The step from which a custom script resumed, if it is known."""
     relative_step: bool = False

@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
+from ciuic_api.training.spec import Training
 from ciuic_cli.common.console import out
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.views import lr_plot, lr_series
@@ -20,13 +21,18 @@ PLOT_COLUMNS, PLOT_ROWS = 78, 20
 def plot_learning_rate(
     file: Annotated[Path, typer.Argument(help="YAML file with one or more jobs, or - for standard input.")],
     output: Annotated[Path | None, typer.Option(help="Also save the plot to this .png or .svg file.")] = None,
+    steps: Annotated[int | None, typer.Option(min=1, help="The number of steps, for a job that sets epochs.")] = None,
 ) -> None:
     """Plot the learning rate schedule of a job file. No cluster is needed."""
     submission = submit.parse_submission(read_file(file), str(file))
     if submission.warnings:
         raise CliError(submission.warnings[0])
     trainings = {job["metadata"]["name"]: submit.resolve_training(job) for job in submission.jobs}
-    charts = {name: lr_series.build_chart(training, PLOT_POINTS) for name, training in trainings.items() if training}
+    charts = {
+        name: lr_series.build_chart(_with_steps(training, steps), PLOT_POINTS)
+        for name, training in trainings.items()
+        if training
+    }
     if not charts:
         raise CliError(f"{file} contains no job with spec.training; a custom script sets its own learning rate")
     if output is not None and len(charts) > 1:
@@ -40,3 +46,9 @@ def plot_learning_rate(
             out.print(f"{landmark:>20}  step {step:<10,} {', '.join(f'{rate:.3e}' for rate in chart.rates_at(step))}")
         if output is not None:
             output.write_bytes(lr_plot.render_image(chart, output.suffix.removeprefix(".")))
+
+
+def _with_steps(training: Training, steps: int | None) -> Training:
+    if steps is None and training.steps is None:
+        raise CliError("training.steps is not set, and the length of an epoch depends on the data; pass --steps")
+    return training.model_copy(update={"steps": steps or training.steps})

@@ -34,7 +34,7 @@ class Chart:
 
 def build_chart(training: Training, points: int) -> Chart:
     """Sample the learning rate at `points` evenly spaced steps and at notable steps such as the end of warmup."""
-    config, last = training.learning_rate, training.steps
+    config, last = training.learning_rate, training.get_steps()
     named = (
         ("first step", 1),
         ("end of warmup", config.warmup_steps),
@@ -64,7 +64,7 @@ def _build_series(training: Training, band: LayerGroup, steps: list[int]) -> Ser
     warmup = compute_warmup_steps(training.learning_rate, band, training.model.dimensions().layers)
     base, accumulation = training.get_micro_steps(), training.accumulation
     values = tuple(
-        compute_learning_rate(training.learning_rate, step, training.steps, warmup)
+        compute_learning_rate(training.learning_rate, step, training.get_steps(), warmup)
         * compute_rate_factor(base, accumulation, compute_micro_steps(base, accumulation, step - 1))
         for step in steps
     )

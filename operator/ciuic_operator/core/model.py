@@ -364,6 +364,14 @@ class World:
         return [rank for report in self.attempt_reports for rank in report.ranks]
 
     @cached_property
+    def total_steps(self) -> int | None:
+        """Return the step at which training ends. It is None for a custom script, and until ranks convert `epochs` to steps."""
+        training = self.job.spec.training
+        if training is None:
+            return None
+        return training.steps or max((rank.total_steps for rank in self.ranks), default=0) or None
+
+    @cached_property
     def has_halted_rank(self) -> bool:
         """Return whether any rank is stopped by a signal, has exited successfully or has lost its main thread."""
         return any(rank.stopped or rank.exit_code == 0 or rank.main_thread_ended for rank in self.ranks)

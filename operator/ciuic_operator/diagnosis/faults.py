@@ -86,7 +86,7 @@ def find_faults(world: World) -> list[Fault]:
     status = world.job.status
     detected: list[Fault] = []
     current, reports = world.current_pods, world.reports
-    steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
+    steps = world.total_steps or 0
     for slot in _find_unhealthy_slots(world):
         if slot not in current:
             detected.append(classify_pod_fault(world, slot, _find_newly_terminated_pod(world, slot)))

@@ -32,6 +32,7 @@ def compare_with_one_process() -> None:
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_grad
 
+    from ciuic_trainer.train.data.batch import Batch
     from ciuic_trainer.train.data.dataset import read_batch
     from ciuic_trainer.train.data.sampler import SampleOrder
     from ciuic_trainer.train.model.build import build_model, compute_loss_sum, find_biased_routers
@@ -64,7 +65,7 @@ def compare_with_one_process() -> None:
                             compute_balance_loss(router, outputs[0], outputs[2], len(tokens)) / len(tokens)
                         )
                     )
-                loss: Any = compute_loss_sum(single, tokens) / tokens[:, 1:].numel()
+                loss: Any = compute_loss_sum(single, Batch.from_tokens(tokens)) / tokens[:, 1:].numel()
                 (loss + BALANCE_FACTOR * sum(imbalances)).backward()
                 expected = {name: parameter.grad for name, parameter in single.named_parameters()}
                 largest = max(float(gradient.abs().max()) for gradient in expected.values())

@@ -31,7 +31,7 @@ def test_s3_and_local_data_give_the_same_losses(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
 ) -> None:
     tokens = tmp_path / "tokens"
-    tokenize([data.parent / "manual.txt"], tokens, Options(held_out_every=10, shard_tokens=2_000))
+    tokenize([data.parent / "manual.txt"], tokens, Options(held_out_every=10, shard_tokens=500))
     shards = [shard.tokens for shard in read_manifest(tokens).shards if shard.split is Split.TRAIN]
     shutil.copytree(tokens, s3.bucket_path / "tokens")
     disk = ShardCache(tmp_path / "disk", limit_bytes=4 * sum(shards) // 2, min_free_fraction=0.0)

@@ -11,6 +11,7 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkR
 
 from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.training.spec import Training
+from ciuic_trainer.train.data.batch import Batch
 from ciuic_trainer.train.model.build import (
     build_model,
     build_transformers_config,
@@ -124,7 +125,7 @@ def test_builtin_auxiliary_loss_of_other_models_is_used() -> None:
     balance = ExpertBalance(model, training, torch.device("cpu"))
     tokens = torch.randint(64, (SAMPLES, TOKENS + 1))
     with balance.forward():
-        language = compute_loss_sum(model, tokens)
+        language = compute_loss_sum(model, Batch.from_tokens(tokens))
     expected = model(input_ids=tokens[:, :-1], labels=tokens[:, :-1], shift_labels=tokens[:, 1:].contiguous()).loss
     actual = (language + balance.take_loss()) / (SAMPLES * TOKENS)
     assert actual.item() == pytest.approx(expected.item(), rel=1e-5) and actual > language / (SAMPLES * TOKENS) + 0.1
@@ -169,7 +170,7 @@ def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
         for _ in range(2):
             runs.clear()
             with balance.forward():
-                loss: Any = compute_loss_sum(model, torch.randint(1024, (SAMPLES, TOKENS + 1)))
+                loss: Any = compute_loss_sum(model, Batch.from_tokens(torch.randint(1024, (SAMPLES, TOKENS + 1))))
             chosen += torch.bincount(runs[0], minlength=EXPERTS)
             loss.backward()
             assert len(runs) == 1 + recomputed, "recomputation must run the router again"

@@ -121,7 +121,7 @@ def test_secrets_are_applied_before_jobs() -> None:
         (to_yaml(make_job(cache=True)), "f: spec.cache is True: it must be an object; see docs/api.md"),
         (to_yaml(make_job(command=["python", "x.py", 5])), 'f: spec.command[2] is 5: it must be a string; write "5"'),
         (to_yaml(make_job(accelerator="tpu")), "spec.accelerator is 'tpu': input should be 'nvidia', 'ascend'"),
-        (to_yaml(make_job(training={})), "f: spec.training.steps is missing"),
+        (to_yaml(make_job(training={})), "f: training needs exactly one of steps and epochs"),
         (
             to_yaml(make_job(training={"steps": 1, "microBatchSize": "all"})),
             "f: spec.training.microBatchSize is 'all': write a number, or auto",
@@ -147,9 +147,9 @@ def test_all_errors_are_reported_together() -> None:
         parse_submission(to_yaml(make_job(nodes="many", accelerator="tpu")), "f")
     assert len(str(rejection.value).splitlines()) == 2
     with pytest.raises(CliError) as rejection:
-        parse_submission(to_yaml(make_job(training={"stepz": 10})), "f")
+        parse_submission(to_yaml(make_job(training={"stepz": 10, "profile": {}})), "f")
     assert [line.partition("f: spec.training.")[2] for line in str(rejection.value).splitlines()] == [
-        "steps is missing; see docs/api.md",
+        "profile.fromStep is missing; see docs/api.md",
         "stepz is an unknown field; did you mean steps?",
     ]
 

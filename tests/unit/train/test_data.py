@@ -29,10 +29,11 @@ from ciuic_trainer.train.data.dataset import (
     read_manifest,
 )
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import WINDOW_SHARDS, build_sample_order
+from ciuic_trainer.train.data.sampler import LATEST_ORDER, WINDOW_SHARDS, build_sample_order
 from ciuic_trainer.train.data.sources import LocalFiles
 
 LENGTH = 16
+WINDOW = WINDOW_SHARDS[LATEST_ORDER]
 OPTIONS = Options(vocabulary=300, document_lines=8, held_out_every=10, shard_tokens=5000)
 LINES = [f"{n} and {n + 1} make {2 * n + 1}, which nobody doubts; {n} times {n} is {n * n}.\n" for n in range(2000)]
 
@@ -105,7 +106,7 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
     """A dataset can have more shards than the open file limit."""
     tokens = np.arange(64, dtype="<u4").tobytes()
     shards = tuple(
-        Shard(file=f"{number}.bin", split=Split.TRAIN, tokens=64, crc32=zlib.crc32(tokens)) for number in range(100)
+        Shard(file=f"{number}.bin", split=Split.TRAIN, tokens=64, crc32=zlib.crc32(tokens)) for number in range(200)
     )
     for shard in shards:
         (tmp_path / shard.file).write_bytes(tokens)
@@ -116,7 +117,7 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
     before = len([*descriptors.iterdir()])
     for position in range(len(samples)):
         read_batch(samples, order, position, 1)
-    assert len([*descriptors.iterdir()]) < before + 30
+    assert len([*descriptors.iterdir()]) < before + 2 * WINDOW + 10
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 3, 4])
@@ -142,13 +143,13 @@ def test_seed_changes_the_order() -> None:
 
 def test_upcoming_shards_are_bounded_and_announced_early() -> None:
     """The prefetched shards must fit on disk and be requested before they are read."""
-    sizes = tuple(range(3, 3 + 3 * WINDOW_SHARDS))
+    sizes = tuple(range(3, 3 + 3 * WINDOW))
     order = build_sample_order([sizes], 1, Mixture())
     shard_of = [shard for shard, size in enumerate(sizes) for _ in range(size)]
     before: tuple[int, ...] = ()
     for position in range(2 * sum(sizes)):
         upcoming, shard = order.upcoming_shards(position), shard_of[order.sample(position)]
-        assert shard in upcoming[:WINDOW_SHARDS] and len(upcoming) <= 2 * WINDOW_SHARDS
+        assert shard in upcoming[:WINDOW] and len(upcoming) <= 2 * WINDOW
         assert shard in before or not before
         before = upcoming
     assert order.upcoming_shards(0) != order.upcoming_shards(sum(sizes)), "each epoch has its own shard order"
@@ -180,13 +181,13 @@ class FakeRemoteFiles:
 @pytest.mark.parametrize("prefetch_next_window", [True, False])
 def test_only_prefetched_shards_are_read(prefetch_next_window: bool) -> None:
     """This includes batches that span a short window, and the replacement for an excluded sample at the end of an epoch."""
-    files = FakeRemoteFiles([3] * 2 * WINDOW_SHARDS + [1])
+    files = FakeRemoteFiles([3] * 2 * WINDOW + [1])
     samples = TokenSplit([files], Split.TRAIN, LENGTH)
     order = replace(build_sample_order(samples.sizes, 1, Mixture()), prefetch_next_window=prefetch_next_window)
     order = replace(order, excluded_samples=frozenset({order.sample(len(samples) - 1)}))
     for position in range(3 * len(samples)):
         read_batch(samples, order, position, 4)
-        assert len(files.expected) <= 2 * WINDOW_SHARDS + 4
+        assert len(files.expected) <= 2 * WINDOW + 4
 
 
 def test_shard_reads_are_reported_as_the_data_phase(directory: Path, tmp_path: Path) -> None:

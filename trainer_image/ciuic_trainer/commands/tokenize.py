@@ -39,7 +39,7 @@ class Options:
     document_lines: int = 64
     field: str = "text"
     held_out_every: int = 20
-    shard_tokens: int = 16_000_000
+    shard_tokens: int = 4_000_000
 
 
 def tokenize(texts: Sequence[Path], directory: Path, options: Options) -> Manifest:

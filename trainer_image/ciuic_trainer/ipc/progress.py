@@ -24,7 +24,7 @@ from ciuic_api.wire.phases import Phase as Phase
 from . import phase_durations
 
 _SLOT_OFFSETS_BYTES = (0, 256)
-_BODY = struct.Struct("<QQQQQIddddQQdBQ")
+_BODY = struct.Struct("<QQQQQIddddQQdBQQ")
 """A binary progress record holds a sequence number followed by the `Progress` fields, in the order that the writer packs them."""
 _CRC = struct.Struct("<I")
 _ACTIVITY = struct.Struct("<QQ")
@@ -89,6 +89,8 @@ class Progress:
     source: Source = Source.EXPLICIT
     first_step: int = 0
     """The number of steps that were already completed when this process began to train."""
+    total_steps: int = 0
+    """The step at which training ends, or 0 if unknown."""
 
 
 class ProgressWriter:
@@ -124,6 +126,9 @@ class ProgressWriter:
 
     def restored(self, step: int) -> None:
         self._write(replace(self._current, step=step, first_step=step, micro_step=0))
+
+    def set_total_steps(self, steps: int) -> None:
+        self._write(replace(self._current, total_steps=steps))
 
     def set_source(self, source: Source) -> None:
         """Set the origin of the following step numbers. It is published with the next update."""
@@ -195,6 +200,7 @@ class ProgressWriter:
             progress.compute_seconds,
             progress.source,
             progress.first_step,
+            progress.total_steps,
         )
         offset = _SLOT_OFFSETS_BYTES[self._sequence % 2]
         self._map[offset : offset + _BODY.size + _CRC.size] = body + _CRC.pack(zlib.crc32(body))
@@ -249,7 +255,7 @@ def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
         if not any(body) or _CRC.unpack(raw[_BODY.size :])[0] != zlib.crc32(body):
             continue
         sequence, attempt, step, micro_step, pid, phase, updated_at, *numbers = _BODY.unpack(body)
-        loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds, source, first_step = numbers
+        loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds, source, first_step, total_steps = numbers
         progress = Progress(
             attempt=attempt,
             phase=_PHASES[phase],
@@ -265,6 +271,7 @@ def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
             compute_seconds=compute_seconds,
             source=Source(source),
             first_step=first_step,
+            total_steps=total_steps,
         )
         records.append((sequence, progress))
     return records

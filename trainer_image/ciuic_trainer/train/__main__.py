@@ -26,7 +26,7 @@ import pydantic
 
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.deepspeed_config import DeepSpeed
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import LENGTH_REQUIRED, Training
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_trainer.ipc import fault_injection, flight_recorder, progress, rank_env
 from ciuic_trainer.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
@@ -108,6 +108,8 @@ def read_training(
         training = Training.model_validate_json(path.read_bytes())
     except (OSError, pydantic.ValidationError) as error:
         raise ConfigurationError(f"{path}: {error}") from error
+    if (training.steps is None) == (training.epochs is None):
+        raise ConfigurationError(f"{path}: {LENGTH_REQUIRED}")
     if (config_map := training.deepspeed_config_map) is not None:
         try:
             config = DeepSpeed.model_validate_json(deepspeed.read_bytes())

@@ -133,8 +133,9 @@ class AnomalyMonitor:
             scale = stepper.engine.loss_scale
             scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
             return samples, f"the gradient of {result.bad_gradient}{scaled}"
-        tokens = stepper.device.copy_from_host(stepper.read_tokens(order, cursor, int(finite.argmin())))
-        return samples, find_nonfinite_output(stepper.engine, tokens, stepper.device.torch) or "the loss itself"
+        batch = stepper.read_micro_batch(order, cursor, int(finite.argmin())).move(stepper.device.copy_from_host)
+        location = find_nonfinite_output(stepper.engine, batch.model_inputs(), stepper.device.torch)
+        return samples, location or "the loss itself"
 
     def _report_skipped_step(self, step: int, result: StepResult, location: str, bad_samples: list[int]) -> None:
         self._log.record(

@@ -12,6 +12,7 @@ import torch.distributed
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.data.batch import Batch
 from ciuic_trainer.train.engine.adapter import Engine
 from ciuic_trainer.train.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.train.model.build import compute_loss_sum
@@ -32,7 +33,7 @@ def measure_rank_speeds(engine: Engine, compute_timer: ComputeTimer, training: T
     engine.eval()
     for _ in range(_PASSES):
         with compute_timer.measure():
-            loss = compute_loss_sum(engine, tokens)
+            loss = compute_loss_sum(engine, Batch.from_tokens(tokens))
         float(loss)  # Synchronize with the device.
         seconds.append(compute_timer.seconds())
     engine.train()

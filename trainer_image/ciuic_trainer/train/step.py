@@ -1,7 +1,7 @@
 """Runs one optimizer step on all ranks: a forward and backward pass per micro-batch, then the update."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 
@@ -12,6 +12,7 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.ipc.progress import ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.data.batch import Batch
 from ciuic_trainer.train.data.dataset import TokenSplit, read_batch
 from ciuic_trainer.train.data.sampler import SampleOrder
 from ciuic_trainer.train.engine.adapter import Engine
@@ -28,7 +29,7 @@ StepClassifier = Callable[[float, float], Verdict]
 @dataclass(frozen=True)
 class StepResult:
     loss: float
-    """The language model loss, averaged over all tokens of the step on all ranks."""
+    """The language model loss, averaged over all labels of the step on all ranks."""
     gradient_norm: float
     """The global gradient norm before clipping."""
     verdict: Verdict
@@ -74,44 +75,53 @@ class Stepper:
         """Return the position in the shuffled sample order at which a rank's micro-batch starts."""
         return cursor + micro_step * sum(self.rank_batch_sizes) + sum(self.rank_batch_sizes[:rank])
 
-    def read_tokens(self, order: SampleOrder, cursor: int, micro_step: int) -> torch.Tensor:
-        """Read this rank's micro-batch as a CPU tensor of shape (samples, length + 1)."""
+    def read_micro_batch(self, order: SampleOrder, cursor: int, micro_step: int) -> Batch:
+        """Read this rank's micro-batch into host memory."""
         position = self.first_position(cursor, micro_step, self.env.rank)
-        return torch.from_numpy(read_batch(self.samples, order, position, self.rank_batch_sizes[self.env.rank]))
+        samples = read_batch(self.samples, order, position, self.rank_batch_sizes[self.env.rank])
+        return Batch.from_samples(samples, flagged=self.samples.flagged)
+
+    def count_labels(self, batches: Sequence[Batch]) -> int:
+        """Return the number of tokens that count toward a step's loss on all ranks. All ranks must call this."""
+        if not self.samples.flagged:
+            return self.tokens_per_step(len(batches))
+        count = torch.tensor(sum(batch.count_labels() for batch in batches), device=self.device.torch)
+        torch.distributed.all_reduce(count)
+        return max(1, int(count))
 
     @torch.no_grad()
     def recompute_loss(self, order: SampleOrder, cursor: int, micro_steps: int) -> float:
         """Return the mean loss of an earlier step's samples under the current weights. All ranks must call this."""
         self.engine.eval()
         total = torch.zeros((), device=self.device.torch)
-        for micro_step in range(micro_steps):
-            total += compute_loss_sum(
-                self.engine, self.device.copy_from_host(self.read_tokens(order, cursor, micro_step))
-            )
+        batches = [self.read_micro_batch(order, cursor, micro_step) for micro_step in range(micro_steps)]
+        for batch in batches:
+            total += compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
         self.engine.train()
         torch.distributed.all_reduce(total)
-        return float(total.item()) / self.tokens_per_step(micro_steps)
+        return float(total.item()) / self.count_labels(batches)
 
     def run_step(self, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier) -> StepResult:
         """Run one optimizer step on the samples starting at `cursor`. The update is skipped if `classify` rejects the step."""
-        tokens_per_step = self.tokens_per_step(micro_steps)
+        start_time = time.perf_counter()
+        batches = [self.read_micro_batch(order, cursor, micro_step) for micro_step in range(micro_steps)]
+        data_seconds = time.perf_counter() - start_time
+        labels = self.count_labels(batches)
+        # The balance loss is a sum over all tokens, including those without a label.
+        balance_weight = labels / self.tokens_per_step(micro_steps)
         micro_losses = torch.zeros(micro_steps, device=self.device.torch)
-        data_seconds = 0.0
-        for micro_step in range(micro_steps):
-            start_time = time.perf_counter()
-            tokens = self.read_tokens(order, cursor, micro_step)
-            data_seconds += time.perf_counter() - start_time
+        for micro_step, batch in enumerate(batches):
             timing = self.compute_timer.measure() if micro_step == 0 else nullcontext()
             with self.balance.forward(), timing:
-                loss = compute_loss_sum(self.engine, self.device.copy_from_host(tokens))
-            # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all tokens of the step.
-            objective = (loss + self.balance.take_loss()) * (self.env.world_size / tokens_per_step)
+                loss = compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
+            # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
+            objective = (loss + balance_weight * self.balance.take_loss()) * (self.env.world_size / labels)
             self.engine.backward(objective)
             micro_losses[micro_step] = loss.detach()
             self.progress.micro_step(micro_step + 1)
         sums = torch.stack((micro_losses.sum(), torch.tensor(float(self.stop_requested()), device=self.device.torch)))
         torch.distributed.all_reduce(sums)
-        mean_loss = float((sums[0] / tokens_per_step).item())
+        mean_loss = float((sums[0] / labels).item())
         load = self.balance.reduce_load()
         self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / micro_steps))
         self.step_hook.step(lambda norm: classify(mean_loss, norm))

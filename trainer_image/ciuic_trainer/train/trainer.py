@@ -34,6 +34,7 @@ from ciuic_trainer.train.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.train.checkpoints.state import TrainState
 from ciuic_trainer.train.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.train.data.dataset import Split, TokenSplit
+from ciuic_trainer.train.data.epochs import count_total_steps
 from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import compute_data_digest, open_sources
 from ciuic_trainer.train.metrics.compute_timer import ComputeTimer
@@ -111,9 +112,20 @@ class Trainer:
             with self.progress.within(Phase.RESTORE):
                 self.state, rng_restored = self.checkpoints.restore(self.env.restore)
                 self.progress.restored(self.state.step)
-        samples_per_step = self.stepper.samples_per_step(self.training.get_micro_steps())
-        apply_spec_changes(self.state, self.training, self.env.skips, samples_per_step, self.evaluation.samples)
-        self.order = build_sample_order(self.samples.sizes, self.training.seed, self.state.mixture)
+        training, version = self.training, self.state.get_data().order_version
+        self.evaluation = Evaluation(
+            self.held_out,
+            training.seed,
+            version,
+            training.eval.batches,
+            training.get_micro_batch_size(),
+            self.env,
+            self.device,
+        )
+        samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
+        apply_spec_changes(self.state, training, self.env.skips, samples_per_step, self.evaluation.samples)
+        self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture, version)
+        self._resolve_steps()
         if not rng_restored:
             self._seed_epoch()
         require_consistent_ranks(self.engine, self.state, self.training, self.device)
@@ -122,7 +134,7 @@ class Trainer:
         """Train from the restored state. Return True after the last step, or False after a stop request."""
         self._log_start()
         self._warm_up()
-        while self.state.step < self.training.steps:
+        while self.state.step < self.training.get_steps():
             self.profiler.before_step(self.state.step + 1)
             result = self.train_step()
             complete = self.state.step == self.training.steps
@@ -150,6 +162,7 @@ class Trainer:
 
         previous_epoch = self.order.epoch(state.consumed_samples)
         state.step += 1
+        state.get_data().trained_samples += batch_size
         state.consumed_samples = cursor + batch_size
         if self.order.epoch(state.consumed_samples) != previous_epoch:
             self._seed_epoch()
@@ -180,14 +193,28 @@ class Trainer:
 
     def _setup_data(self) -> None:
         training = self.training
-        length = training.get_sequence_length()
-        self.samples = TokenSplit(self.sources, Split.TRAIN, length, progress=self.progress)
-        held_out = TokenSplit(
-            self.sources, Split.HELD_OUT, length, required=training.eval.every_steps > 0, progress=self.progress
+        index_split = partial(
+            TokenSplit,
+            self.sources,
+            length=training.get_sequence_length(),
+            progress=self.progress,
+            overlong=training.data.overlong_records,
         )
-        self.evaluation = Evaluation(
-            held_out, training.seed, training.eval.batches, training.get_micro_batch_size(), self.env, self.device
+        self.samples = index_split(Split.TRAIN)
+        self.held_out = index_split(Split.HELD_OUT, required=training.eval.every_steps > 0)
+
+    def _resolve_steps(self) -> None:
+        """Convert `training.epochs` to steps, and report the total to the agent."""
+        sources = zip(self.samples.sizes, self.training.data.weights(), strict=True)
+        steps = count_total_steps(
+            self.training,
+            epoch_samples=sum(sum(sizes) for sizes, weight in sources if weight),
+            micro_step_samples=self.stepper.samples_per_step(1),
+            completed_steps=self.state.step,
+            trained_samples=self.state.get_data().trained_samples,
         )
+        self.training = self.training.model_copy(update={"steps": steps})
+        self.progress.set_total_steps(steps)
 
     def _setup_model(self) -> None:
         model = self.training.model
@@ -364,6 +391,7 @@ class Trainer:
             peak_flops=self.usage.peak_flops,
             experts=self.engine.model_config._experts_implementation,
             data=self.metadata.data_digest,
+            data_order=self.state.get_data().order_version,
             rank_batch_sizes=self.stepper.rank_batch_sizes,
             parameters_digest=f"{reduce_digests(compute_state_digests(self.engine), self.device.torch)['parameters']:016x}",
             seconds=round(time.monotonic() - self.start_time, 3),

@@ -80,7 +80,7 @@ def enforce_deadlines(world: World) -> Plan | None:
 def complete_job(world: World) -> Plan | None:
     """Complete the job once training has finished and its final checkpoint is committed to S3."""
     status, reports = world.job.status, world.reports
-    steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
+    steps = world.total_steps or 0
     if 0 < steps <= _get_committed_step(world):
         detected = find_faults(world)
         if (

@@ -51,7 +51,7 @@ def aggregate_reports(world: World) -> JobStatus:
         status = update_status(status, highest_step=max(status.highest_step, world.completed_step))
     leader = reports.get(0)
     if leader is not None and leader in current_reports and leader.metrics is not None:
-        status = _update_metrics(status, leader, world.job.spec.training.steps if world.job.spec.training else None)
+        status = _update_metrics(status, leader, world.total_steps)
     terminating = {slot: agent.report for slot, agent in find_terminating_agents(world).items()}
     status = _update_checkpoints(world, status, {**world.handoff_reports, **terminating, **reports})
     status = _update_phase_durations(world, status, current_reports)

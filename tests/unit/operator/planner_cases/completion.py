@@ -1,7 +1,11 @@
 """Planner test cases for completion, suspension and invalid specs."""
 
+from dataclasses import replace
+
 from ciuic_api.reasons import Reason
-from ciuic_operator.core.model import DeleteJob, Node
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.messages import RankState
+from ciuic_operator.core.model import DeleteJob, Node, World
 from tests.support.builders import (
     PODS,
     JobStatus,
@@ -27,7 +31,29 @@ from tests.unit.operator.planner_cases.fixtures import (
     stuck_at_exit,
 )
 
+
+def finish_epochs(step: int, committed_step: int) -> World:
+    """Return a job that is configured in epochs, whose ranks reported 100 steps in total and exited at `step`."""
+    original = job(status(last_committed=committed(committed_step)))
+    spec = original.spec.model_copy(update={"training": Training(epochs=2)})
+    ranks = [RankState(rank=slot, step=step, total_steps=100, exit_code=0) for slot in (0, 1)]
+    reports = {rank.rank: exited_report(rank.rank, 0, ranks=(rank,), uploads_done=True) for rank in ranks}
+    return world(replace(original, spec=spec), PODS, reports)
+
+
 CASES: tuple[Case, ...] = (
+    Case(
+        "epochs end at the step that the ranks report",
+        finish_epochs(100, 100),
+        Reason.COMPLETED,
+        lambda p: p.status.state is State.COMPLETE,
+    ),
+    Case(
+        "epochs need the final checkpoint",
+        finish_epochs(100, 90),
+        Reason.CHECKPOINT_INCOMPLETE,
+        message_contains("after step 100", "at step 90"),
+    ),
     # Completion
     Case(
         "all ranks exit successfully",

@@ -36,6 +36,7 @@ def read_rank_states(
                 no_output_seconds=max(0.0, now - rank.last_output_at) if progressed_at is None else 0.0,
                 exit_code=rank.exit_code,
                 compute_seconds=round(progress.compute_seconds, 6) if progress else 0.0,
+                total_steps=progress.total_steps if progress else 0,
             )
         )
     return tuple(states)

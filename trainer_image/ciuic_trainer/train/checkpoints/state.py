@@ -11,12 +11,20 @@ from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import RestoreError
 from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import LATEST_ORDER, OrderVersion
 from ciuic_trainer.train.engine.adapter import Engine
 from ciuic_trainer.train.optim.dynamic_accumulation import AccumulationState
 from ciuic_trainer.train.optim.guards import GuardState
 from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
 
 from .snapshot import Snapshot, capture_engine, restore_engine
+
+
+class DataState(msgspec.Struct, kw_only=True):
+    order_version: OrderVersion = LATEST_ORDER
+    """A run keeps the sample order with which it started."""
+    trained_samples: int = 0
+    """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback skipped."""
 
 
 class TrainState(msgspec.Struct, kw_only=True):
@@ -46,6 +54,15 @@ class TrainState(msgspec.Struct, kw_only=True):
     reduce_on_plateau: PlateauState = msgspec.field(default=PlateauState(), name="reduce_on_plateau")
     dynamic_accumulation: AccumulationState = msgspec.field(default=AccumulationState(), name="dynamic_accumulation")
     guard: GuardState = GuardState()
+    data: DataState | msgspec.UnsetType = msgspec.UNSET
+    """Checkpoints of custom scripts, and those written before the sample order had a version, do not store this field."""
+
+    def get_data(self) -> DataState:
+        """Return the data state, and create it first if the run is new or its checkpoint has none."""
+        if self.data is msgspec.UNSET:
+            version = OrderVersion.RANDOM_WINDOWS if self.consumed_samples else LATEST_ORDER
+            self.data = DataState(order_version=version, trained_samples=self.consumed_samples)
+        return self.data
 
 
 def take_snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata) -> Snapshot:

@@ -60,6 +60,13 @@ class Permutation:
         return left << half_bits | right
 
 
+def shuffle_rows(rows: int, columns: int, key: int) -> Numbers:
+    """Arrange the numbers from 0 in an array of shape (rows, columns), and shuffle each row independently."""
+    numbers = np.arange(rows * columns, dtype=np.uint64).reshape(rows, columns)
+    sort_keys = _mix(numbers ^ _mix(np.array([key & _MASK64], dtype=np.uint64)))
+    return np.take_along_axis(numbers, np.argsort(sort_keys, axis=1), axis=1)
+
+
 def _mix(values: Numbers) -> Numbers:
     """The finalizer of splitmix64: every input bit changes every output bit with probability one half."""
     values = values + np.uint64(0x9E3779B97F4A7C15)

@@ -1,9 +1,10 @@
 """Computes the shuffled order of samples, so that the only state is the number of samples consumed.
 
-Each epoch shuffles the shards by seed and epoch, groups them into windows and shuffles the samples within each window. At most
-two windows need to be on the node's disk at a time.
+Each epoch groups the shards into windows and shuffles the samples within each window. At most two windows need to be on the
+node's disk at a time. Checkpoints store the version of the order, and the order of an existing version must never change.
 """
 
+import enum
 import itertools
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -11,10 +12,19 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from .mixture import Mixture
-from .permutation import Permutation
+from .permutation import Permutation, shuffle_rows
 
-WINDOW_SHARDS = 8
-"""The number of shards in a shuffle window, shared among all sources. Each source gets at least two."""
+
+class OrderVersion(enum.IntEnum):
+    RANDOM_WINDOWS = 1
+    """A window has 8 random shards. If the input is sorted, the mix of topics varies widely between windows."""
+    STRATIFIED_WINDOWS = 2
+    """A window has one random shard from each of 32 consecutive parts of the dataset, so all windows have a similar mix."""
+
+
+LATEST_ORDER = OrderVersion.STRATIFIED_WINDOWS
+WINDOW_SHARDS = {OrderVersion.RANDOM_WINDOWS: 8, OrderVersion.STRATIFIED_WINDOWS: 32}
+"""The number of shards in a shuffle window, shared among all sources. Each source gets at least a quarter of them."""
 _STRIDE = 0x9E3779B97F4A7C15
 """This stride prevents collisions between the shuffle keys of different windows and epochs."""
 
@@ -34,9 +44,10 @@ class Window:
 class SourceSampler:
     """Shuffles the samples of one data source, differently in each epoch."""
 
-    def __init__(self, sizes: Sequence[int], seed: int, window_shards: int = WINDOW_SHARDS) -> None:
-        """Create a sampler for shards whose sample counts are `sizes`."""
-        self._window_shards = window_shards
+    def __init__(self, sizes: Sequence[int], seed: int, version: OrderVersion = LATEST_ORDER, sources: int = 1) -> None:
+        """Create a sampler for shards whose sample counts are `sizes`, as one of `sources` data sources."""
+        self._version = version
+        self._window_shards = WINDOW_SHARDS[version] // min(sources, 4)
         self._sizes = sizes
         self._starts = (0, *itertools.accumulate(sizes))
         self._seed = seed
@@ -68,14 +79,22 @@ class SourceSampler:
 
     def _build_windows(self, epoch: int) -> list[Window]:
         key = self._seed << 32 | epoch
-        order = Permutation(len(self._sizes), key)
         windows, first = [], 0
-        for number, start in enumerate(range(0, len(self._sizes), self._window_shards)):
-            shards = sorted(order(n) for n in range(start, min(start + self._window_shards, len(self._sizes))))
+        for number, shards in enumerate(self._group_shards(key)):
             ends = tuple(itertools.accumulate(self._sizes[shard] for shard in shards))
             windows.append(Window(first, tuple(shards), ends, Permutation(ends[-1], key + number * _STRIDE)))
             first += ends[-1]
         return windows
+
+    def _group_shards(self, key: int) -> list[list[int]]:
+        """Return the sorted shard indices of each window."""
+        total, width = self.shards, self._window_shards
+        if self._version is OrderVersion.RANDOM_WINDOWS:
+            order = Permutation(total, key)
+            return [sorted(map(order, range(start, min(start + width, total)))) for start in range(0, total, width)]
+        # Each row is one part of the dataset, and each column is a window. The last rows may be incomplete.
+        grid = shuffle_rows(rows=width, columns=-(-total // width), key=key)
+        return [column[column < total].tolist() for column in grid.T]
 
 
 @dataclass(frozen=True)
@@ -130,7 +149,8 @@ class SampleOrder:
         return tuple(dict.fromkeys(current + upcoming if self.prefetch_next_window else current))
 
 
-def build_sample_order(sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture) -> SampleOrder:
+def build_sample_order(
+    sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture, version: OrderVersion = LATEST_ORDER
+) -> SampleOrder:
     """Build the shuffled sample order. `sizes[source][shard]` is the number of samples in a shard."""
-    window_shards = max(2, WINDOW_SHARDS // len(sizes))
-    return SampleOrder(tuple(SourceSampler(shard_sizes, seed, window_shards) for shard_sizes in sizes), mixture)
+    return SampleOrder(tuple(SourceSampler(shard_sizes, seed, version, len(sizes)) for shard_sizes in sizes), mixture)

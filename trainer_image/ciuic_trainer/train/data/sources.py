@@ -72,7 +72,7 @@ class LocalFiles:
         self._tokens: dict[str, Tokens] = {}
         """Only the shards in use stay mapped, because each mapping holds an open file."""
         self._verified: set[str] = set()
-        for shard in self.manifest.shards:
+        for shard in self.manifest.all_files():
             _require_size(directory / shard.file, shard)
 
     def tokens(self, shard: Shard) -> Tokens:

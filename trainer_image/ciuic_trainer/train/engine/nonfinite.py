@@ -4,7 +4,7 @@ All ranks must call these functions together, and all get the same result. Each 
 only after a bad step.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -33,13 +33,13 @@ def find_nonfinite_gradient(engine: Engine, device: torch.device) -> str | None:
 
 
 @torch.no_grad()
-def find_nonfinite_output(engine: Engine, tokens: torch.Tensor, device: torch.device) -> str | None:
-    """Return the name of the first, innermost module with a non-finite output. `tokens` has shape (samples, length + 1)."""
+def find_nonfinite_output(engine: Engine, inputs: Mapping[str, torch.Tensor], device: torch.device) -> str | None:
+    """Return the name of the first, innermost module with a non-finite output."""
     names: list[str] = []
     flags: list[bool] = []
     engine.eval()
     with _record_outputs(engine.module, names, flags):
-        engine(input_ids=tokens[:, :-1], use_cache=False)
+        engine(**inputs, use_cache=False)
     engine.train()
     return _find_first_flagged(names, flags, device)
 

@@ -8,9 +8,10 @@ import torch.distributed
 
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.data.batch import Batch
 from ciuic_trainer.train.data.dataset import TokenSplit, read_batch
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import build_sample_order
+from ciuic_trainer.train.data.sampler import OrderVersion, build_sample_order
 from ciuic_trainer.train.engine.adapter import Engine
 from ciuic_trainer.train.model.build import compute_loss_sum
 
@@ -21,10 +22,19 @@ def is_better(loss: float, best: float | None) -> bool:
 
 
 class Evaluation:
-    def __init__(self, split: TokenSplit, seed: int, batches: int, micro_batch: int, env: RankEnv, device: Device):
+    def __init__(
+        self,
+        split: TokenSplit,
+        seed: int,
+        version: OrderVersion,
+        batches: int,
+        micro_batch: int,
+        env: RankEnv,
+        device: Device,
+    ):
         self._split = split
         equal = Mixture(weights=(1,) * len(split.sizes), consumed_per_source=(0,) * len(split.sizes))
-        self._order = replace(build_sample_order(split.sizes, seed, equal), prefetch_next_window=False)
+        self._order = replace(build_sample_order(split.sizes, seed, equal, version), prefetch_next_window=False)
         self._env = env
         self._device = device
         self._micro_batch = micro_batch
@@ -39,11 +49,10 @@ class Evaluation:
         sums = torch.zeros(2, device=self._device.torch)
         for number in range(batches or self._batches):
             first = (number * self._env.world_size + self._env.rank) * self._micro_batch
-            tokens = torch.from_numpy(read_batch(self._split, self._order, first, self._micro_batch)).to(
-                self._device.torch
-            )
-            sums[0] += compute_loss_sum(engine, tokens)
-            sums[1] += tokens[:, 1:].numel()
+            samples = read_batch(self._split, self._order, first, self._micro_batch)
+            batch = Batch.from_samples(samples, flagged=self._split.flagged)
+            sums[0] += compute_loss_sum(engine, batch.move(self._device.copy_from_host))
+            sums[1] += batch.count_labels()
         engine.train()
         torch.distributed.all_reduce(sums)
         return float((sums[0] / sums[1]).item())

@@ -21,6 +21,7 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Exper
 from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import MODEL_TYPES, Architecture, Model, ScoringFunc
 from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.data.batch import Batch
 
 from .config_overrides import apply_overrides
 
@@ -205,7 +206,7 @@ def choose_expert_implementation(config: Any, device: torch.device, dtype: torch
     raise RuntimeError(f"no MoE expert implementation works on {device}: {'; '.join(failures)}")
 
 
-def compute_loss_sum(model: Any, tokens: torch.Tensor) -> torch.Tensor:
-    """Return the summed next-token cross-entropy in nats, as an fp32 scalar. `tokens` has shape (samples, length + 1)."""
-    logits = model(input_ids=tokens[:, :-1], use_cache=False).logits
-    return cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten(), reduction="sum")
+def compute_loss_sum(model: Any, batch: Batch) -> torch.Tensor:
+    """Return the cross-entropy in nats, summed over the batch's labels, as an fp32 scalar."""
+    logits = model(**batch.model_inputs(), use_cache=False).logits
+    return cross_entropy(logits.float().flatten(0, 1), batch.labels.flatten(), reduction="sum")

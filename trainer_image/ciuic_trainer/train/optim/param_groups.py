@@ -64,7 +64,7 @@ def assign_layers(paths: Sequence[str], layers: int) -> dict[str, int]:
 def set_learning_rates(engine: Engine, training: Training, step: int, factor: float) -> LearningRates:
     """Set each parameter group's learning rate to its scheduled value at `step`, multiplied by `factor`."""
     for group in engine.param_groups:
-        planned = compute_learning_rate(training.learning_rate, step, training.steps, group["warmup"])
+        planned = compute_learning_rate(training.learning_rate, step, training.get_steps(), group["warmup"])
         group["lr"] = planned * factor
     rates = [group["lr"] for group in engine.param_groups]
     return LearningRates(min(rates), max(rates))

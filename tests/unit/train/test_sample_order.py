@@ -1,0 +1,89 @@
+"""Tests the versioned shuffle, the packing of records and the conversion of epochs to steps."""
+
+import zlib
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ciuic_api.training.spec import OverlongRecords, Training
+from ciuic_trainer.train.data.epochs import count_total_steps
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.packing import RECORD_DTYPE, pack_shard
+from ciuic_trainer.train.data.sampler import OrderVersion, SourceSampler, build_sample_order
+
+
+@pytest.mark.parametrize(
+    ("version", "checksum"), [(OrderVersion.RANDOM_WINDOWS, 2602837256), (OrderVersion.STRATIFIED_WINDOWS, 1342310518)]
+)
+def test_the_order_of_a_version_never_changes(version: OrderVersion, checksum: int) -> None:
+    """Checkpoints store only a cursor, so any change would repeat some samples and omit others."""
+    mixture = Mixture(weights=(3, 1), consumed_per_source=(0, 0))
+    order = build_sample_order([range(1, 71), [5] * 21], 42, mixture, version)
+    assert zlib.crc32(repr([order.sample(position) for position in range(5000)]).encode()) == checksum
+
+
+def test_every_step_has_the_same_mix_of_sorted_input() -> None:
+    """The first fifth of the input is a different kind of text."""
+    sampler = SourceSampler([3906] * 1000, 42)
+    for window in sampler.windows(0):
+        step = [sampler.sample(0, window.first + index) for index in range(4096)]
+        assert sum(sample < sampler.size // 5 for sample in step) / 4096 == pytest.approx(0.2, abs=0.04)
+
+
+@pytest.mark.parametrize("shards", [1, 31, 33, 65, 100])
+def test_each_epoch_uses_every_shard_once(shards: int) -> None:
+    sampler = SourceSampler([2] * shards, 1)
+    for epoch in (0, 1):
+        assert sorted(shard for window in sampler.windows(epoch) for shard in window.shards) == list(range(shards))
+
+
+def test_records_are_packed_whole_and_tightly() -> None:
+    lengths = np.random.default_rng(0).integers(20, 900, 2000).tolist()
+    packing = pack_shard(np.array([(n, 1) for n in lengths], RECORD_DTYPE), 2048, OverlongRecords.SKIP)
+    samples = [packing.get_ranges(sample) for sample in range(len(packing))]
+    parts = sorted((part.start, part.stop) for sample in samples for part in sample)
+    assert [stop for _, stop in parts] == np.cumsum(lengths).tolist()
+    assert [stop - start for start, stop in parts] == lengths
+    assert max(sum(part.stop - part.start for part in sample) for sample in samples) <= 2048
+    assert sum(lengths) / (2048 * len(samples)) > 0.99
+    assert zlib.crc32(packing.starts.tobytes()) == 533967903, "packing is part of the data order"
+
+
+@pytest.mark.parametrize(
+    ("overlong", "ranges", "truncated", "skipped"),
+    [(OverlongRecords.TRUNCATE, [slice(0, 8), slice(20, 28)], 1, 1), (OverlongRecords.SKIP, [slice(20, 28)], 0, 2)],
+)
+def test_overlong_records(overlong: OverlongRecords, ranges: list[slice], truncated: int, skipped: int) -> None:
+    packing = pack_shard(np.array([(10, 7), (10, 8), (8, 7)], RECORD_DTYPE), 8, overlong)
+    assert [part for sample in range(len(packing)) for part in packing.get_ranges(sample)] == ranges
+    assert (packing.truncated, packing.skipped) == (truncated, skipped)
+
+
+STAGES = {"gradientAccumulation": 1, "accumulation": {"mode": "ByStep", "stages": [{"fromStep": 4, "factor": 3}]}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "completed_steps", "trained_samples", "expected"),
+    [
+        ({"steps": 7}, 0, 0, 7),
+        ({"epochs": 1.1}, 0, 0, 11),
+        ({"epochs": 1.1}, 5, 50, 11),
+        ({"epochs": 1, "gradientAccumulation": 3}, 0, 0, 4),
+        ({"epochs": 1, "gradientAccumulation": 5}, 5, 50, 6),
+        ({"epochs": 1, **STAGES}, 0, 0, 6),
+        ({"epochs": 1, **STAGES}, 5, 70, 6),
+        ({"epochs": 0.1}, 5, 50, 5),
+    ],
+)
+def test_epochs_are_converted_to_steps(
+    fields: dict[str, Any], completed_steps: int, trained_samples: int, expected: int
+) -> None:
+    steps = count_total_steps(
+        Training.model_validate(fields),
+        epoch_samples=100,
+        micro_step_samples=10,
+        completed_steps=completed_steps,
+        trained_samples=trained_samples,
+    )
+    assert steps == expected

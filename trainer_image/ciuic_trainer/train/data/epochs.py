@@ -1,0 +1,27 @@
+"""Converts a training length in epochs to optimizer steps."""
+
+import math
+from fractions import Fraction
+
+from ciuic_api.training.accumulation import compute_micro_steps
+from ciuic_api.training.spec import Training
+
+
+def count_total_steps(
+    training: Training, *, epoch_samples: int, micro_step_samples: int, completed_steps: int, trained_samples: int
+) -> int:
+    """Return the step at which training ends: `training.steps`, or the first step that completes `training.epochs`.
+
+    The result is the same at every step of a run, unless the batch size or the number of epochs is changed.
+    """
+    if training.epochs is None:
+        return training.get_steps()
+    # In floating point, 1.1 epochs of 100 samples would need 111 samples.
+    remaining = math.ceil(Fraction(str(training.epochs)) * epoch_samples) - trained_samples
+    step, accumulation = completed_steps, training.accumulation
+    while remaining > 0:
+        batch_size = micro_step_samples * compute_micro_steps(training.get_micro_steps(), accumulation, step)
+        stage_ends = [stage.from_step - step for stage in accumulation.stages if stage.from_step > step]
+        count = min([-(-remaining // batch_size), *stage_ends])
+        step, remaining = step + count, remaining - count * batch_size
+    return step
