@@ -211,19 +211,22 @@ spec:
                     set training.data.path to your data, or for a smoke test set training.data.sources to [{path: /opt/ciuic/data/kjv}]'
                   rule: has(self.data.sources) || self.data.path != '/opt/ciuic/data/kjv' || !(has(self.model.config) || has(self.model.pretrained)
                     || has(self.model.preset) && self.model.preset != 'Tiny')
+                - message: training.export.path would overwrite model.pretrained; choose another path
+                  rule: '!has(self.export) || !has(self.model.pretrained) || self.export.path != self.model.pretrained'
                 - message: training.profile.fromStep must not exceed steps; lower it
                   rule: '!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps'
                 - message: training.linearPrecision.bf16 requires precision fp8; set that, or remove the list
                   rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap) ||
                     (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)
                 - message: training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it
-                  rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || self.model.config.model_type
-                    in [''deepseek_v2'', ''deepseek_v3'']'
+                  rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || !has(self.model.config.model_type)
+                    || self.model.config.model_type in [''deepseek_v2'', ''deepseek_v3'']'
                 - message: training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with
                     model.config; lower it
-                  rule: 'self.expertParallel <= 1 || (!has(self.model.config) && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts
-                    : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset)
-                    ? self.model.preset : ''Tiny'')]) % self.expertParallel == 0)'
+                  rule: 'self.expertParallel <= 1 || (has(self.model.pretrained) && !has(self.model.preset)) || (!has(self.model.config)
+                    && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64,
+                    ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset) ? self.model.preset : ''Tiny'')])
+                    % self.expertParallel == 0)'
                 - message: 'training.expertParallel needs ZeRO stage 3: lower stages keep all weights on every rank; set training.deepspeed.zero_optimization.stage
                     to 3, or expertParallel to 1'
                   rule: self.expertParallel <= 1 || !has(self.deepspeed) || !has(self.deepspeed.zero_optimization) || self.deepspeed.zero_optimization.stage
@@ -246,10 +249,12 @@ spec:
                       rule: self >= 0.001 && self <= 1000000
                   model:
                     type: object
-                    description: The model to train. Choose a DeepSeek preset and optionally override individual sizes, which
-                      are named as in config.json but in camelCase. For any other causal language model, set `config` instead.
+                    description: The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose
+                      a DeepSeek preset and optionally override individual sizes, which are named as in config.json but in
+                      camelCase. For any other causal language model, set `config` instead.
                     default:
                       biasUpdateRate: 0.001
+                      trustRemoteCode: false
                     x-kubernetes-validations:
                     - message: training.model.config describes the whole model; remove preset and the size fields, or remove
                         config
@@ -258,8 +263,16 @@ spec:
                         || has(self.qkRopeHeadDim) || has(self.qkNopeHeadDim) || has(self.vHeadDim) || has(self.intermediateSize)
                         || has(self.moeIntermediateSize) || has(self.nRoutedExperts) || has(self.nSharedExperts) || has(self.numExpertsPerTok)
                         || has(self.nGroup) || has(self.topkGroup) || has(self.scoringFunc) || has(self.routedScalingFactor))'
-                    - message: training.model.parameters must be set if and only if config is set; add or remove it
-                      rule: has(self.config) == has(self.parameters)
+                    - message: training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers, and
+                        training.model.parameters must be set; add them, or set training.model.pretrained
+                      rule: '!has(self.config) || has(self.pretrained) || has(self.parameters) && has(self.config.model_type)
+                        && has(self.config.vocab_size) && has(self.config.hidden_size) && has(self.config.num_hidden_layers)'
+                    - message: training.model.parameters has no effect without config or pretrained; remove it
+                      rule: '!has(self.parameters) || has(self.config) || has(self.pretrained)'
+                    - message: training.model.revision applies only if pretrained is a Hugging Face model ID; remove it
+                      rule: '!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith(''/'') && !self.pretrained.startsWith(''s3://'')'
+                    - message: training.model.trustRemoteCode has no effect without pretrained; remove it
+                      rule: '!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)'
                     - message: training.model.nRoutedExperts must be a multiple of nGroup; change one of the two
                       rule: '(has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
                         160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) % (has(self.nGroup) ? self.nGroup
@@ -450,13 +463,9 @@ spec:
                       config:
                         type: object
                         description: The config.json of a Hugging Face causal language model. Fields that are not listed here
-                          are passed through, and unset fields use the transformers defaults. A model is rejected if the trainer
-                          cannot isolate packed documents in it or cannot initialize its weights.
-                        required:
-                        - model_type
-                        - vocab_size
-                        - hidden_size
-                        - num_hidden_layers
+                          are passed through, and unset fields use the transformers defaults. With `pretrained`, list only
+                          the fields that you want to change. A model is rejected if the trainer cannot isolate packed documents
+                          in it or cannot initialize its weights.
                         x-kubernetes-preserve-unknown-fields: true
                         properties:
                           model_type:
@@ -485,24 +494,38 @@ spec:
                               rule: self >= 1 && self <= 512
                       parameters:
                         type: integer
-                        description: The number of model parameters, or a slight overestimate. Required with `config`, to
-                          size the memory for snapshots.
+                        description: 'The number of model parameters, or a slight overestimate. It sizes the memory for snapshots.
+                          It is required to train a `config` from scratch. With `pretrained` it is optional: without it, the
+                          pods'' memory limit must include the snapshots.'
                         x-kubernetes-validations:
                         - message: training.model.parameters must be from 1 to 10000000000000; the trainer's first log line
                             has the exact number
                           rule: self >= 1 && self <= 10000000000000
                       pretrained:
                         type: string
-                        description: Directory with config.json and safetensors files in Hugging Face format. Training starts
-                          from these weights. The model type and sizes must match config.json; other fields in `config`, such
-                          as rope_theta, override it. Use a directory that is mounted with podTemplate, or `s3://bucket/prefix`,
-                          which is read with the endpoint, region and credentials of `checkpoint`.
+                        description: 'The model to start from: a Hugging Face model ID, a directory that is mounted with podTemplate,
+                          or `s3://bucket/prefix`. The architecture comes from its config.json; fields in `config`, such as
+                          rope_theta, override it. The weights must be safetensors files in BF16, FP16, FP32 or block-scaled
+                          FP8. Downloads use HF_ENDPOINT and HF_TOKEN from the container''s environment. S3 is read with the
+                          endpoint, region and credentials of `checkpoint`.'
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
-                        - message: training.model.pretrained must be a directory in the pod, such as /data/x, or an S3 URI,
-                            such as s3://bucket/x; copy the files to one of these first
-                          rule: self.startsWith('/') || self.startsWith('s3://')
+                        - message: training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a directory
+                            in the pod, such as /models/x, or an S3 URI, such as s3://bucket/x; change it to one of these
+                          rule: self.startsWith('/') || self.startsWith('s3://') || self.matches('^[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
+                      revision:
+                        type: string
+                        description: The branch, tag or commit of a Hugging Face model ID. Defaults to main. The commit is
+                          stored in each checkpoint, so restarts and exports use the same files even if the branch moves.
+                        minLength: 1
+                        maxLength: 256
+                      trustRemoteCode:
+                        type: boolean
+                        description: If true, Python files that come with the pretrained model may run in the training pods.
+                          They are needed only if transformers does not implement the model or its tokenizer. Review the code
+                          and set `revision` first.
+                        default: false
                   data:
                     type: object
                     description: 'The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize`
@@ -961,6 +984,32 @@ spec:
                         x-kubernetes-validations:
                         - message: training.eval.batches must be from 1 to 1000000; 4 is the default
                           rule: self >= 1 && self <= 1000000
+                  export:
+                    type: object
+                    description: Writes the model in Hugging Face format after the last step. The job completes only if the
+                      export succeeds.
+                    required:
+                    - path
+                    properties:
+                      path:
+                        type: string
+                        description: A directory on a volume that is mounted with podTemplate, or `s3://bucket/prefix`, which
+                          is written with the endpoint, region and credentials of `checkpoint`. It must be empty or hold an
+                          earlier export of this job, which is replaced.
+                        minLength: 1
+                        maxLength: 1024
+                        x-kubernetes-validations:
+                        - message: training.export.path must be a directory in the pod, such as /data/x, or an S3 URI, such
+                            as s3://bucket/x; copy the files to one of these first
+                          rule: self.startsWith('/') || self.startsWith('s3://')
+                      dtype:
+                        type: string
+                        description: The data type of the exported weights. Defaults to that of the pretrained model, or to
+                          bf16.
+                        enum:
+                        - bf16
+                        - fp16
+                        - fp32
                   profile:
                     type: object
                     description: Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use
@@ -3046,6 +3095,7 @@ spec:
                           - exit
                           - profile
                           - script
+                          - export
                         p99Milliseconds:
                           type: integer
                   longestPauseSeconds:
@@ -3326,6 +3376,13 @@ spec:
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.eval may change only while the job is suspended; set runPolicy.suspend: true and wait for the
+            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+          fieldPath: .spec
+        - rule: ((has(self.spec.training) && has(self.spec.training.export)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.export))
+            && (!(has(self.spec.training) && has(self.spec.training.export)) || self.spec.training.export == oldSelf.spec.training.export))
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
+          message: 'training.export may change only while the job is suspended; set runPolicy.suspend: true and wait for the
             state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.profile)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.profile))

@@ -5,10 +5,13 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
+from ciuic_api.schema import without_nulls
 from ciuic_api.spec.pod.rdma import find_rdma_errors
 from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
 from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED
+from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 
+from .checkpoint import PVC_SCHEME
 from .job import JobSpec
 from .log_rules import find_rule_errors
 
@@ -86,7 +89,25 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
         errors.append(DATA_REQUIRED)
     if spec.training is not None and (spec.training.steps is None) == (spec.training.epochs is None):
         errors.append(LENGTH_REQUIRED)
+    if spec.training is not None and spec.training.export and not _outlives_pod(spec, spec.training.export.path):
+        errors.append(
+            f"training.export.path is {spec.training.export.path}, which is not on a persistent volume, so the model would be"
+            " lost with the pod; mount a volume there with podTemplate, or use an S3 URI"
+        )
     return errors
+
+
+def _outlives_pod(spec: JobSpec, path: str) -> bool:
+    """Return whether a path is in S3 or on a volume other than an emptyDir. An invalid pod template has its own error."""
+    template = without_nulls(spec.pod_template or {})
+    if path.startswith("s3://") or any(find_template_errors(template)):
+        return True
+    temporary = [volume.get("name") for volume in template.get("spec", {}).get("volumes", ()) if "emptyDir" in volume]
+    mounts = find_trainer_container(template).get("volumeMounts", ())
+    directories = [str(mount.get("mountPath")) for mount in mounts if mount.get("name") not in temporary]
+    if spec.checkpoint is not None and (spec.checkpoint.path or "").startswith(PVC_SCHEME):
+        directories.append(STORE_VOLUME_PATH)
+    return any(f"{path}/".startswith(f"{directory.rstrip('/')}/") for directory in directories)
 
 
 def _count_text_bytes(scalar: object) -> int:

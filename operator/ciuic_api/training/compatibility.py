@@ -74,12 +74,14 @@ def encode_sizes(architecture: "Architecture") -> dict[str, Any]:
 
 
 def _encode_model(model: "Model") -> dict[str, Any]:
-    encoded: dict[str, Any]
-    if model.config is None:
+    encoded: dict[str, Any] = {}
+    if model.config is not None:
+        encoded = {"config": model.config.model_dump(mode="json", exclude_unset=True)}
+    elif model.pretrained is None or model.has_preset_fields():
         architecture = model.architecture()
         encoded = encode_sizes(architecture) | {"scoring_func": architecture.scoring_func.value}
-    else:
-        encoded = {"config": model.config.model_dump(mode="json", exclude_unset=True)}
+    if model.revision is not None:
+        encoded["revision"] = model.revision
     if model.pretrained is not None:
         encoded["pretrained"] = model.pretrained
     return encoded

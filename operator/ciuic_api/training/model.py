@@ -7,7 +7,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
 from pydantic.alias_generators import to_camel
 
-from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
+from ciuic_api.schema import Schema, bounded, cel, rules
 
 
 class ScoringFunc(enum.StrEnum):
@@ -219,24 +219,26 @@ _DENSE_ACTIVATION_FACTOR = 17
 
 class TransformersConfig(Schema):
     """The config.json of a Hugging Face causal language model. Fields that are not listed here are passed through, and
-    unset fields use the transformers defaults. A model is rejected if the trainer cannot isolate packed documents in it
-    or cannot initialize its weights."""
+    unset fields use the transformers defaults. With `pretrained`, list only the fields that you want to change. A model is
+    rejected if the trainer cannot isolate packed documents in it or cannot initialize its weights."""
 
     model_config = ConfigDict(
         alias_generator=None, extra="allow", json_schema_extra={"x-kubernetes-preserve-unknown-fields": True}
     )
 
-    model_type: Annotated[str, Field(min_length=1, max_length=64)]
+    model_type: Annotated[str | None, Field(min_length=1, max_length=64)] = None
     """The Hugging Face model type, such as llama, qwen3 or deepseek_v3."""
     vocab_size: Annotated[
-        int, bounded("training.model.config.vocab_size", 1, 4194304, "use the tokenizer's vocabulary size")
-    ]
+        int | None, bounded("training.model.config.vocab_size", 1, 4194304, "use the tokenizer's vocabulary size")
+    ] = None
     """The vocabulary size of the model."""
-    hidden_size: Annotated[int, bounded("training.model.config.hidden_size", 1, 1048576, "copy it from config.json")]
+    hidden_size: Annotated[
+        int | None, bounded("training.model.config.hidden_size", 1, 1048576, "copy it from config.json")
+    ] = None
     """The dimension of the hidden states."""
     num_hidden_layers: Annotated[
-        int, bounded("training.model.config.num_hidden_layers", 1, 512, "copy it from config.json")
-    ]
+        int | None, bounded("training.model.config.num_hidden_layers", 1, 512, "copy it from config.json")
+    ] = None
     """The number of decoder layers."""
 
     @model_serializer(mode="wrap")
@@ -259,14 +261,35 @@ def size_in_cel(name: str, model: str = "self") -> str:
 
 
 _HAS_PRESET_FIELDS = " || ".join(f"has(self.{to_camel(name)})" for name in ("preset", *SIZES))
+REQUIRED_CONFIG_FIELDS = ("model_type", "vocab_size", "hidden_size", "num_hidden_layers")
+"""The fields that `config` must have unless they come from a pretrained model."""
+CONFIG_INCOMPLETE = (
+    "training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers, and training.model.parameters"
+    " must be set; add them, or set training.model.pretrained"
+)
+_HUB_ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?"
 _RULES = (
     cel(
         f"!has(self.config) || !({_HAS_PRESET_FIELDS})",
         "training.model.config describes the whole model; remove preset and the size fields, or remove config",
     ),
     cel(
-        "has(self.config) == has(self.parameters)",
-        "training.model.parameters must be set if and only if config is set; add or remove it",
+        "!has(self.config) || has(self.pretrained) || has(self.parameters) && "
+        + " && ".join(f"has(self.config.{name})" for name in REQUIRED_CONFIG_FIELDS),
+        CONFIG_INCOMPLETE,
+    ),
+    cel(
+        "!has(self.parameters) || has(self.config) || has(self.pretrained)",
+        "training.model.parameters has no effect without config or pretrained; remove it",
+    ),
+    cel(
+        "!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith('/')"
+        " && !self.pretrained.startsWith('s3://')",
+        "training.model.revision applies only if pretrained is a Hugging Face model ID; remove it",
+    ),
+    cel(
+        "!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)",
+        "training.model.trustRemoteCode has no effect without pretrained; remove it",
     ),
     cel(
         f"{size_in_cel('n_routed_experts')} % {size_in_cel('n_group')} == 0",
@@ -305,8 +328,9 @@ def _extend_schema(schema: dict[str, Any]) -> None:
 
 
 class Model(Schema):
-    """The model to train. Choose a DeepSeek preset and optionally override individual sizes, which are named as in
-    config.json but in camelCase. For any other causal language model, set `config` instead."""
+    """The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose a DeepSeek preset and
+    optionally override individual sizes, which are named as in config.json but in camelCase. For any other causal language
+    model, set `config` instead."""
 
     model_config = ConfigDict(json_schema_extra=_extend_schema)
 
@@ -393,12 +417,47 @@ class Model(Schema):
     parameters: Annotated[
         int | None, bounded("training.model.parameters", 1, 10**13, "the trainer's first log line has the exact number")
     ] = None
-    """The number of model parameters, or a slight overestimate. Required with `config`, to size the memory for snapshots."""
+    """The number of model parameters, or a slight overestimate. It sizes the memory for snapshots. It is required to train a
+    `config` from scratch. With `pretrained` it is optional: without it, the pods' memory limit must include the snapshots."""
 
-    pretrained: Annotated[str | None, directory_field("training.model.pretrained")] = None
-    """Directory with config.json and safetensors files in Hugging Face format. Training starts from these weights. The model type
-    and sizes must match config.json; other fields in `config`, such as rope_theta, override it. Use a directory that is mounted
-    with podTemplate, or `s3://bucket/prefix`, which is read with the endpoint, region and credentials of `checkpoint`."""
+    pretrained: Annotated[
+        str | None,
+        Field(
+            min_length=1,
+            max_length=1024,
+            json_schema_extra=rules(
+                cel(
+                    f"self.startsWith('/') || self.startsWith('s3://') || self.matches('^{_HUB_ID_PATTERN}$')",
+                    "training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a directory in the pod,"
+                    " such as /models/x, or an S3 URI, such as s3://bucket/x; change it to one of these",
+                )
+            ),
+        ),
+    ] = None
+    """The model to start from: a Hugging Face model ID, a directory that is mounted with podTemplate, or `s3://bucket/prefix`.
+    The architecture comes from its config.json; fields in `config`, such as rope_theta, override it. The weights must be
+    safetensors files in BF16, FP16, FP32 or block-scaled FP8. Downloads use HF_ENDPOINT and HF_TOKEN from the container's
+    environment. S3 is read with the endpoint, region and credentials of `checkpoint`."""
+    revision: Annotated[str | None, Field(min_length=1, max_length=256)] = None
+    """The branch, tag or commit of a Hugging Face model ID. Defaults to main. The commit is stored in each checkpoint, so
+    restarts and exports use the same files even if the branch moves."""
+    trust_remote_code: bool = False
+    """If true, Python files that come with the pretrained model may run in the training pods. They are needed only if
+    transformers does not implement the model or its tokenizer. Review the code and set `revision` first."""
+
+    def has_preset_fields(self) -> bool:
+        """Return whether the preset or any of its sizes is set."""
+        return any(getattr(self, name) is not None for name in ("preset", *SIZES))
+
+    def is_described(self) -> bool:
+        """Return whether the spec determines the dimensions. Otherwise, only the pretrained model's config.json does."""
+        if self.config is None:
+            return self.pretrained is None or self.preset is not None
+        return self.parameters is not None and all(getattr(self.config, name) for name in REQUIRED_CONFIG_FIELDS)
+
+    def count_parameters(self) -> int | None:
+        """Return an upper bound for the number of parameters, or None if only the pretrained model determines it."""
+        return self.dimensions().parameters if self.is_described() else self.parameters
 
     def architecture(self) -> Architecture:
         """Return the preset's architecture with the user's overrides applied. This is only meaningful if `config` is not
@@ -412,10 +471,15 @@ class Model(Schema):
         return configured if isinstance(configured, int) else PRESET_SEQUENCE_LENGTH
 
     def dimensions(self, expert_parallel: int = 1) -> ModelDimensions:
-        """Return the model dimensions for memory estimates, with the experts split across `expert_parallel` ranks."""
-        if self.config is None or self.parameters is None:
-            return self.architecture().dimensions(expert_parallel)
+        """Return the model dimensions for memory estimates, with the experts split across `expert_parallel` ranks.
+
+        The result is only meaningful if `is_described` is true.
+        """
         config = self.config
+        if config is None:
+            return self.architecture().dimensions(expert_parallel)
+        if not (self.parameters and config.vocab_size and config.hidden_size and config.num_hidden_layers):
+            raise ValueError(CONFIG_INCOMPLETE)
         embeddings = config.vocab_size * config.hidden_size  # Counted once, because the output head may be tied.
         layer_parameters = max(0, self.parameters - embeddings) // config.num_hidden_layers
         return ModelDimensions(

@@ -12,6 +12,7 @@ from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
 
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import ConfigMapKey, DeepSpeed, Precision
+from .export import Export
 from .guards import Guards
 from .learning_rate import LearningRate
 from .linear_precision import LinearPrecision
@@ -206,6 +207,10 @@ class Training(Schema):
                 DATA_REQUIRED,
             ),
             cel(
+                "!has(self.export) || !has(self.model.pretrained) || self.export.path != self.model.pretrained",
+                "training.export.path would overwrite model.pretrained; choose another path",
+            ),
+            cel(
                 "!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps",
                 "training.profile.fromStep must not exceed steps; lower it",
             ),
@@ -216,11 +221,12 @@ class Training(Schema):
             ),
             cel(
                 "!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config)"
-                " || self.model.config.model_type in ['deepseek_v2', 'deepseek_v3']",
+                " || !has(self.model.config.model_type) || self.model.config.model_type in ['deepseek_v2', 'deepseek_v3']",
                 "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it",
             ),
             cel(
-                f"self.expertParallel <= 1 || (!has(self.model.config) &&"
+                "self.expertParallel <= 1 || (has(self.model.pretrained) && !has(self.model.preset))"
+                " || (!has(self.model.config) &&"
                 f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
                 "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;"
                 " lower it",
@@ -318,6 +324,7 @@ class Training(Schema):
     """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS, cuDNN
     and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
     eval: Evaluation = Evaluation()
+    export: Export | None = None
     profile: Profile | None = None
     trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=4)] = ()
     """The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's S3 prefix. `JsonLines`

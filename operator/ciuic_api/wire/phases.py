@@ -17,6 +17,7 @@ class Phase(str, enum.Enum):
     PROFILE = "profile"
     SCRIPT = "script"
     """A custom script has not reported a step yet, so its progress is unknown."""
+    EXPORT = "export"
 
     def __str__(self) -> str:
         return self.value

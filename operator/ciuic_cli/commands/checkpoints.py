@@ -39,6 +39,7 @@ class OutputFormat(enum.StrEnum):
 
 class Dtype(enum.StrEnum):
     BF16 = "bf16"
+    FP16 = "fp16"
     FP32 = "fp32"
 
 
@@ -80,9 +81,17 @@ def export_checkpoint(
         str, typer.Argument(help="pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX. It must not exist yet.")
     ],
     step: Step = None,
-    dtype: Annotated[Dtype | None, typer.Option(help="Data type of the weights (default: bf16).")] = None,
+    dtype: Annotated[
+        Dtype | None, typer.Option(help="Data type of the weights (default: as pretrained, or bf16).")
+    ] = None,
     data: Annotated[
-        str | None, typer.Option(help="Directory in the pod with tokenizer.json (default: the job's data).")
+        str | None,
+        typer.Option(
+            help="Directory in the pod with tokenizer.json (default: the pretrained model or the job's data)."
+        ),
+    ] = None,
+    pretrained: Annotated[
+        str | None, typer.Option(help="New location of the pretrained model's files, if they have moved.")
     ] = None,
     tokenizer: Annotated[bool, typer.Option(help="Include the tokenizer.")] = True,
     run: Run = None,
@@ -96,7 +105,11 @@ def export_checkpoint(
         raise CliError(f"the destination is {destination!r}; use pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX")
     claims = {EXPORT_MOUNT_PATH: volume} if destination.startswith(PVC_SCHEME) else {}
     arguments = [f"{EXPORT_MOUNT_PATH}/{directory}" if claims else destination, *_build_selection(step)]
-    arguments += [f"--{option}={value}" for option, value in (("dtype", dtype), ("data", data)) if value]
+    arguments += [
+        f"--{option}={value}"
+        for option, value in (("dtype", dtype), ("data", data), ("pretrained", pretrained))
+        if value
+    ]
     if not tokenizer:
         arguments.append("--no-tokenizer")
     cluster = kube.connect(kubeconfig, context, namespace)

@@ -199,6 +199,8 @@ def describe_memory(job: Json) -> str | None:
     spec = _parse_spec(job)
     if spec.training is None or any(find_range_errors(spec)):
         return None
+    if not spec.training.model.is_described():
+        return "enough memory for the pretrained model, which is checked when the job starts"
     resolved = spec.training.with_deepspeed_overrides()
     if detail := find_model_size_error(resolved, spec.world_size):
         raise CliError(detail)

@@ -3,8 +3,15 @@
 from dataclasses import dataclass
 
 from ciuic_api.training.accumulation import compute_micro_steps, compute_rate_factor
-from ciuic_api.training.learning_rate import LayerGroup, compute_learning_rate, compute_warmup_steps, group_layers
+from ciuic_api.training.learning_rate import (
+    LayerGroup,
+    Warmup,
+    compute_learning_rate,
+    compute_warmup_steps,
+    group_layers,
+)
 from ciuic_api.training.spec import Training
+from ciuic_cli.common.errors import CliError
 
 MAX_BANDS_SHOWN = 3
 
@@ -45,8 +52,7 @@ def build_chart(training: Training, points: int) -> Chart:
     even = {1 + round(number * (last - 1) / max(1, points - 1)) for number in range(points)}
     steps = sorted(even | {step for _, step in landmarks})
     series = [
-        _build_series(training, band, steps)
-        for band in _select_bands(group_layers(config, training.model.dimensions().layers))
+        _build_series(training, band, steps) for band in _select_bands(group_layers(config, _count_layers(training)))
     ]
     if config.reduce_on_plateau is not None:
         floor, (lowest, *_) = config.reduce_on_plateau.floor, series
@@ -60,15 +66,28 @@ def build_chart(training: Training, points: int) -> Chart:
     )
 
 
+def _count_layers(training: Training) -> int:
+    """Return the number of layers. Without the pretrained model's config.json, it is only known if the spec states it."""
+    model = training.model
+    if model.is_described():
+        return model.dimensions().layers
+    layers = model.config.num_hidden_layers if model.config else model.num_hidden_layers
+    if layers is None and training.learning_rate.warmup is Warmup.LAYER_WISE:
+        raise CliError(
+            "a layer-wise warmup depends on the number of layers; set training.model.config.num_hidden_layers"
+        )
+    return layers or 1
+
+
 def _build_series(training: Training, band: LayerGroup, steps: list[int]) -> Series:
-    warmup = compute_warmup_steps(training.learning_rate, band, training.model.dimensions().layers)
+    warmup = compute_warmup_steps(training.learning_rate, band, _count_layers(training))
     base, accumulation = training.get_micro_steps(), training.accumulation
     values = tuple(
         compute_learning_rate(training.learning_rate, step, training.get_steps(), warmup)
         * compute_rate_factor(base, accumulation, compute_micro_steps(base, accumulation, step - 1))
         for step in steps
     )
-    if band == LayerGroup(1, training.model.dimensions().layers):
+    if band == LayerGroup(1, _count_layers(training)):
         return Series("all layers", values)
     return Series(f"layer {band.last}" if band.first == band.last else f"layers {band.first} to {band.last}", values)
 

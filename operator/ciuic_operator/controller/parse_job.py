@@ -70,7 +70,9 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         spec = spec.model_copy(update={"checkpoint": checkpoint})
         problems += [problem] if problem else []
         if (path := _find_s3_input(spec)) and (checkpoint is None or checkpoint.path is None):
-            message = f"reading {path} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
+            message = (
+                f"access to {path} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
+            )
             problems.append((Reason.INVALID_SPEC, message))
         if checkpoint is not None and not path and _has_unused_s3_settings(checkpoint):
             message = f"checkpoint.s3 and checkpoint.secretName have no effect with {checkpoint.path}; remove them"
@@ -200,10 +202,11 @@ def _has_unused_s3_settings(checkpoint: Checkpoint) -> bool:
 
 
 def _find_s3_input(spec: JobSpec) -> str | None:
-    """Return the first S3 URL among the training data and the pretrained model, or None."""
+    """Return the first S3 URL among the training data, the pretrained model and the export, or None."""
     if spec.training is None:
         return None
     paths = [*spec.training.data.paths(), spec.training.model.pretrained or ""]
+    paths += [spec.training.export.path] if spec.training.export else []
     return next((path for path in paths if path.startswith("s3://")), None)
 
 

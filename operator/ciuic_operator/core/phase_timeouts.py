@@ -38,6 +38,7 @@ DEFAULT_TIMEOUT_SECONDS: Mapping[Phase, float] = {
     Phase.DATA: 1800.0,
     Phase.EXIT: 600.0,
     Phase.PROFILE: 1800.0,
+    Phase.EXPORT: 1800.0,
 }
 
 

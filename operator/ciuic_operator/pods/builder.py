@@ -58,14 +58,16 @@ class Platform:
 
 
 def shard_bytes(job: Job) -> int:
-    """Estimate the bytes in one rank's checkpoint shard: 12 per parameter (fp32 weight and two moments) over the world size."""
-    if job.spec.training is None:
-        return 0
-    return 12 * job.spec.training.model.dimensions().parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
+    """Estimate the bytes in one rank's checkpoint shard: 12 per parameter (fp32 weight and two moments) over the world size.
+
+    Returns 0 if the spec does not reveal the size of the model.
+    """
+    parameters = job.spec.training.model.count_parameters() if job.spec.training else None
+    return 0 if parameters is None else 12 * parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
 
 
 def memory_tier_bytes(job: Job) -> int:
-    """Return the size in bytes of a pod's in-memory checkpoint volume, or 0 if the job has no checkpoints."""
+    """Return the size in bytes of a pod's in-memory checkpoint volume, or 0 if it is unused or its size is unknown."""
     checkpoint = job.spec.checkpoint
     if checkpoint is None:
         return 0
@@ -114,7 +116,7 @@ def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> St
 def assume_upload_seconds(job: Job) -> int:
     """Return the upload time of one pod's checkpoint at the assumed rate, or 0 if the spec does not reveal its size."""
     size_bytes = shard_bytes(job) * job.spec.ranks_per_node
-    if job.spec.training is None:
+    if not size_bytes:
         size_bytes = memory_tier_bytes(job) // (MEMORY_BUFFERS + PEER_BUFFERS * memory_peers(job))
     return size_bytes // ASSUMED_BYTES_PER_SECOND
 
@@ -195,6 +197,8 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
     }
     tier = memory_tier_bytes(job) or MARKER_BYTES
     volume = {"emptyDir": {"medium": "Memory", "sizeLimit": str(tier)}}
+    if job.spec.training is not None and job.spec.checkpoint is not None and not memory_tier_bytes(job):
+        del volume["emptyDir"]["sizeLimit"]  # The model's size is unknown. The pod's memory limit applies instead.
     _mount(pod, "memory-tier", agent_config.MEMORY_TIER_PATH, volume)
     _add_store_keys(job, pod)
     _add_deepspeed(job, pod)

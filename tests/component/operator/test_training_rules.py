@@ -44,12 +44,22 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             {"model": {"firstKDenseReplace": 4}},
             "training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace",
         ),
-        ({"model": {"config": LLAMA}}, "training.model.parameters must be set if and only if config is set"),
+        ({"model": {"config": LLAMA}}, "and training.model.parameters must be set; add them"),
+        ({"model": {"parameters": 9}}, "training.model.parameters has no effect without config or pretrained"),
+        (
+            {"model": {"pretrained": "/model", "revision": "main"}},
+            "revision applies only if pretrained is a Hugging Face",
+        ),
+        ({"model": {"trustRemoteCode": True}}, "trustRemoteCode has no effect without pretrained"),
+        ({"model": {"pretrained": "/model"}, "export": {"path": "/model"}}, "would overwrite model.pretrained"),
         (
             {"model": {"config": LLAMA, "parameters": 9, "numHiddenLayers": 4}},
             "config describes the whole model; remove preset",
         ),
-        ({"model": {"config": {"model_type": "llama"}, "parameters": 9}}, "training.model.config.vocab_size: Required"),
+        (
+            {"model": {"config": {"model_type": "llama"}, "parameters": 9}},
+            "training.model.config needs model_type, vocab_size",
+        ),
         (
             {"model": {"config": LLAMA, "parameters": 9}, "auxLossCoefficient": 0.1},
             "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3",
@@ -174,8 +184,8 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ),
         ({"data": {"sources": [{"path": "gs://x/y"}]}}, "training.data.sources[].path must be a directory in the pod"),
         (
-            {"model": {"pretrained": "deepseek-ai/DeepSeek-V2-Lite"}},
-            "training.model.pretrained must be a directory in the pod",
+            {"model": {"pretrained": "https://example.com/deepseek-ai/DeepSeek-V2-Lite"}},
+            "training.model.pretrained must be a Hugging Face model ID",
         ),
         ({"model": {"config": LLAMA, "parameters": 10**9}}, "its default is for the tiny model; set a lower value"),
     ],
@@ -183,6 +193,13 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
 def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
     result = applied(api, training)
     assert result.returncode != 0 and message in result.stderr, result.stderr
+
+
+def test_pretrained_model_needs_no_sizes(api: ApiServer) -> None:
+    model = {"pretrained": "deepseek-ai/DeepSeek-V3", "revision": "main", "config": {"rope_theta": 50000}}
+    fields = {"model": model, "data": {"path": "/data"}, "expertParallel": 16, "auxLossCoefficient": 0.001}
+    result = applied(api, fields, nodes=16)
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize(

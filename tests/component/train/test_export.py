@@ -1,33 +1,54 @@
 """Tests exporting a checkpoint to Hugging Face files. tests/e2e/test_export.py covers the complete command."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import Manifest
 from ciuic_trainer.checkpointing.shard_format import parse_shard
-from ciuic_trainer.commands.consolidate import NamedTensor, Weights, _split_experts
+from ciuic_trainer.commands.consolidate import list_weights
 from ciuic_trainer.commands.export import read_model
-from ciuic_trainer.commands.hf_writer import INDEX, has_separate_experts, write_config, write_weights
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.data.dataset import read_manifest
+from ciuic_trainer.train.export.completion import CompletionExport
+from ciuic_trainer.train.export.description import describe_model
+from ciuic_trainer.train.export.weights import Weight, has_separate_experts, write_weights
+from ciuic_trainer.train.export.writer import write_model
 from ciuic_trainer.train.model.build import build_transformers_config
+from ciuic_trainer.train.model.weight_files import INDEX
+from ciuic_trainer.train.pretrained.folders import LocalFolder
+from tests.support.processes.ranks import single_rank_env
 from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, full_tensor, shard
 
 pytestmark = pytest.mark.component
 
 
+SIZES = {"vocab_size": 16, "hidden_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2}
+PUBLISHED = {"model_type": "qwen2", **SIZES, "eos_token_id": 2, "rope_theta": 100000, "torch_dtype": "float16"}
+"""A config.json in the format of transformers 4, which most published models have."""
+
+
+def as_weights(tensors: dict[str, torch.Tensor]) -> list[Weight]:
+    return [Weight(name, tuple(tensor.shape), tensor.dtype, tensor.clone) for name, tensor in tensors.items()]
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_parameters_get_hugging_face_names(dtype: torch.dtype) -> None:
-    weights = Weights(parse_shard(memoryview(bytearray(shard(CheckpointId(60, 1), 0, 1)))))
-    assert weights.count_parameters() == 3 + 60 + 30
-    tensors = dict(weights.iter_tensors(dtype, separate_experts=True))
+def test_parameters_get_hugging_face_names(tmp_path: Path, dtype: torch.dtype) -> None:
+    weights = list(list_weights(parse_shard(memoryview(bytearray(shard(CheckpointId(60, 1), 0, 1)))), dtype))
+    write_weights(LocalFolder(tmp_path), weights, separate_experts=True)
+    tensors = load_file(tmp_path / "model.safetensors")
 
     def expected_tensor(name: str) -> torch.Tensor:
         return torch.from_numpy(full_tensor("parameters", name, SHAPES[name])).to(dtype)
@@ -40,7 +61,6 @@ def test_parameters_get_hugging_face_names(dtype: torch.dtype) -> None:
         assert torch.equal(torch.cat([gate, up]), expected_tensor(GATE_UP)[expert])
         assert torch.equal(tensors[f"{prefix}.{expert}.down_proj.weight"], expected_tensor(DOWN)[expert])
     assert len(tensors) == 2 + 3 * EXPERTS
-    assert torch.equal(dict(weights.iter_tensors(dtype, separate_experts=False))[GATE_UP], expected_tensor(GATE_UP))
 
 
 @pytest.mark.parametrize(("model_type", "single"), [("qwen3_moe", True), ("mixtral", False), ("llama", False)])
@@ -49,39 +69,27 @@ def test_transformers_loads_the_exported_experts(tmp_path: Path, model_type: str
     experts = {"moe_intermediate_size": 8, "num_experts": 2, "num_local_experts": 2, "num_key_value_heads": 2}
     fields = {"model_type": model_type, **sizes, **experts, "intermediate_size": 8}
     model = Model.model_validate({"config": fields, "parameters": 9999})
-    assert has_separate_experts(model) is single
+    assert has_separate_experts(model_type) is single
     built = AutoModelForCausalLM.from_config(build_transformers_config(model, 16))
-    tensors = [
-        tensor
-        for name, value in built.state_dict().items()
-        for tensor in (_split_experts(name, value) if single else [NamedTensor(name, value)])
-    ]
-    write_weights(tmp_path, tensors, lambda size: None)
-    built.config.save_pretrained(tmp_path)
+    write_model(
+        LocalFolder(tmp_path), describe_model(model, 16, None, ExportDtype.FP32), as_weights(built.state_dict()), {}
+    )
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path)
     assert all(torch.equal(value, loaded.state_dict()[name]) for name, value in built.state_dict().items())
 
 
 def test_large_models_are_written_in_files_with_an_index(tmp_path: Path) -> None:
-    tensors = [NamedTensor(f"t{number}", torch.full((10,), float(number))) for number in range(5)]
-    assert write_weights(tmp_path, tensors, lambda size: None, max_file_bytes=80) == 200
+    weights = as_weights({f"t{number}": torch.full((10,), float(number)) for number in range(5)})
+    assert write_weights(LocalFolder(tmp_path), weights, separate_experts=False, max_file_bytes=80) == 200
     index = json.loads((tmp_path / INDEX).read_text())
     assert sorted(set(index["weight_map"].values())) == [f"model-0000{n}-of-00003.safetensors" for n in (1, 2, 3)]
     assert {p.name for p in tmp_path.iterdir()} == {INDEX, *index["weight_map"].values()}
     for name, file in index["weight_map"].items():
         assert load_file(tmp_path / file)[name].tolist() == [float(name[1:])] * 10
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o644}
 
-
-def test_a_small_model_is_one_file(tmp_path: Path) -> None:
-    write_weights(tmp_path, [NamedTensor("a", torch.zeros(3))], lambda size: None)
-    assert [p.name for p in tmp_path.iterdir()] == ["model.safetensors"]
-
-
-def test_exported_files_are_world_readable(tmp_path: Path) -> None:
-    write_weights(
-        tmp_path, [NamedTensor(f"t{n}", torch.zeros(10)) for n in range(3)], lambda size: None, max_file_bytes=80
-    )
-    assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.safetensors")} == {0o644}
+    write_model(LocalFolder(tmp_path), describe_model(Model(), 64, None, None), weights, {})
+    assert {path.name for path in tmp_path.glob("model*")} == {"model.safetensors"}, "the old weights are removed"
 
 
 def test_model_is_read_from_the_manifest() -> None:
@@ -115,8 +123,61 @@ def test_pretrained_model_is_read_from_the_manifest(tmp_path: Path) -> None:
     assert build_transformers_config(read_model(manifest), 32, tmp_path).hidden_size == 16
 
 
-def test_config_includes_routing_fields_for_vllm(tmp_path: Path) -> None:
-    """Without them, vLLM would ignore the routing bias and use softmax scoring."""
-    write_config(tmp_path, Model(), 64, None, torch.bfloat16, 0)
+def test_new_model_has_the_fields_that_other_loaders_need(tmp_path: Path, data: Path) -> None:
+    description = describe_model(Model(), 64, None, None)
+    description.set_tokenizer((data / "tokenizer.json").read_bytes(), read_manifest(data).end_token)
+    write_model(LocalFolder(tmp_path), description, [], {})
     config = json.loads((tmp_path / "config.json").read_text())
-    assert (config["topk_method"], config["scoring_func"]) == ("noaux_tc", "sigmoid")
+    assert (config["topk_method"], config["scoring_func"]) == ("noaux_tc", "sigmoid"), "vLLM needs these for the router"
+    assert (config["rope_theta"], config["torch_dtype"]) == (10000, "bfloat16"), "transformers 4 reads only these"
+    assert AutoTokenizer.from_pretrained(tmp_path).eos_token_id == config["eos_token_id"]
+
+
+def test_files_of_the_pretrained_model_are_carried_over(tmp_path: Path) -> None:
+    kept = ["tokenizer.json", "merges.txt", "chat_template.jinja", "generation_config.json", "modeling.py", "LICENSE"]
+    kept.append("additional_chat_templates/tools.jinja")
+    for name in (*kept, INDEX, "pytorch_model.bin", "trainer_state.json", "README.md", "onnx/config.json"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    (tmp_path / "config.json").write_text(json.dumps(PUBLISHED))
+    description = describe_model(Model(pretrained=str(tmp_path)), 64, tmp_path, None)
+    assert description.files == {name: name.encode() for name in kept}
+    assert (description.config, description.dtype) == (PUBLISHED, torch.float16)
+
+
+@pytest.mark.parametrize("legacy", [True, False])
+@pytest.mark.parametrize(
+    ("overrides", "changed"),
+    [
+        ({"attention_dropout": 0.5}, {"attention_dropout": 0.5}),
+        ({"rope_theta": 3}, {"rope_theta": 3, "rope_scaling": None}),
+        (
+            {"rope_scaling": {"rope_type": "linear", "factor": 2.0}},
+            {"rope_theta": 100000, "rope_scaling": {"rope_type": "linear", "type": "linear", "factor": 2.0}},
+        ),
+    ],
+)
+def test_overrides_are_exported_for_transformers_4_and_5(
+    tmp_path: Path, legacy: bool, overrides: dict[str, Any], changed: dict[str, Any]
+) -> None:
+    stored = PUBLISHED if legacy else json.loads(AutoConfig.for_model(**PUBLISHED).to_json_string())
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    model = Model.model_validate({"pretrained": str(tmp_path), "config": overrides})
+    exported = describe_model(model, 64, tmp_path, None).config
+    assert exported | {"rope_parameters": None} == stored | changed | {"rope_parameters": None}
+    trained = build_transformers_config(model, 64, tmp_path)
+    assert AutoConfig.for_model(**exported).rope_parameters.items() >= trained.rope_parameters.items()
+
+
+def test_destination_is_checked_before_training(tmp_path: Path) -> None:
+    def start(job: str, path: Path) -> None:
+        training = Training.model_validate({"steps": 1, "export": {"path": str(path)}})
+        CompletionExport(training, None, Mock(), replace(single_rank_env(tmp_path), job=job))
+
+    start("team/a", tmp_path / "model")
+    start("team/a", tmp_path / "model")
+    for path in (tmp_path / "model", tmp_path):
+        with pytest.raises(ConfigurationError, match="has files that this job did not export"):
+            start("team/b", path)
+    with pytest.raises(ConfigurationError, match="cannot be written"):
+        start("team/b", tmp_path / "progress" / "model")

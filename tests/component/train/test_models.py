@@ -101,7 +101,7 @@ def test_training_starts_from_pretrained_weights(
     downloads.mkdir()
     Prefetcher(s3.config(), None).serve_directory(downloads)
     path = str(directory) if storage == "directory" else "s3://checkpoints/models/tiny"
-    fields = training(data, model={**model, "pretrained": path}, **SHORT_RUN | {"steps": 1})
+    fields = training(data, model={"pretrained": path}, **SHORT_RUN | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:
         attempt = running.start(1, patch=partial(inspect_weight_loading, directory), data_dir=downloads)
         assert attempt.wait() == (0, 0), attempt.outputs()

@@ -153,6 +153,17 @@ def test_memory_tier_is_added_to_the_limit() -> None:
     assert limit == 2 * 1024**3 + memory_tier_bytes(job())
 
 
+@pytest.mark.parametrize(("model", "limited"), [({}, False), ({"parameters": 10**9}, True)])
+def test_memory_tier_of_a_pretrained_model_has_a_limit_if_its_size_is_known(
+    model: dict[str, Any], limited: bool
+) -> None:
+    fine_tuning = job(training={"steps": 1, "model": {"pretrained": "org/model", **model}, "data": {"path": "/data"}})
+    volumes = {volume["name"]: volume for volume in build_rank_pod(fine_tuning, 0, 0, PLATFORM)["spec"]["volumes"]}
+    assert ("sizeLimit" in volumes["memory-tier"]["emptyDir"]) is limited
+    assert (memory_tier_bytes(fine_tuning) > 3 * 12 * 10**9 // 2) is limited
+    assert find_memory_tier_error(fine_tuning) is None
+
+
 def test_too_small_memory_tier_is_rejected() -> None:
     assert find_memory_tier_error(job()) is None
     small = job(checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}})

@@ -7,7 +7,7 @@ import msgspec
 Stored = TypeVar("Stored", bound=msgspec.Struct)
 
 
-class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
+class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Describes the run that wrote a shard. The built-in trainer stores it as `state["run"]`."""
 
     compatibility_key: str
@@ -16,6 +16,8 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Tokens per sample, with `auto` resolved."""
     data_paths: tuple[str, ...]
     """An export looks for the tokenizer in these paths by default. They are never compared, so the data may move."""
+    pretrained_revision: str | None = None
+    """The commit of the pretrained model on the Hugging Face Hub, or otherwise the digest of its config.json."""
 
 
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:

@@ -155,7 +155,8 @@ def export_checkpoint(run: CheckpointRepository, options: argparse.Namespace) ->
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch, "export")
         _export_to_directory(run, manifest, directory, options)
-        for path in filter(Path.is_file, sorted(directory.rglob("*"))):
+        # config.json comes last, so that an incomplete model cannot be loaded.
+        for path in filter(Path.is_file, sorted(directory.rglob("*"), key=lambda path: path.name == "config.json")):
             with path.open("rb") as file:
                 store.upload(f"{config.prefix}/{path.relative_to(directory)}", file)
     print(f"Uploaded the files to {options.destination}.")
@@ -171,8 +172,10 @@ def _export_to_directory(
             raise ExportError("the built-in trainer wrote this checkpoint; export it in the trainer image") from error
         export(argparse.Namespace(**vars(options) | {"directory": directory, "checkpoint": manifest.checkpoint}))
         return
-    if options.dtype or options.data or options.no_tokenizer:
-        raise ExportError("a custom script's files are exported unchanged; remove --dtype, --data and --no-tokenizer")
+    if options.dtype or options.data or options.pretrained or options.no_tokenizer:
+        raise ExportError(
+            "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained and --no-tokenizer"
+        )
     if directory.exists():
         raise ExportError(f"{directory} already exists; specify a new directory")
     directory.parent.mkdir(parents=True, exist_ok=True)

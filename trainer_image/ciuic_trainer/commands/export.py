@@ -1,11 +1,13 @@
 """Export a checkpoint as a Hugging Face model: `ciuic-export s3://BUCKET/PATH/NAMESPACE/JOB DIRECTORY`.
 
 Reads the run's newest checkpoint by default and writes a directory that `from_pretrained` can load. No accelerator is needed.
+The configuration, tokenizer, chat template and code of a pretrained model are carried over.
 The export needs 4 bytes of temporary disk space per parameter, and enough memory for the largest parameter.
 Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 """
 
 import argparse
+import math
 import mmap
 import shutil
 import sys
@@ -14,7 +16,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import torch
 from tqdm import tqdm
 
 from ciuic_api.training.compatibility import parse_key
@@ -22,21 +23,17 @@ from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_trainer.checkpointing.manifest import Manifest
 from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_trainer.storage.base import StoreError
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.data.dataset import MANIFEST, parse_manifest
+from ciuic_trainer.train.export.description import TOKENIZER, Description, describe_model
+from ciuic_trainer.train.export.writer import write_model
+from ciuic_trainer.train.pretrained.folders import LocalFolder
 
-from .consolidate import Weights
+from .consolidate import list_weights
 from .download import download_parameters, read_run_metadata
 from .errors import ExportError
-from .hf_writer import has_separate_experts, write_config, write_tokenizer, write_weights
-from .run_options import (
-    add_checkpoint_option,
-    add_export_options,
-    add_run_options,
-    fetch_pretrained_config,
-    open_run,
-    select_checkpoint,
-)
-
-DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
+from .inputs import fetch_pretrained, open_input
+from .run_options import add_checkpoint_option, add_export_options, add_run_options, open_run, select_checkpoint
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -51,39 +48,55 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def export(options: argparse.Namespace) -> None:
     """Export a checkpoint. On failure, removes the partial output and raises ExportError or StoreError."""
     directory: Path = options.directory
-    dtype_name = options.dtype or "bf16"
     if directory.exists():
         raise ExportError(f"{directory} already exists; specify a new directory")
     run = open_run(options, world_size=1, compatibility_key="")
     manifest = select_checkpoint(run, options.checkpoint)
     model = read_model(manifest)
+    if options.pretrained and model.pretrained is None:
+        raise ExportError("the run did not start from a pretrained model; remove --pretrained")
+    origin, model = model.pretrained, model.model_copy(update={"pretrained": options.pretrained or model.pretrained})
     metadata = read_run_metadata(run, manifest)
     directory.parent.mkdir(parents=True, exist_ok=True)
     staging = Path(tempfile.mkdtemp(prefix=f".{directory.name}-", dir=directory.parent))
     try:
-        end_token = None
-        if not options.no_tokenizer:
-            end_token = write_tokenizer(staging, options.data or Path(metadata.data_paths[0]))
-        with tempfile.TemporaryDirectory(dir=staging) as scratch:
+        with tempfile.TemporaryDirectory(prefix=".", dir=staging) as scratch:
+            try:
+                pretrained, revision = fetch_pretrained(options, model, metadata.pretrained_revision, Path(scratch))
+                description = describe_model(model, metadata.sequence_length, pretrained, options.dtype)
+            except ConfigurationError as error:
+                raise ExportError(f"{error}. If the model has moved, pass its location with --pretrained") from error
+            if options.no_tokenizer:
+                description.remove_tokenizer()
+            elif options.data or not description.has_tokenizer():
+                _add_tokenizer(description, options, options.data or metadata.data_paths[0])
             file = Path(scratch) / "parameters"
-            download_parameters(run, manifest, file, lambda size_bytes: _create_progress_bar("download", size_bytes))
+            download_parameters(run, manifest, file, _create_progress_bar)
             shard = _open_shard(file)
-            weights = Weights(shard)
-            dtype = DTYPES[dtype_name]
-            with _create_progress_bar("write", weights.count_parameters() * dtype.itemsize) as bar:
-                tensors = weights.iter_tensors(dtype, separate_experts=has_separate_experts(model))
-                written = write_weights(staging, tensors, bar.update)
-            pretrained_config = fetch_pretrained_config(options, model.pretrained, Path(scratch))
-            write_config(staging, model, metadata.sequence_length, pretrained_config, dtype, end_token)
+            provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
+            provenance["revision"] = metadata.pretrained_revision or revision
+            weights = list(list_weights(shard, description.dtype))
+            written = write_model(LocalFolder(staging), description, weights, provenance)
         staging.chmod(0o755)
         staging.rename(directory)
     except BaseException:
         shutil.rmtree(staging, ignore_errors=True)
         raise
-    parameters = weights.count_parameters()
+    parameters = sum(math.prod(shape) for group in shard.state["layout"] for _, shape in group)
+    dtype_name = str(description.dtype).removeprefix("torch.")
     print(
         f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {dtype_name}"
     )
+
+
+def _add_tokenizer(description: Description, options: argparse.Namespace, data: str) -> None:
+    try:
+        manifest, tokenizer = open_input(options, data).read([MANIFEST, TOKENIZER])
+        description.set_tokenizer(tokenizer, parse_manifest(manifest, f"{data}/{MANIFEST}").end_token)
+    except (ConfigurationError, StoreError, OSError) as error:
+        raise ExportError(
+            f"the tokenizer cannot be read: {error}; specify its directory with --data, or pass --no-tokenizer"
+        ) from error
 
 
 def read_model(manifest: Manifest) -> Model:
@@ -97,8 +110,8 @@ def read_model(manifest: Manifest) -> Model:
 
 
 def _decode_model(stored: dict[str, Any]) -> Model:
-    if "config" in stored:
-        return Model(config=stored["config"], pretrained=stored.get("pretrained"))
+    if "config" in stored or "pretrained" in stored:
+        return Model(config=stored.get("config"), pretrained=stored.get("pretrained"), revision=stored.get("revision"))
     return Model(
         vocab_size=stored["vocab_size"],
         hidden_size=stored["hidden_size"],
@@ -119,7 +132,6 @@ def _decode_model(stored: dict[str, Any]) -> Model:
         qk_nope_head_dim=stored["qk_nope_head_dim"],
         v_head_dim=stored["v_head_dim"],
         scoring_func=ScoringFunc(stored["scoring_func"]),
-        pretrained=stored.get("pretrained"),
     )
 
 
@@ -128,8 +140,8 @@ def _open_shard(file: Path) -> Shard:
         return parse_shard(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
 
 
-def _create_progress_bar(label: str, size_bytes: int) -> "tqdm[None]":
-    return tqdm(desc=f"{label:>9}", total=size_bytes, unit="B", unit_scale=True)
+def _create_progress_bar(size_bytes: int) -> "tqdm[None]":
+    return tqdm(desc="download", total=size_bytes, unit="B", unit_scale=True)
 
 
 def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:

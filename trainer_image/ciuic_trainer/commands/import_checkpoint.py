@@ -40,6 +40,7 @@ from ciuic_trainer.train.model.build import build_model, build_transformers_conf
 
 from .deepspeed_reader import DeepSpeedCheckpoint
 from .errors import ExportError
+from .inputs import fetch_pretrained
 from .run_options import add_run_options, open_run
 
 ATTEMPT = 1
@@ -81,7 +82,9 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     sources = options.data or [Path(path) for path in paths]
     data = " ".join(read_manifest(source).digest() for source in sources)
     saved = DeepSpeedCheckpoint(_resolve_tag(options.directory, options.tag))
-    _require_model(saved.layout, training)
+    with tempfile.TemporaryDirectory() as scratch:
+        pretrained, revision = fetch_pretrained(options, training.model, None, Path(scratch))
+        _require_model(saved.layout, training, pretrained)
     key = build_compatibility_key(training)
     run = open_run(options, world_size=saved.world_size, compatibility_key=key)
     if run.list_attempts() or run.list_checkpoints():
@@ -92,7 +95,11 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
         )
     checkpoint = CheckpointId(saved.steps, ATTEMPT)
     metadata = RunMetadata(
-        compatibility_key=key, data_digest=data, sequence_length=training.get_sequence_length(), data_paths=tuple(paths)
+        compatibility_key=key,
+        data_digest=data,
+        sequence_length=training.get_sequence_length(),
+        data_paths=tuple(paths),
+        pretrained_revision=revision,
     )
     for rank in range(saved.world_size):
         identity = ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=saved.world_size)
@@ -128,9 +135,9 @@ def _resolve_tag(directory: Path, tag: str | None) -> Path:
         raise ExportError(f"{directory} has no file `latest`; select a subdirectory with --tag") from error
 
 
-def _require_model(groups: Layout, training: Training) -> None:
+def _require_model(groups: Layout, training: Training, pretrained: Path | None) -> None:
     with torch.device("meta"):
-        model = build_model(build_transformers_config(training.model, training.get_sequence_length()))
+        model = build_model(build_transformers_config(training.model, training.get_sequence_length(), pretrained))
     model_shapes = {name: list(parameter.shape) for name, parameter in model.named_parameters()}
     saved_shapes = {name: shape for group in groups for name, shape in group}
     if differing := sorted(

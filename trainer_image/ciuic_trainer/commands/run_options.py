@@ -1,7 +1,6 @@
 """The command-line options that locate a run and select a checkpoint. S3 credentials come from the environment."""
 
 import argparse
-from pathlib import Path
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
@@ -35,10 +34,14 @@ def add_checkpoint_option(parser: argparse._ActionsContainer) -> None:
 
 
 def add_export_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--dtype", choices=("bf16", "fp32"), help="data type of the weights (default: bf16)")
     parser.add_argument(
-        "--data", type=Path, help="directory with tokenizer.json (default: the job's training.data.path)"
+        "--dtype", choices=("bf16", "fp16", "fp32"), help="data type of the weights (default: as pretrained, or bf16)"
     )
+    parser.add_argument(
+        "--data",
+        help="directory with the tokenizer.json to use (default: that of the pretrained model, or of the job's data)",
+    )
+    parser.add_argument("--pretrained", help="new location of the pretrained model's files, if they have moved")
     parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
 
 
@@ -87,18 +90,6 @@ def open_run(options: argparse.Namespace, *, world_size: int, compatibility_key:
     return CheckpointRepository(
         open_store(config), config.prefix, world_size=world_size, compatibility_key=compatibility_key
     )
-
-
-def fetch_pretrained_config(options: argparse.Namespace, pretrained: str | None, scratch: Path) -> Path | None:
-    """Return a local path for the pretrained model's config.json, downloading it into `scratch` if it is in S3."""
-    if pretrained is None:
-        return None
-    if not pretrained.startswith("s3://"):
-        return Path(pretrained)
-    config = locate_url(options, f"{pretrained.rstrip('/')}/config.json")
-    file = scratch / "config.json"
-    file.write_bytes(open_store(config).get(config.prefix)[0])
-    return file
 
 
 def locate_url(options: argparse.Namespace, url: str) -> StoreConfig:

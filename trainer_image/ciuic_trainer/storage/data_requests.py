@@ -3,8 +3,11 @@
 Ranks have no S3 credentials. Each writes a list of the files it needs, most urgent first, to a shared directory and waits for
 them to appear. The agent downloads and verifies the files and keeps them while they are requested. Both sides always write
 their complete state, so a missed update does no harm.
+
+Other operations, such as uploads, are requested in the same way. Their file appears when they have finished.
 """
 
+import enum
 import itertools
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -26,6 +29,14 @@ class ObjectRange(NamedTuple):
         return self.end - self.start
 
 
+class Operation(enum.Enum):
+    DOWNLOAD = "download"
+    LIST = "list"
+    """The resulting file has one line for each key below `url`, relative to it."""
+    UPLOAD = "upload"
+    DELETE = "delete"
+
+
 class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     """The name under which the downloaded file appears in the shared directory."""
@@ -38,6 +49,9 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     """If set, the file is the concatenation of these byte ranges of objects under `url`."""
     optional: bool = False
     """If true, a missing object results in an empty file instead of an error."""
+    operation: Operation = Operation.DOWNLOAD
+    source: str = ""
+    """The path of the local file to upload."""
 
 
 class DownloadProblem(msgspec.Struct, frozen=True):

@@ -1,9 +1,11 @@
 """Chooses the micro-batch size and sequence length for `auto` settings, and checks that training fits in memory."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from ciuic_api.training.memory_estimate import find_memory_error, resolve_auto_sizes
 from ciuic_api.training.spec import Training
+from ciuic_trainer.checkpointing.memory_tier import BUFFERS
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import ConfigurationError
@@ -11,9 +13,15 @@ from ciuic_trainer.train.base.rank_setup import measure_available_memory
 from ciuic_trainer.train.checkpoints.state import read_run_metadata
 from ciuic_trainer.train.data.dataset import Split, TokenFiles, max_sequence_length
 
+SNAPSHOT_BYTES_PER_PARAMETER = 12
+
 
 def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEnv, device: Device) -> Training:
     """Replace `auto` sizes with values that fit in memory, or raise ConfigurationError. All ranks must call this."""
+    if not env.memory_tier_bytes and (env.checkpoint_every_steps or env.memory_every_steps):
+        # The operator does not know the size of a pretrained model, so it has reserved no memory for snapshots.
+        shard_bytes = SNAPSHOT_BYTES_PER_PARAMETER * training.model.dimensions().parameters // env.world_size
+        env = replace(env, memory_tier_bytes=BUFFERS * shard_bytes * env.local_world_size)
     available = measure_available_memory(device, env)
     # The data cursor in a checkpoint is only valid for the same sequence length.
     if training.sequence_length == "auto" and env.restore is not None:

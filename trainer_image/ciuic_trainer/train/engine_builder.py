@@ -38,8 +38,8 @@ from ciuic_trainer.train.model.init import initialize_weights, verify_initializa
 from ciuic_trainer.train.model.linear_precision import compute_in_fp8, compute_in_fp32, select_layers
 from ciuic_trainer.train.model.precision import PrecisionChoice
 from ciuic_trainer.train.model.pretrained import load_pretrained_weights
-from ciuic_trainer.train.model.weight_files import WeightFiles
 from ciuic_trainer.train.optim.param_groups import build_parameter_groups
+from ciuic_trainer.train.pretrained.source import Pretrained
 
 from .engine import nvme_offload
 
@@ -89,7 +89,7 @@ def _build_fp16_config(training: Training) -> dict[str, Any]:
 
 
 def build_engine(
-    training: Training, device: Device, precision: PrecisionChoice, pretrained_files: WeightFiles | None, fresh: bool
+    training: Training, device: Device, precision: PrecisionChoice, pretrained: Pretrained | None, fresh: bool
 ) -> Engine:
     """Build the model and its DeepSpeed engine. All ranks must call this. Raises ConfigurationError.
 
@@ -98,8 +98,10 @@ def build_engine(
     import_lazy_modules()
     dtype = precision.dtype
     config = build_deepspeed_config(training, dtype, device)
-    pretrained = pretrained_files.config if pretrained_files is not None else None
-    model_config = build_transformers_config(training.model, training.get_sequence_length(), pretrained)
+    if pretrained is None:
+        model_config = build_transformers_config(training.model, training.get_sequence_length())
+    else:
+        model_config = build_transformers_config(pretrained.spec, training.get_sequence_length(), pretrained.directory)
     model_config._experts_implementation = choose_expert_implementation(model_config, device.torch, dtype)
     init_distributed(device.backend)
     # The dtype argument of zero.Init is ignored on devices without fp16.
@@ -107,7 +109,7 @@ def build_engine(
         model = build_model(model_config)
     for name, parameter in model.named_parameters():
         # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
-        if not parameter.requires_grad and (pretrained_files is not None or len(gathered_shape(parameter)) > 1):
+        if not parameter.requires_grad and (pretrained is not None or len(gathered_shape(parameter)) > 1):
             raise ConfigurationError(
                 f"training.model: {name} is not trained, so checkpoints would not include it; choose another model_type"
             )
@@ -123,8 +125,8 @@ def build_engine(
         torch.distributed.broadcast(buffer, 0)
     initialize_weights(model, training.seed, fresh=fresh)
     verify_initialization(model, device.torch, dtype, matrices=fresh)
-    if pretrained_files is not None and fresh:
-        load_pretrained_weights(model, pretrained_files)
+    if pretrained is not None and fresh:
+        load_pretrained_weights(model, pretrained.open_weights(), pretrained.read_block_size())
     in_fp32, in_bf16 = select_layers(model, training.linear_precision)
     compute_in_fp32(model, in_fp32)
     if precision.fp8:

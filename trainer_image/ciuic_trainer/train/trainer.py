@@ -31,12 +31,13 @@ from ciuic_trainer.train.checkpoints.consistency import require_consistent_ranks
 from ciuic_trainer.train.checkpoints.digest import reduce_digests
 from ciuic_trainer.train.checkpoints.manager import CheckpointManager
 from ciuic_trainer.train.checkpoints.snapshot import compute_state_digests
-from ciuic_trainer.train.checkpoints.state import TrainState
+from ciuic_trainer.train.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.train.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.train.data.dataset import Split, TokenSplit
 from ciuic_trainer.train.data.epochs import count_total_steps
 from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import compute_data_digest, open_sources
+from ciuic_trainer.train.export.completion import CompletionExport
 from ciuic_trainer.train.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.train.metrics.evaluate import Evaluation, is_better
 from ciuic_trainer.train.metrics.log import Log, format_fp32
@@ -45,7 +46,6 @@ from ciuic_trainer.train.metrics.profiling import Profiler
 from ciuic_trainer.train.model.linear_precision import compile_fp8, get_effective_precision
 from ciuic_trainer.train.model.moe_balance import ExpertBalance
 from ciuic_trainer.train.model.precision import choose_precision
-from ciuic_trainer.train.model.weight_files import open_weights
 from ciuic_trainer.train.model.zero_partition import full_shape
 from ciuic_trainer.train.optim.dynamic_accumulation import (
     GpuLoad,
@@ -59,6 +59,8 @@ from ciuic_trainer.train.optim.guards import advance_past_skips, apply_rollbacks
 from ciuic_trainer.train.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 from ciuic_trainer.train.optim.step_hook import OptimizerStepHook
+from ciuic_trainer.train.pretrained.architecture import resolve_model
+from ciuic_trainer.train.pretrained.source import open_pretrained
 
 from .anomaly_monitor import AnomalyMonitor
 from .auto_size import fit_to_memory
@@ -93,11 +95,14 @@ class Trainer:
         self.state = TrainState()
 
         self.device = open_device(env, deterministic=training.deterministic)
+        join_process_group(env, self.device)
+        self.model_spec = training.model
+        training = self._setup_pretrained(training)
         with self.progress.within(Phase.DATA):
             self.sources = open_sources(training.data, training.model.dimensions().vocabulary_size, env)
-        join_process_group(env, self.device)
         self.training = fit_to_memory(training, self.sources, env, self.device)
         self._log_memory_estimate()
+        self.export = CompletionExport(self.training, self.pretrained, self.sources[0], env)
 
         self._setup_data()
         self._setup_model()
@@ -191,6 +196,18 @@ class Trainer:
 
     # --- Setup ---
 
+    def _setup_pretrained(self, training: Training) -> Training:
+        """Fetch the pretrained model's configuration and tokenizer, and return `training` with the model's sizes."""
+        self.pretrained = None
+        if training.model.pretrained is None:
+            return training
+        env = self.env
+        revision = read_run_metadata(env, env.restore).pretrained_revision if env.restore else None
+        with self.progress.within(Phase.DATA):
+            self.pretrained = open_pretrained(training.model, env, revision, self.progress)
+        self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
+        return resolve_model(training, self.pretrained)
+
     def _setup_data(self) -> None:
         training = self.training
         index_split = partial(
@@ -221,8 +238,7 @@ class Trainer:
         precision = choose_precision(self.training, self.device)
         # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
         with self.progress.within(Phase.INIT if model.pretrained is None else Phase.RESTORE):
-            weights = open_weights(model.pretrained, self.env)
-            self.engine = build_engine(self.training, self.device, precision, weights, self.env.restore is None)
+            self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
         module = self.engine.module
         self.precision = get_effective_precision(precision, module)
         self.parameter_count = sum(math.prod(full_shape(parameter)) for parameter in module.parameters())
@@ -268,11 +284,13 @@ class Trainer:
             self.load_monitor = LoadMonitor(partial(read_nvml_load, self.device.get_nvml_uuid()), warn)
 
     def _setup_checkpoints(self) -> None:
+        as_specified = self.training.model_copy(update={"model": self.model_spec})
         self.metadata = RunMetadata(
-            compatibility_key=self.env.compatibility_key or build_compatibility_key(self.training),
+            compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
             data_digest=compute_data_digest(self.sources),
             sequence_length=self.training.get_sequence_length(),
             data_paths=tuple(self.training.data.paths()),
+            pretrained_revision=self.pretrained.revision if self.pretrained else None,
         )
         self.checkpoints = CheckpointManager(
             self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.progress, self.log
@@ -312,6 +330,7 @@ class Trainer:
 
     def _finish(self) -> None:
         state = self.state
+        self.export.run(self.engine, state.step, self.device, self.progress, self.log)
         self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
         self.log.info(
             f"complete: {state.step} steps, held-out loss {state.eval_loss} (best at step {state.best_eval_step})"

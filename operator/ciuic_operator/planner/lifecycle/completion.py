@@ -81,7 +81,9 @@ def complete_job(world: World) -> Plan | None:
     """Complete the job once training has finished and its final checkpoint is committed to S3."""
     status, reports = world.job.status, world.reports
     steps = world.total_steps or 0
-    if 0 < steps <= _get_committed_step(world):
+    exports = world.job.spec.training is not None and world.job.spec.training.export is not None
+    # Only a successful exit shows that the export is complete.
+    if not exports and 0 < steps <= _get_committed_step(world):
         detected = find_faults(world)
         if (
             (detected and not any(fault.checkpoint for fault in detected))

@@ -37,6 +37,12 @@ def model(**fields: Any) -> Json:
     return {"training": {"steps": 1, "model": fields}}
 
 
+def export_to(path: str, **volume: Json) -> Json:
+    container = {"name": "trainer", "volumeMounts": [{"name": "models", "mountPath": "/models"}]}
+    template = pod_spec(containers=[container], volumes=[{"name": "models", **volume}])
+    return template | {"training": {"steps": 1, "export": {"path": path}}}
+
+
 def node_selector_terms(count: int) -> Json:
     required: Json = {"nodeSelectorTerms": [{}] * count}
     return pod_spec(affinity={"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}})
@@ -63,6 +69,11 @@ def node_selector_terms(count: int) -> Json:
         (model(preset="DeepSeek-V2-Lite"), "training.data is required"),
         (model(config=LLAMA, parameters=9), "training.data is required"),
         (model(pretrained="/models/mine"), "training.data is required"),
+        (
+            export_to("/models/new", emptyDir={}),
+            "training.export.path is /models/new, which is not on a persistent volume",
+        ),
+        (export_to("/models-new", nfs={"server": "a", "path": "/"}), "which is not on a persistent volume"),
         (model(hiddenSize=4096), "training.data is required"),
         ({"watchdog": {"logRules": [{"name": "r", "pattern": "a{,99999999999}"}]}}, "not a valid RE2 pattern"),
     ],
@@ -84,6 +95,8 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
         trainer(readinessProbe={"httpGet": {"port": 80}}, livenessProbe={"exec": {"command": ["true"]}}),
         pod_spec(volumes=[{"name": "scratch", "emptyDir": {"sizeLimit": 1000}}]),
         model(numHiddenLayers=6),
+        export_to("/models/new", persistentVolumeClaim={"claimName": "models"}),
+        {"training": {"steps": 1, "model": {"pretrained": "org/model"}, "data": {"path": "/data"}}},
         {"nodes": 4096, "training": {"steps": 1, "rankWeights": [1000] * 4096}},
     ],
 )

@@ -116,6 +116,16 @@ CASES: tuple[Case, ...] = (
         lambda p: p.status.state is State.COMPLETE,
     ),
     Case(
+        "a rank that fails during the export is restarted",
+        world(
+            job(status(last_committed=committed(100)), training={"steps": 100, "export": {"path": "s3://ckpt/model"}}),
+            PODS,
+            {0: exited_report(0, 0, step=100), 1: exited_report(1, 1, step=100)},
+        ),
+        Reason.RANK_FAILED,
+        lambda p: p.status.attempt == 2,
+    ),
+    Case(
         "a complete job is left alone",
         world(job(status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:50Z")), PODS, {}),
         Reason.COMPLETED,

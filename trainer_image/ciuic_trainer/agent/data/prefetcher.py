@@ -22,7 +22,7 @@ from ciuic_trainer.storage.base import (
     StoreError,
     StoreRejectedError,
 )
-from ciuic_trainer.storage.data_requests import DataFile, DownloadProblem
+from ciuic_trainer.storage.data_requests import DataFile, DownloadProblem, Operation
 from ciuic_trainer.storage.s3 import S3Store
 
 from .cache import CacheFullError, ShardCache
@@ -102,7 +102,7 @@ class Prefetcher:
                 return False
             temporary = path.with_name(f".{file.name}")
             with temporary.open("wb") as stream:
-                size_bytes = sum(stream.write(piece) for piece in self._read_content(bucket, key, file))
+                size_bytes = sum(stream.write(piece) for piece in self._run_operation(bucket, key, file))
             if file.pieces and size_bytes != sum(piece.size_bytes for piece in file.pieces):
                 raise DamagedCheckpointError(f"a file in {file.url} is truncated; upload it again")
             temporary.rename(path)
@@ -118,6 +118,22 @@ class Prefetcher:
             path.symlink_to(self._cache.get_path(file))
             return True
         return False
+
+    def _run_operation(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
+        """Perform the requested operation and return the content of its result file."""
+        store = self._get_store(bucket)
+        match file.operation:
+            case Operation.DOWNLOAD:
+                return self._read_content(bucket, key, file)
+            case Operation.LIST:
+                prefix = f"{key}/" if key else ""
+                return [f"{entry.key.removeprefix(prefix)}\n".encode() for entry in store.list(prefix)]
+            case Operation.UPLOAD:
+                with Path(file.source).open("rb") as stream:
+                    store.upload(key, stream)
+            case Operation.DELETE:
+                store.delete(key)
+        return []
 
     def _read_content(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
         if file.pieces:
@@ -156,7 +172,7 @@ class Prefetcher:
     def _publish_problems(self, directory: Path, problems: dict[str, DownloadProblem]) -> None:
         for name, problem in problems.items():
             if self._problems.get(name) != problem:
-                logger.warning("cannot download %s: %s", name, problem.message)
+                logger.warning("cannot transfer %s: %s", name, problem.message)
         if (directory, problems) != (self._problems_dir, self._problems) and (problems or self._problems):
             data_requests.write_problems(directory, problems)
         self._problems_dir, self._problems = directory, problems

@@ -1,10 +1,15 @@
 """Waits for the S3 files that the pod's agent downloads on behalf of a rank."""
 
 import time
+import uuid
+from collections.abc import Sequence
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.storage import data_requests
+from ciuic_trainer.storage.data_requests import DataFile
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 S3 = "s3://"
@@ -19,6 +24,20 @@ def require_download_dir(env: RankEnv, field: str, url: str) -> Path:
             " use that path"
         )
     return env.data_dir
+
+
+def run_requests(directory: Path, files: Sequence[DataFile], field: str) -> list[bytes]:
+    """Let the agent perform S3 operations, and return their results. The names of `files` are replaced with unique ones.
+
+    Raises ConfigurationError on a permanent failure.
+    """
+    requester = uuid.uuid4().hex
+    files = [replace(file, name=f"{requester}-{number}") for number, file in enumerate(files)]
+    data_requests.request_files(directory, requester, files)
+    try:
+        return [wait_for_download(directory, file.name, field).read_bytes() for file in files]
+    finally:
+        data_requests.request_files(directory, requester, ())
 
 
 def wait_for_download(directory: Path, name: str, field: str) -> Path:

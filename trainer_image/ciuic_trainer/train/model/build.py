@@ -3,8 +3,6 @@
 It is built inside zero.Init, so every parameter is partitioned as soon as it exists.
 """
 
-import dataclasses
-import typing
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +17,12 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
 
 from ciuic_api.training.compatibility import encode_sizes
-from ciuic_api.training.model import MODEL_TYPES, Architecture, Model, ScoringFunc
+from ciuic_api.training.model import Architecture, Model, ScoringFunc
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data.batch import Batch
 
-from .config_overrides import apply_overrides
+from .config_overrides import coerce_floats
+from .pretrained_config import load_pretrained_config
 
 EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
 """The MoE expert implementations to try, fastest first. grouped_mm does not support every device, dtype and size.
@@ -33,12 +32,12 @@ batched_mm is omitted because it copies an expert's weights for every token, whi
 
 
 def build_transformers_config(model: Model, sequence_length: int, pretrained: Path | None = None) -> Any:
-    """Build the transformers configuration. `pretrained` is the config.json of the initial weights, or its directory.
+    """Build the transformers configuration. `pretrained` is the directory with the config.json of the initial weights.
 
     Raises ConfigurationError if transformers rejects `training.model.config`, or if `pretrained` describes a different model.
     """
     if pretrained is not None:
-        return _check_sequence_length(_pretrained_config(model, pretrained), sequence_length)
+        return _check_sequence_length(load_pretrained_config(model, pretrained), sequence_length)
     if model.config is None:
         return _deepseek_config(model.architecture(), sequence_length)
     values = {"max_position_embeddings": sequence_length} | model.config.model_dump()
@@ -48,23 +47,12 @@ def build_transformers_config(model: Model, sequence_length: int, pretrained: Pa
             " model; use the value from the model's config.json"
         )
     try:
-        config = AutoConfig.for_model(**_coerce_floats(values))
+        config = AutoConfig.for_model(**coerce_floats(values, CONFIG_MAPPING[values["model_type"]]))
     except Exception as error:  # Each architecture raises its own error types.
         raise ConfigurationError(f"training.model.config is rejected by transformers: {error}") from error
     config.pad_token_id = None  # Samples are never padded, and ZeRO-3 cannot index a padding row of the embedding.
     config.use_cache = False
     return _check_sequence_length(config, sequence_length)
-
-
-def _coerce_floats(values: dict[str, Any]) -> dict[str, Any]:
-    """Convert integers back to floats for float-only transformers fields, because the API server writes 1.0 as 1."""
-
-    def is_float_only(field: dataclasses.Field[Any]) -> bool:
-        kinds = typing.get_args(field.type) or (field.type,)
-        return float in kinds and int not in kinds
-
-    names = {field.name for field in dataclasses.fields(CONFIG_MAPPING[values["model_type"]]) if is_float_only(field)}
-    return {name: float(value) if name in names and type(value) is int else value for name, value in values.items()}
 
 
 def _check_sequence_length(config: Any, sequence_length: int) -> Any:
@@ -86,55 +74,9 @@ def _has_position_table(config: Any) -> bool:
     return any("wpe" in name or "position" in name for name in names)
 
 
-def _pretrained_config(model: Model, path: Path) -> Any:
-    """Load the pretrained config.json and apply the fields of `training.model.config` on top of it."""
-    try:
-        config = AutoConfig.from_pretrained(path, local_files_only=True)
-        stored, _ = config.get_config_dict(path, local_files_only=True)
-    except (OSError, ValueError) as error:
-        raise ConfigurationError(
-            f"training.model.pretrained: {model.pretrained} has no usable config.json: {error}"
-        ) from error
-    _require_same_architecture(model, config)
-    if model.config is not None:
-        overrides = _coerce_floats(model.config.model_dump())
-        config = apply_overrides(config, stored, overrides)
-    config.use_cache, config.pad_token_id = False, None
-    if isinstance(config, DeepseekV3Config):
-        config.num_mtp_layers = 0
-    return config
-
-
-def _require_same_architecture(model: Model, config: Any) -> None:
-    """Raise ConfigurationError if the job's model type or sizes differ from the pretrained `config`."""
-    if model.config is not None:
-        expected = model.config.model_dump(include={"model_type", "vocab_size", "hidden_size", "num_hidden_layers"})
-    else:
-        architecture = model.architecture()
-        expected = _deepseek_fields(architecture)
-        model_type = MODEL_TYPES[architecture.scoring_func]
-        if config.model_type != model_type:
-            raise ConfigurationError(
-                f"training.model.scoringFunc is {architecture.scoring_func}, which requires model_type {model_type}, but"
-                f" {model.pretrained}/config.json has {config.model_type}; change scoringFunc, or describe the model with"
-                " training.model.config"
-            )
-    for name, value in expected.items():
-        actual = getattr(config, name, value)
-        if actual != value:
-            raise ConfigurationError(
-                f"training.model.pretrained: {name} is {actual} in {model.pretrained}/config.json and {value} in"
-                " training.model; make them equal"
-            )
-
-
-def _deepseek_fields(model: Architecture) -> dict[str, Any]:
-    return encode_sizes(model) | {"num_key_value_heads": model.num_attention_heads}
-
-
 def _deepseek_config(model: Architecture, sequence_length: int) -> Any:
     overrides = {"max_position_embeddings": sequence_length, "tie_word_embeddings": False, "use_cache": False}
-    fields = _deepseek_fields(model) | overrides
+    fields = encode_sizes(model) | {"num_key_value_heads": model.num_attention_heads} | overrides
     match model.scoring_func:
         case ScoringFunc.SIGMOID:
             return DeepseekV3Config(**fields, num_mtp_layers=0)

@@ -1,5 +1,7 @@
 """Applies `training.model.config` to the configuration of a pretrained model."""
 
+import dataclasses
+import typing
 from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
@@ -42,6 +44,17 @@ def apply_overrides(
             raise _rejection(name, value, f"transformers resets it to {applied[name]!r} for this model; remove it")
     _require_same_weights(base, config, stored, changes)
     return config
+
+
+def coerce_floats(values: dict[str, Any], config_class: Any) -> dict[str, Any]:
+    """Convert integers back to floats for float-only transformers fields, because the API server writes 1.0 as 1."""
+
+    def is_float_only(field: dataclasses.Field[Any]) -> bool:
+        kinds = typing.get_args(field.type) or (field.type,)
+        return float in kinds and int not in kinds
+
+    names = {field.name for field in dataclasses.fields(config_class) if is_float_only(field)}
+    return {name: float(value) if name in names and type(value) is int else value for name, value in values.items()}
 
 
 def _rebuild_config(base: PreTrainedConfig, stored: Mapping[str, Any], changes: Mapping[str, Any]) -> PreTrainedConfig:

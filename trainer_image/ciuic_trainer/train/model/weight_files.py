@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.storage import data_requests
 from ciuic_trainer.storage.data_requests import DataFile, ObjectRange
 from ciuic_trainer.train.base.errors import ConfigurationError
@@ -26,34 +25,33 @@ PREFETCH_BATCHES = 2
 
 class WeightFiles(Protocol):
     name: str
-    config: Path
-    """The local path of the model's config.json, or of the directory that contains it."""
-
-    def names(self) -> Sequence[str]: ...
+    names: list[str]
+    """The names of the safetensors files."""
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         """Yield the content of each requested byte range, in order."""
 
 
-def open_weights(path: str | None, env: RankEnv) -> WeightFiles | None:
-    if path is None:
-        return None
-    if not path.startswith(remote_files.S3):
-        return LocalWeightFiles(Path(path))
-    return RemoteWeightFiles(
-        path.rstrip("/"), remote_files.require_download_dir(env, FIELD, path), f"weights-{env.local_rank}"
-    )
+def list_weight_files(directory: Path) -> list[str]:
+    """Return the safetensors file names from the index in a model directory, or the default name if there is no index."""
+    if not (directory / INDEX).exists():
+        return [SINGLE_FILE]
+    try:
+        return sorted(set(json.loads((directory / INDEX).read_bytes())["weight_map"].values()))
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ConfigurationError(f"{FIELD}: {INDEX} is malformed ({error!r}); copy the model again") from error
 
 
 class LocalWeightFiles:
-    def __init__(self, directory: Path) -> None:
-        self.name = str(directory)
-        self.config = directory
+    def __init__(self, name: str, directory: Path) -> None:
+        self.name = name
+        self.names = list_weight_files(directory)
         self._directory = directory
         self._mapped: dict[str, memoryview] = {}
-
-    def names(self) -> Sequence[str]:
-        return sorted(file.name for file in self._directory.glob("*.safetensors"))
+        if missing := [file for file in self.names if not (directory / file).is_file()]:
+            raise ConfigurationError(
+                f"{FIELD}: {name} has no {missing[0]}; use a complete copy of the model with safetensors weights"
+            )
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         for piece in pieces:
@@ -64,19 +62,12 @@ class LocalWeightFiles:
 
 
 class RemoteWeightFiles:
-    def __init__(self, url: str, directory: Path, requester: str) -> None:
+    def __init__(self, url: str, names: list[str], directory: Path, requester: str) -> None:
         self.name = url
+        self.names = names
         self._directory = directory
         self._requester = requester
         self._batches = 0
-        self.config = self._download_file(CONFIG)
-
-    def names(self) -> Sequence[str]:
-        """Return the safetensors file names from the model's index, or the single default file if there is no index."""
-        index = DataFile(name=f"{self._requester}-{INDEX}", url=f"{self.name}/{INDEX}", optional=True)
-        data_requests.request_files(self._directory, self._requester, [index])
-        text = remote_files.wait_for_download(self._directory, index.name, FIELD).read_bytes()
-        return sorted(set(json.loads(text)["weight_map"].values())) if text else [SINGLE_FILE]
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         batches = []
@@ -90,12 +81,6 @@ class RemoteWeightFiles:
                 yield data[: piece.size_bytes]
                 data = data[piece.size_bytes :]
         data_requests.request_files(self._directory, self._requester, ())
-
-    def _download_file(self, name: str) -> Path:
-        """Download a small file completely, keep it on disk and return its path."""
-        file = DataFile(name=f"{self._requester}-{name}", url=f"{self.name}/{name}")
-        data_requests.request_files(self._directory, file.name, [file])
-        return remote_files.wait_for_download(self._directory, file.name, FIELD)
 
 
 def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
@@ -113,9 +98,7 @@ def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
 
 def read_headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
     """Yield the name, data offset in bytes and parsed header of each safetensors file."""
-    names = files.names()
-    if not names:
-        raise ConfigurationError(f"{FIELD}: {files.name} holds no safetensors files; mount the model directory there")
+    names = files.names
     lengths = [
         int.from_bytes(data, "little") for data in files.read([ObjectRange(name, 0, LENGTH_BYTES) for name in names])
     ]

@@ -1,0 +1,219 @@
+"""Tests finding a pretrained model, deriving its sizes, and loading its FP8 weights."""
+
+import json
+import os
+import shutil
+from functools import partial
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM
+
+from ciuic_api.training.model import Model
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.agent.data.prefetcher import Prefetcher
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.model.build import build_transformers_config
+from ciuic_trainer.train.model.pretrained import WeightIndex, read_tensors
+from ciuic_trainer.train.model.weight_files import LocalWeightFiles
+from ciuic_trainer.train.pretrained import hub
+from ciuic_trainer.train.pretrained.architecture import resolve_model
+from ciuic_trainer.train.pretrained.model_files import compute_revision
+from ciuic_trainer.train.pretrained.source import Pretrained
+from tests.component.train.test_deepspeed import SHORT_RUN
+from tests.component.train.test_training import training
+from tests.support.fakes.hub import serve_mirror
+from tests.support.processes.ranks import job
+from tests.support.processes.s3_server import S3Server
+
+pytestmark = pytest.mark.component
+
+BLOCK = (24, 40)
+"""Neither size divides the dimensions of the Tiny model, so the last blocks are incomplete."""
+LLAMA = {"model_type": "llama", "vocab_size": 64, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+REMOTE_CODE = """
+from pathlib import Path
+from transformers import LlamaConfig, LlamaForCausalLM
+Path({marker!r}).touch()
+class Config(LlamaConfig):
+    model_type = "custom"
+class Model(LlamaForCausalLM):
+    config_class = Config
+"""
+
+
+def quantize(weight: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Return a matrix in FP8, its scales, and the fp32 values that they represent."""
+    rows, columns = BLOCK
+    values, restored = torch.empty_like(weight, dtype=torch.float8_e4m3fn), torch.empty_like(weight)
+    scales = torch.empty(-(-weight.shape[0] // rows), -(-weight.shape[1] // columns))
+    for i in range(scales.shape[0]):
+        for j in range(scales.shape[1]):
+            block = slice(i * rows, (i + 1) * rows), slice(j * columns, (j + 1) * columns)
+            scales[i, j] = weight[block].abs().max() / 448
+            values[block] = (weight[block] / scales[i, j]).to(values.dtype)
+            restored[block] = values[block].float() * scales[i, j]
+    return values, scales, restored
+
+
+def save_like_deepseek_v3(published: Path, dequantized: Path) -> None:
+    """Save the Tiny model in the form in which DeepSeek-V3 is published, and the equivalent fp32 model."""
+    AutoModelForCausalLM.from_config(build_transformers_config(Model(), 64)).save_pretrained(dequantized)
+    shutil.copytree(dequantized, published)
+    tensors = load_file(dequantized / "model.safetensors")
+    stored = tensors | {"model.layers.3.eh_proj.weight": torch.zeros(4, 4)}  # A multi-token prediction layer.
+    for name in [name for name in tensors if "proj" in name]:
+        stored[name], stored[f"{name}_scale_inv"], tensors[name] = quantize(tensors[name])
+    save_file(stored, published / "model.safetensors")
+    save_file(tensors, dequantized / "model.safetensors", metadata={"format": "pt"})
+    config = json.loads((published / "config.json").read_text())
+    config |= {"quantization_config": {"quant_method": "fp8", "fmt": "e4m3", "weight_block_size": BLOCK}}
+    config |= {"auto_map": {"AutoModelForCausalLM": "modeling.Model"}, "num_nextn_predict_layers": 1}
+    (published / "config.json").write_text(json.dumps(config))
+    (published / "modeling.py").write_text("raise SystemExit('downloaded code was run')")
+    (published / "tokenizer_config.json").write_text('{"chat_template": "first"}')
+
+
+def use_mirror(url: str, cache: Path) -> None:
+    os.environ |= {"HF_ENDPOINT": url, "HF_HUB_CACHE": str(cache)}
+
+
+def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
+) -> None:
+    published, moved, dequantized = (tmp_path / name for name in ("published", "moved", "dequantized"))
+    save_like_deepseek_v3(published, dequantized)
+    shutil.copytree(published, moved)
+    (moved / "tokenizer_config.json").write_text('{"chat_template": "second"}')
+    downloads, exported = tmp_path / "downloads", s3.bucket_path / "exported"
+    downloads.mkdir()
+    Prefetcher(s3.config(), None).serve_directory(downloads)
+    settings = {
+        "model": {"pretrained": "org/tiny"},
+        "expertParallel": 2,
+        "export": {"path": "s3://checkpoints/exported"},
+    }
+    fields = training(data, **SHORT_RUN | settings | {"steps": 2})
+    with serve_mirror("org/tiny") as mirror, job(context, tmp_path, fields, memory_every=1) as running:
+        commit = mirror.publish(published)
+        first = running.start(1, patch=partial(use_mirror, mirror.url, tmp_path / "cache"), data_dir=downloads)
+        assert first.wait() == (0, 0), first.outputs()
+        assert mirror.requests.count(f"GET /org/tiny/resolve/{commit}/model.safetensors") == 1
+        weights = load_file(exported / "model.safetensors")
+
+        mirror.publish(moved)
+        mirror.requests.clear()
+        new_pod = partial(use_mirror, mirror.url, tmp_path / "empty-cache")
+        second = running.start(2, restore=CheckpointId(1, 1), patch=new_pod, data_dir=downloads)
+        assert second.wait() == (0, 0), second.outputs()
+        assert [request for request in mirror.requests if commit not in request or "safetensors" in request] == []
+
+    assert json.loads((exported / "ciuic_export.json").read_text())["revision"] == commit
+    for name in ("tokenizer_config.json", "modeling.py", "generation_config.json"):
+        assert (exported / name).read_bytes() == (published / name).read_bytes()
+    config = json.loads((published / "config.json").read_text())
+    del config["quantization_config"]
+    assert json.loads((exported / "config.json").read_text()) == config | {"num_nextn_predict_layers": 0}
+    torch.testing.assert_close(load_file(exported / "model.safetensors"), weights, rtol=0, atol=0)
+    initial = load_file(dequantized / "model.safetensors")
+    torch.testing.assert_close(weights, initial, rtol=0, atol=0.012)  # Two updates move a weight at most this far.
+    assert not torch.equal(weights["lm_head.weight"], initial["lm_head.weight"])
+
+
+@pytest.mark.parametrize(("start", "length"), [(0, 5000), (0, 1), (99, 2), (2350, 151), (4999, 1)])
+def test_any_partition_of_an_fp8_matrix_is_dequantized(tmp_path: Path, start: int, length: int) -> None:
+    layer = torch.nn.Linear(100, 50, bias=False).requires_grad_(False)
+    values, scales, expected = quantize(layer.weight)
+    save_file({"weight": values, "weight_scale_inv": scales}, tmp_path / "model.safetensors")
+    files, partition = LocalWeightFiles("model", tmp_path), torch.empty(length)
+    read_tensors(files, list(WeightIndex(files, layer, BLOCK).plan_reads("weight", (50, 100), start, partition)))
+    assert torch.equal(partition, expected.flatten()[start : start + length])
+    for block in (None, (128, 128)):
+        with pytest.raises(ConfigurationError, match="has weight in FP8, but no weight_scale_inv that matches"):
+            list(WeightIndex(files, layer, block).plan_reads("weight", (50, 100), start, partition))
+
+
+def resolve(directory: Path, stored: dict[str, Any], model: dict[str, Any] | None = None, **fields: Any) -> Training:
+    (directory / "config.json").write_text(json.dumps(stored))
+    spec = Training.model_validate({"steps": 1, "model": {"pretrained": str(directory), **(model or {})}, **fields})
+    return resolve_model(spec, Pretrained(spec.model, directory, "", lambda: LocalWeightFiles("", directory)))
+
+
+def test_sizes_come_from_the_pretrained_config(tmp_path: Path) -> None:
+    gpt2 = resolve(tmp_path, {"model_type": "gpt2", "n_positions": 512}, learningRate={"peak": 1e-5}).model
+    assert gpt2.dimensions()[:4] == (50257, 768, 12, 124_439_808 - 512 * 768)
+    assert gpt2.max_sequence_length() == 512
+    lite = Model.model_validate({"preset": "DeepSeek-V2-Lite"})
+    stored = build_transformers_config(lite, 4096).to_dict() | {"aux_loss_alpha": 0.001}
+    resolved = resolve(tmp_path, stored, {"config": {"rope_theta": 5}}, learningRate={"peak": 1e-5}, expertParallel=8)
+    assert resolved.model.architecture() == lite.architecture()
+    assert resolved.get_aux_loss_coefficient() == 0.001
+
+
+@pytest.mark.parametrize(
+    ("stored", "model", "fields", "message"),
+    [
+        ({}, {"parameters": 9}, {}, r"training.model.parameters is 9, but .* set it to \d+ or remove it"),
+        ({}, {"hiddenSize": 64}, {}, "hidden_size is 16 in .* and 64 in training.model; remove it"),
+        ({}, {}, {"expertParallel": 2}, "expertParallel is 2 and needs a standard DeepSeek architecture"),
+        ({}, {}, {"auxLossCoefficient": 0.1}, "auxLossCoefficient applies only to deepseek_v2 and deepseek_v3"),
+        ({"vocab_size": 4_000_000}, {}, {}, "learningRate.peak is .*, which would destroy the weights"),
+        ({"quantization_config": {"quant_method": "awq"}}, {}, {}, "is quantized with awq, but only FP8"),
+        ({"model_type": "vit"}, {}, {}, "'vit', for which transformers has no causal language model; choose another"),
+        ({"model_type": "gemma3"}, {}, {}, "choose a text-only causal language model"),
+    ],
+)
+def test_settings_that_do_not_fit_the_model_are_rejected(
+    tmp_path: Path, stored: dict[str, Any], model: dict[str, Any], fields: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(ConfigurationError, match=message):
+        resolve(tmp_path, LLAMA | stored, model, **fields)
+
+
+def test_model_code_runs_only_with_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
+    marker = tmp_path / "was-run"
+    (tmp_path / "code.py").write_text(REMOTE_CODE.format(marker=str(marker)))
+    stored = LLAMA | {"auto_map": {"AutoConfig": "code.Config", "AutoModelForCausalLM": "code.Model"}}
+    resolve(tmp_path, stored | {"_attn_implementation_internal": "org/kernel"}, {"trustRemoteCode": True})
+    with pytest.raises(ConfigurationError, match=r"set training\.model\.trustRemoteCode: true"):
+        resolve(tmp_path, stored | {"model_type": "custom"})
+    assert not marker.exists()
+    assert (
+        resolve(tmp_path, stored | {"model_type": "custom"}, {"trustRemoteCode": True}).model.dimensions().layers == 1
+    )
+    assert marker.exists()
+
+
+def test_changed_config_is_detected_on_resume(tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text("{}")
+    revision = compute_revision("/model", tmp_path, None)
+    assert compute_revision("/model", tmp_path, revision) == revision
+    (tmp_path / "config.json").write_text('{"rope_theta": 1}')
+    with pytest.raises(ConfigurationError, match="has changed since the checkpoint was written"):
+        compute_revision("/model", tmp_path, revision)
+
+
+def test_download_errors_name_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/config.json").write_text("{}")
+    heartbeats: list[None] = []
+    download = partial(hub.download_model_files, on_progress=lambda: heartbeats.append(None))
+    with serve_mirror("org/tiny") as mirror:
+        commit = mirror.publish(tmp_path / "model")
+        monkeypatch.setenv("HF_ENDPOINT", mirror.url)
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "cache"))
+        with pytest.raises(ConfigurationError, match="has no model org/typo; correct the name"):
+            download("org/typo", None)
+        with pytest.raises(ConfigurationError, match="org/tiny has no revision v2"):
+            download("org/tiny", "v2")
+        assert download("org/tiny", None).name == commit
+    assert heartbeats
+    assert download("org/tiny", commit).name == commit, "a restart in the same pod does not need the Hub"
+    with pytest.raises(ConfigurationError, match=r"cannot download org/other from http.* set HF_ENDPOINT to a mirror"):
+        download("org/other", None)

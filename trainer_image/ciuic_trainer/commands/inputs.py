@@ -1,0 +1,43 @@
+"""Fetches the pretrained model's files and the tokenizer for offline commands, which access S3 directly."""
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+
+from ciuic_api.training.model import Model
+from ciuic_trainer.storage.factory import open_store
+from ciuic_trainer.train.pretrained import hub
+from ciuic_trainer.train.pretrained.folders import LocalFolder, ReadableFolder
+from ciuic_trainer.train.pretrained.model_files import compute_revision, copy_model_files
+
+from .run_options import locate_url
+
+
+class StoreFolder:
+    def __init__(self, options: argparse.Namespace, url: str) -> None:
+        config = locate_url(options, url)
+        self._store, self._prefix = open_store(config), f"{config.prefix}/"
+
+    def list_files(self) -> list[str]:
+        return [entry.key.removeprefix(self._prefix) for entry in self._store.list(self._prefix)]
+
+    def read(self, names: Sequence[str]) -> list[bytes]:
+        return [self._store.get(self._prefix + name)[0] for name in names]
+
+
+def open_input(options: argparse.Namespace, path: str) -> ReadableFolder:
+    return StoreFolder(options, path) if path.startswith("s3://") else LocalFolder(Path(path))
+
+
+def fetch_pretrained(
+    options: argparse.Namespace, model: Model, saved_revision: str | None, scratch: Path
+) -> tuple[Path, str] | tuple[None, None]:
+    """Return a directory with the pretrained model's small files, and its revision. Raises ConfigurationError."""
+    name = model.pretrained
+    if name is None:
+        return None, None
+    if hub.is_model_id(name):
+        directory = hub.download_model_files(name, saved_revision or model.revision, lambda: None)
+        return directory, directory.name
+    directory = copy_model_files(open_input(options, name), scratch / "pretrained")
+    return directory, compute_revision(name, directory, saved_revision)

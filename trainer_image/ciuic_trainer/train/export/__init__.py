@@ -1,0 +1,1 @@
+"""Writes a trained model in Hugging Face format."""
