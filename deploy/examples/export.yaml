@@ -15,10 +15,13 @@ spec:
       automountServiceAccountToken: false
       securityContext:
         fsGroup: 65532 # makes the volume writable for the image's user
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: export
           image: registry.example.com/ml/deepseek-train:0.1.0 # your trainer image
           imagePullPolicy: IfNotPresent
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [ciuic-export]
           args:
             - s3://my-bucket/deepseek-ckpts/default/deepseek-moe-16b   # <checkpoint.path>/<namespace>/<job>, or .../<checkpoint.run>

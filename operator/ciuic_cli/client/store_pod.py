@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.schema import without_nulls
+from ciuic_api.spec.pod.security import build_restricted_context, build_security_defaults
 from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
 from ciuic_api.wire.agent_config import SESSION_TOKEN, STORE_KEYS
 from ciuic_cli.common.console import print_hint, print_warning
@@ -25,7 +26,7 @@ POD_FIELDS = (
     *("serviceAccountName", "automountServiceAccountToken", "imagePullSecrets", "securityContext"),
     *("nodeSelector", "tolerations", "hostNetwork", "hostAliases", "dnsPolicy", "dnsConfig"),
 )
-CONTAINER_FIELDS = ("imagePullPolicy", "envFrom", "securityContext")
+CONTAINER_FIELDS = ("imagePullPolicy", "envFrom")
 CONFIGURATION_VOLUMES = frozenset({"configMap", "secret", "projected"})
 """These volumes may hold credentials or certificates, and can be mounted on any node."""
 
@@ -40,6 +41,9 @@ def build_store_pod(job: Json, command: Sequence[str], claims: dict[str, str], *
         raise CliError(f"job {metadata['name']} has not created its pods yet; try again after it has started")
     spec, trainer = template.get("spec", {}), find_trainer_container(template)
     volumes, mounts = _build_volumes(spec, trainer, claims, mount_data)
+    defaults = build_security_defaults(
+        template, is_trainer_image=not (job["spec"].get("image") or trainer.get("image"))
+    )
     container = {
         "name": names.CONTAINER,
         "image": status["image"],
@@ -48,6 +52,7 @@ def build_store_pod(job: Json, command: Sequence[str], claims: dict[str, str], *
         "env": [*_build_credentials(job), *trainer.get("env", ())],
         "volumeMounts": mounts,
         "resources": _build_resources(trainer),
+        "securityContext": defaults | trainer.get("securityContext", {}),
         **{field: trainer[field] for field in CONTAINER_FIELDS if field in trainer},
     }
     init_container = {
@@ -57,7 +62,8 @@ def build_store_pod(job: Json, command: Sequence[str], claims: dict[str, str], *
         "args": ["/target"],
         "volumeMounts": [{"name": names.AGENT_INIT_CONTAINER, "mountPath": "/target"}],
         "resources": container["resources"],
-        "securityContext": trainer.get("securityContext", {}),
+        "securityContext": build_restricted_context()
+        | {"runAsNonRoot": spec.get("securityContext", {}).get("runAsUser") != 0},
     }
     # The job's nodes already have the image, and a ReadWriteOnce volume is available only there.
     job_nodes = {
@@ -92,10 +98,10 @@ def build_store_pod(job: Json, command: Sequence[str], claims: dict[str, str], *
 
 
 def inherit_user(manifest: Json, job_pods: Sequence[Json]) -> None:
-    """Run as the owner of the job's files. The operator may have selected root, for example for RDMA."""
+    """Use the security settings of the job's pods. The operator may have selected root, for example for RDMA."""
     context = find_trainer_container(job_pods[0]).get("securityContext", {}) if job_pods else {}
-    if "runAsUser" in context:
-        manifest["spec"]["containers"][0].setdefault("securityContext", {})["runAsUser"] = context["runAsUser"]
+    if context:
+        manifest["spec"]["containers"][0]["securityContext"] = context
 
 
 def _build_credentials(job: Json) -> list[Json]:

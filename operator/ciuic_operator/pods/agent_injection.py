@@ -3,7 +3,7 @@
 from typing import Any
 
 from ciuic_api import names
-from ciuic_api.wire.agent_config import SCRATCH_PATH
+from ciuic_api.spec.pod.security import build_restricted_context
 
 from .template_merge import merge_template
 
@@ -16,9 +16,6 @@ def inject_agent(pod_spec: dict[str, Any], trainer: dict[str, Any], image: str) 
     """Return a copy of a pod spec with the agent's volume and init container. Entries of the same name override them."""
     volumes = [{"name": names.AGENT_INIT_CONTAINER, "emptyDir": {}}]
     mounts = [{"name": names.AGENT_INIT_CONTAINER, "mountPath": names.AGENT_PATH, "readOnly": True}]
-    if trainer.get("securityContext", {}).get("readOnlyRootFilesystem"):
-        volumes.append({"name": "ciuic-scratch", "emptyDir": {}})
-        mounts.append({"name": "ciuic-scratch", "mountPath": SCRATCH_PATH})
     additions = {
         "initContainers": [_build_init_container(pod_spec, trainer, image)],
         "containers": [{"name": names.CONTAINER, "command": list(AGENT_COMMAND), "volumeMounts": mounts}],
@@ -38,11 +35,8 @@ def _build_init_container(pod_spec: dict[str, Any], trainer: dict[str, Any], ima
         "terminationMessagePolicy": "FallbackToLogsOnError",
         # The user ID comes from the pod or the image, because some clusters assign a range to each namespace.
         "securityContext": {
+            **build_restricted_context(read_only=True),
             "runAsNonRoot": pod_spec.get("securityContext", {}).get("runAsUser") != 0,
-            "allowPrivilegeEscalation": False,
-            "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"]},
-            "seccompProfile": {"type": "RuntimeDefault"},
         },
     }
 

@@ -1,0 +1,50 @@
+"""Makes a read-only root file system usable, and explains which settings of a job need extra privileges."""
+
+from typing import Any
+
+from ciuic_api.spec.pod.rdma import selects_non_root_user
+from ciuic_api.spec.pod.settings import CacheMedium, RdmaMode
+from ciuic_operator.core.model import Job
+
+SCRATCH_VOLUME = "ciuic-scratch"
+TMP_PATH = "/tmp"
+CACHE_VARIABLES = {
+    "XDG_CACHE_HOME": f"{TMP_PATH}/.cache",
+    "TRITON_HOME": TMP_PATH,
+    "TRITON_CACHE_DIR": f"{TMP_PATH}/.triton",
+}
+"""Hugging Face, PyTorch, Triton and DeepSpeed write to the home directory unless these variables are set."""
+
+
+def add_scratch_volume(pod_spec: dict[str, Any], trainer: dict[str, Any], redirect_caches: bool) -> None:
+    """Give a trainer with a read-only root file system a writable /tmp, unless the pod template mounts one."""
+    if not trainer.get("securityContext", {}).get("readOnlyRootFilesystem"):
+        return
+    if all(mount["mountPath"].rstrip("/") != TMP_PATH for mount in trainer["volumeMounts"]):
+        trainer["volumeMounts"].append({"name": SCRATCH_VOLUME, "mountPath": TMP_PATH})
+        if all(volume["name"] != SCRATCH_VOLUME for volume in pod_spec["volumes"]):
+            pod_spec["volumes"].append({"name": SCRATCH_VOLUME, "emptyDir": {}})
+    defined = {entry["name"] for entry in trainer["env"]}
+    if redirect_caches and "HOME" not in defined:
+        trainer["env"] += [
+            {"name": name, "value": path} for name, path in CACHE_VARIABLES.items() if name not in defined
+        ]
+
+
+def explain_privileges(job: Job) -> str:
+    """Say which settings keep a job from meeting the `restricted` standard, and how to avoid each of them."""
+    rdma, cache, hints = job.spec.network.rdma, job.spec.cache, []
+    if rdma.mode is RdmaMode.HOST_NETWORK:
+        hints.append("network.rdma.mode HostNetwork needs the node's network; other modes do not.")
+    if rdma.mode is not RdmaMode.NONE and rdma.run_as_root is not False:
+        hints.append(
+            "RDMA needs root and IPC_LOCK to lock memory. If the nodes allow unlimited locked memory, set"
+            " network.rdma.runAsRoot to false."
+        )
+    if cache is not None and cache.medium is CacheMedium.HOST_PATH:
+        hints.append("cache.medium HostPath needs a hostPath volume; EmptyDir does not.")
+    if not job.is_trainer_repository and not selects_non_root_user(job.spec.pod_template or {}):
+        hints.append(
+            "To run your image without root, set podTemplate.spec.securityContext.runAsUser, for example to 1000."
+        )
+    return " ".join(hints)
