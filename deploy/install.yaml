@@ -566,7 +566,7 @@ spec:
                       sources:
                         type: array
                         description: Several datasets that are mixed by weight, as an alternative to `path`. You can change
-                          the weights while the job is suspended; each dataset then resumes from its previous position.
+                          the weights of an existing job; each dataset then resumes from its previous position.
                         minItems: 1
                         maxItems: 32
                         items:
@@ -2021,7 +2021,8 @@ spec:
                   cleanPodPolicy:
                     type: string
                     description: 'Selects the pods to delete when the job finishes: those that are still running, all, or
-                      none.'
+                      none. With `Running`, a pod in which only a sidecar is running is stopped but not deleted, so that its
+                      logs are kept.'
                     default: Running
                     enum:
                     - None
@@ -2685,17 +2686,17 @@ spec:
                     maxLength: 256
               image:
                 type: string
-                description: The image of the rank pods. A new default in the chart takes effect only after the job is suspended
-                  and resumed.
+                description: The image of the rank pods. A new default in the chart takes effect when the job is updated or
+                  resumed.
                 maxLength: 1024
               agentImage:
                 type: string
-                description: The image that provides the agent. A new chart value takes effect only after the job is suspended
-                  and resumed.
+                description: The image that provides the agent. A new chart value takes effect when the job is updated or
+                  resumed.
                 maxLength: 1024
               startTime:
                 type: string
-                description: When the job was started or last resumed, in RFC 3339 format.
+                description: When the job was started, or last resumed, updated or retried, in RFC 3339 format.
               completionTime:
                 type: string
                 description: When the job completed or failed, in RFC 3339 format.
@@ -3120,9 +3121,21 @@ spec:
                     type: string
                     description: The last value of the annotation ciuic.io/restarted-at that the operator has handled.
                     maxLength: 64
-                  podTemplateHash:
-                    type: string
-                    description: Hash of the pod template and image at the time the attempt's pods were first created.
+                  revision:
+                    type: object
+                    description: The spec that the job's pods were built from, or with which the job failed.
+                    required:
+                    - generation
+                    properties:
+                      generation:
+                        type: integer
+                        description: The metadata.generation of that spec.
+                      hashes:
+                        type: array
+                        description: A hash of each editable field that does not have its default value, as `field=hash`.
+                        maxItems: 128
+                        items:
+                          type: string
         x-kubernetes-validations:
         - rule: self.metadata.name.size() <= 50
           message: 'metadata.name must not be longer than 50 characters: pod names are derived from it; shorten it'
@@ -3150,28 +3163,6 @@ spec:
         - rule: has(self.spec.customAccelerator) == has(oldSelf.spec.customAccelerator) && (!has(self.spec.customAccelerator)
             || self.spec.customAccelerator == oldSelf.spec.customAccelerator)
           message: customAccelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command)
-          message: command cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: has(self.spec.prefork) == has(oldSelf.spec.prefork) && (!has(self.spec.prefork) || self.spec.prefork == oldSelf.spec.prefork)
-          message: prefork cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: has(self.spec.network) == has(oldSelf.spec.network) && (!has(self.spec.network) || self.spec.network == oldSelf.spec.network)
-          message: network cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: has(self.spec.memory) == has(oldSelf.spec.memory) && (!has(self.spec.memory) || self.spec.memory == oldSelf.spec.memory)
-          message: memory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: has(self.spec.cache) == has(oldSelf.spec.cache) && (!has(self.spec.cache) || self.spec.cache == oldSelf.spec.cache)
-          message: cache cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args)
-          message: args cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: has(self.spec.launchMode) == has(oldSelf.spec.launchMode) && (!has(self.spec.launchMode) || self.spec.launchMode
-            == oldSelf.spec.launchMode)
-          message: launchMode cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
             && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model)
@@ -3207,217 +3198,236 @@ spec:
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) || self.spec.checkpoint.resume == oldSelf.spec.checkpoint.resume)
           message: checkpoint.resume cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
-        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.secretName))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) || self.spec.checkpoint.secretName ==
-            oldSelf.spec.checkpoint.secretName)
-          message: checkpoint.secretName cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3)
           message: checkpoint.s3 cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
-        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.memory))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) || self.spec.checkpoint.memory == oldSelf.spec.checkpoint.memory)
-          message: checkpoint.memory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'image may change only while the job is suspended; set runPolicy.suspend: true and wait for the state Suspended,
-            or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: image cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.podTemplate) == has(oldSelf.spec.podTemplate) && (!has(self.spec.podTemplate) || self.spec.podTemplate
-            == oldSelf.spec.podTemplate)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state ==
-            'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'podTemplate may change only while the job is suspended; set runPolicy.suspend: true and wait for the state
-            Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            == oldSelf.spec.podTemplate)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
+            'Complete'
+          message: podTemplate cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: command cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: args cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.launchMode) == has(oldSelf.spec.launchMode) && (!has(self.spec.launchMode) || self.spec.launchMode
+            == oldSelf.spec.launchMode)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
+            'Complete'
+          message: launchMode cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.prefork) == has(oldSelf.spec.prefork) && (!has(self.spec.prefork) || self.spec.prefork == oldSelf.spec.prefork))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: prefork cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.startupHook) == has(oldSelf.spec.startupHook) && (!has(self.spec.startupHook) || self.spec.startupHook
-            == oldSelf.spec.startupHook)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state ==
-            'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'startupHook may change only while the job is suspended; set runPolicy.suspend: true and wait for the state
-            Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            == oldSelf.spec.startupHook)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
+            'Complete'
+          message: startupHook cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.network) == has(oldSelf.spec.network) && (!has(self.spec.network) || self.spec.network == oldSelf.spec.network))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: network cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.memory) == has(oldSelf.spec.memory) && (!has(self.spec.memory) || self.spec.memory == oldSelf.spec.memory))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: memory cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.cache) == has(oldSelf.spec.cache) && (!has(self.spec.cache) || self.spec.cache == oldSelf.spec.cache))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: cache cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.everySteps))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) || self.spec.checkpoint.everySteps ==
-            oldSelf.spec.checkpoint.everySteps)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'checkpoint.everySteps may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            oldSelf.spec.checkpoint.everySteps)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: checkpoint.everySteps cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.transferConcurrency)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency))
-            || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || (has(oldSelf.status)
-            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
-            == 'InvalidSpec'))
-          message: 'checkpoint.transferConcurrency may change only while the job is suspended; set runPolicy.suspend: true
-            and wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its
-            checkpoints)'
+            || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || !has(oldSelf.status)
+            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: checkpoint.transferConcurrency cannot be changed after the job has completed; delete the job and apply
+            it again (it resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.secretName))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) || self.spec.checkpoint.secretName ==
+            oldSelf.spec.checkpoint.secretName)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: checkpoint.secretName cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.memory))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) || self.spec.checkpoint.memory == oldSelf.spec.checkpoint.memory))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: checkpoint.memory cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
             && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.steps may change only while the job is suspended; set runPolicy.suspend: true and wait for the
-            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.steps cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.epochs)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.epochs))
             && (!(has(self.spec.training) && has(self.spec.training.epochs)) || self.spec.training.epochs == oldSelf.spec.training.epochs))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.epochs may change only while the job is suspended; set runPolicy.suspend: true and wait for the
-            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.epochs cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.data)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data))
             && (!(has(self.spec.training) && has(self.spec.training.data)) || self.spec.training.data == oldSelf.spec.training.data))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.data may change only while the job is suspended; set runPolicy.suspend: true and wait for the
-            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.data cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.microBatchSize)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.microBatchSize))
             && (!(has(self.spec.training) && has(self.spec.training.microBatchSize)) || self.spec.training.microBatchSize
-            == oldSelf.spec.training.microBatchSize)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.microBatchSize may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            == oldSelf.spec.training.microBatchSize)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: training.microBatchSize cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.rankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.rankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.rankWeights)) || self.spec.training.rankWeights == oldSelf.spec.training.rankWeights))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.rankWeights may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.rankWeights cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.autoRankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.autoRankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.autoRankWeights)) || self.spec.training.autoRankWeights
-            == oldSelf.spec.training.autoRankWeights)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.autoRankWeights may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            == oldSelf.spec.training.autoRankWeights)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: training.autoRankWeights cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientAccumulation)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.gradientAccumulation)) && (!(has(self.spec.training) && has(self.spec.training.gradientAccumulation))
-            || self.spec.training.gradientAccumulation == oldSelf.spec.training.gradientAccumulation)) || (has(oldSelf.status)
-            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
-            == 'InvalidSpec'))
-          message: 'training.gradientAccumulation may change only while the job is suspended; set runPolicy.suspend: true
-            and wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its
-            checkpoints)'
+            || self.spec.training.gradientAccumulation == oldSelf.spec.training.gradientAccumulation)) || !has(oldSelf.status)
+            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.gradientAccumulation cannot be changed after the job has completed; delete the job and apply it
+            again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.accumulation)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.accumulation))
             && (!(has(self.spec.training) && has(self.spec.training.accumulation)) || self.spec.training.accumulation == oldSelf.spec.training.accumulation))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.accumulation may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.accumulation cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.precision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.precision))
             && (!(has(self.spec.training) && has(self.spec.training.precision)) || self.spec.training.precision == oldSelf.spec.training.precision))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.precision may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.precision cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.linearPrecision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.linearPrecision))
             && (!(has(self.spec.training) && has(self.spec.training.linearPrecision)) || self.spec.training.linearPrecision
-            == oldSelf.spec.training.linearPrecision)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.linearPrecision may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            == oldSelf.spec.training.linearPrecision)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: training.linearPrecision cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.learningRate)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.learningRate))
             && (!(has(self.spec.training) && has(self.spec.training.learningRate)) || self.spec.training.learningRate == oldSelf.spec.training.learningRate))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.learningRate may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.learningRate cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.weightDecay)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.weightDecay))
             && (!(has(self.spec.training) && has(self.spec.training.weightDecay)) || self.spec.training.weightDecay == oldSelf.spec.training.weightDecay))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.weightDecay may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.weightDecay cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientClipping)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.gradientClipping))
             && (!(has(self.spec.training) && has(self.spec.training.gradientClipping)) || self.spec.training.gradientClipping
-            == oldSelf.spec.training.gradientClipping)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.gradientClipping may change only while the job is suspended; set runPolicy.suspend: true and
-            wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            == oldSelf.spec.training.gradientClipping)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: training.gradientClipping cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.auxLossCoefficient)) == (has(oldSelf.spec.training) &&
             has(oldSelf.spec.training.auxLossCoefficient)) && (!(has(self.spec.training) && has(self.spec.training.auxLossCoefficient))
-            || self.spec.training.auxLossCoefficient == oldSelf.spec.training.auxLossCoefficient)) || (has(oldSelf.status)
-            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
-            == 'InvalidSpec'))
-          message: 'training.auxLossCoefficient may change only while the job is suspended; set runPolicy.suspend: true and
-            wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || self.spec.training.auxLossCoefficient == oldSelf.spec.training.auxLossCoefficient)) || !has(oldSelf.status)
+            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.auxLossCoefficient cannot be changed after the job has completed; delete the job and apply it
+            again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.expertParallel)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.expertParallel))
             && (!(has(self.spec.training) && has(self.spec.training.expertParallel)) || self.spec.training.expertParallel
-            == oldSelf.spec.training.expertParallel)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.expertParallel may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            == oldSelf.spec.training.expertParallel)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: training.expertParallel cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.guards)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.guards))
             && (!(has(self.spec.training) && has(self.spec.training.guards)) || self.spec.training.guards == oldSelf.spec.training.guards))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.guards may change only while the job is suspended; set runPolicy.suspend: true and wait for the
-            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.guards cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deterministic)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deterministic))
             && (!(has(self.spec.training) && has(self.spec.training.deterministic)) || self.spec.training.deterministic ==
-            oldSelf.spec.training.deterministic)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.deterministic may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            oldSelf.spec.training.deterministic)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: training.deterministic cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.eval)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.eval))
             && (!(has(self.spec.training) && has(self.spec.training.eval)) || self.spec.training.eval == oldSelf.spec.training.eval))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.eval may change only while the job is suspended; set runPolicy.suspend: true and wait for the
-            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.eval cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.export)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.export))
             && (!(has(self.spec.training) && has(self.spec.training.export)) || self.spec.training.export == oldSelf.spec.training.export))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.export may change only while the job is suspended; set runPolicy.suspend: true and wait for the
-            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.export cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.profile)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.profile))
             && (!(has(self.spec.training) && has(self.spec.training.profile)) || self.spec.training.profile == oldSelf.spec.training.profile))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.profile may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.profile cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.trackers)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.trackers))
             && (!(has(self.spec.training) && has(self.spec.training.trackers)) || self.spec.training.trackers == oldSelf.spec.training.trackers))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.trackers may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.trackers cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deepspeed))
             && (!(has(self.spec.training) && has(self.spec.training.deepspeed)) || self.spec.training.deepspeed == oldSelf.spec.training.deepspeed))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.deepspeed may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.deepspeed cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeedConfigMap)) == (has(oldSelf.spec.training) &&
             has(oldSelf.spec.training.deepspeedConfigMap)) && (!(has(self.spec.training) && has(self.spec.training.deepspeedConfigMap))
-            || self.spec.training.deepspeedConfigMap == oldSelf.spec.training.deepspeedConfigMap)) || (has(oldSelf.status)
-            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
-            == 'InvalidSpec'))
-          message: 'training.deepspeedConfigMap may change only while the job is suspended; set runPolicy.suspend: true and
-            wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
+            || self.spec.training.deepspeedConfigMap == oldSelf.spec.training.deepspeedConfigMap)) || !has(oldSelf.status)
+            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.deepspeedConfigMap cannot be changed after the job has completed; delete the job and apply it
+            again (it resumes from its checkpoints)
           fieldPath: .spec
 ---
 # from the templates

@@ -17,7 +17,7 @@ class ConditionKind(enum.StrEnum):
     RESTARTING = "Restarting", "The job is starting a new attempt after a failure."
     SUSPENDED = "Suspended", "The job is suspended, and all of its pods have been deleted."
     COMPLETE = "Complete", "The final checkpoint is committed, or all ranks of a custom script exited successfully."
-    FAILED = "Failed", "The job has failed and will not be restarted."
+    FAILED = "Failed", "The job has failed. It starts again only if you correct or restart it."
     PODS_READY = (
         "PodsReady",
         "The agents of all rank pods are connected. The reason is AgentsConnected or AgentsMissing.",

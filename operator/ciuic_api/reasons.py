@@ -239,6 +239,9 @@ class Reason(enum.StrEnum):
     SUSPENDING = "Suspending", "A final checkpoint is being written and uploaded before the pods are deleted."
     SUSPENDED = "Suspended", "The job is suspended. Set runPolicy.suspend to false to resume it."
     RESUMED = "Resumed", "The job is resuming after a suspension."
+    UPDATING = "Updating", "The spec was edited. A final checkpoint is being saved before all pods are replaced."
+    UPDATED = "Updated", "The job is resuming with its edited spec."
+    RETRYING = "Retrying", "A failed job is starting again because it was corrected or restarted."
     UNKNOWN = "Unknown", "The status has a reason that this operator version does not recognize; see the message."
     COMPLETED = "Completed", "The final checkpoint is committed, or all ranks of a custom script exited successfully."
 

@@ -28,11 +28,12 @@ _ALL_LOGS = "kubectl deepseek logs {job} {n}--rank all --tail 40"
 _DIAGNOSTICS = "kubectl deepseek diagnostics {job} {n}"
 _DOCTOR = "kubectl deepseek doctor {job} {n}"
 _RECREATE = "kubectl {n}delete dsj {job} && kubectl {n}apply -f FILE"
+_APPLY = "kubectl {n}apply -f FILE"
 _SUSPEND = "kubectl deepseek suspend {job} {n}"
 
 REMEDIATIONS: dict[Reason, Remediation] = {
     # If the field is immutable, the API server rejects the change and says to recreate the job.
-    Reason.INVALID_SPEC: Remediation("kubectl {n}apply -f FILE", "correct the field"),
+    Reason.INVALID_SPEC: Remediation(_APPLY, "correct the field"),
     Reason.UNKNOWN_RECEIVER: Remediation("kubectl {n}edit dsj {job}"),
     Reason.SPEC_IGNORED: Remediation("kubectl {n}edit dsj {job}"),
     Reason.OPERATOR_MISMATCH: Remediation(_SUSPEND),
@@ -55,8 +56,8 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.RUN_OWNERSHIP_CONFLICT: Remediation("kubectl {n}annotate dsj {job} {takeover}=UID"),
     Reason.RUN_HAS_CHECKPOINTS: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
     Reason.CHECKPOINT_INCOMPATIBLE: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
-    Reason.MEMORY_TIER_TOO_SMALL: Remediation(_RECREATE, "raise or remove spec.checkpoint.memory.sizeLimit"),
-    Reason.WORLD_SIZE_MISMATCH: Remediation(_RECREATE, "correct the launcher's options or spec.launchMode"),
+    Reason.MEMORY_TIER_TOO_SMALL: Remediation(_APPLY, "raise or remove spec.checkpoint.memory.sizeLimit"),
+    Reason.WORLD_SIZE_MISMATCH: Remediation(_APPLY, "correct the launcher's options or spec.launchMode"),
     Reason.RANK_FAILED: Remediation(_DIAGNOSTICS),
     Reason.RANK_KILLED: Remediation(_DIAGNOSTICS),
     Reason.RANK_STOPPED: Remediation(_FAILED_LOG),
@@ -75,15 +76,15 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.SLOW_RANK: Remediation("kubectl deepseek avoid-node {job} {node} {n}"),
     Reason.GPU_FAULT: Remediation(_NODE),
     Reason.HANG: Remediation(_DIAGNOSTICS),
-    Reason.WATCHDOG_OFF: Remediation(_RECREATE, 'add the label {watchdog}: "true" to the manifest'),
+    Reason.WATCHDOG_OFF: Remediation(_APPLY, 'add the label {watchdog}: "true" to the manifest'),
     Reason.RESTART_LIMIT_EXCEEDED: Remediation(_FAILED_LOG),
     Reason.CRASH_LOOP: Remediation(_FAILED_LOG),
-    Reason.DIVERGED: Remediation(_RECREATE, "lower spec.training.learningRate.peak, or correct the data"),
+    Reason.DIVERGED: Remediation(_APPLY, "lower spec.training.learningRate.peak, or correct the data"),
     Reason.CHECKPOINTS_LOST: Remediation(
         _RECREATE, "restore the checkpoints in the store, or choose another spec.checkpoint.run to start from step 0"
     ),
     Reason.STARTUP_DEADLINE_EXCEEDED: Remediation(_EVENTS),
-    Reason.DEADLINE_EXCEEDED: Remediation(_RECREATE, "raise spec.runPolicy.activeDeadlineSeconds"),
+    Reason.DEADLINE_EXCEEDED: Remediation(_APPLY, "raise spec.runPolicy.activeDeadlineSeconds"),
     Reason.SUSPENDED: Remediation("kubectl deepseek resume {job} {n}"),
 }
 

@@ -14,7 +14,7 @@ from ciuic_api.codegen.crd import custom_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.mutability import IMMUTABLE, MUTABLE_WHILE_SUSPENDED
+from ciuic_api.spec.mutability import IMMUTABLE, REPLACES_PODS
 from tests.support import ROOT
 
 SCHEMA: dict[str, Any] = custom_resource_definition()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
@@ -134,7 +134,7 @@ def test_each_message_names_field_and_remedy() -> None:
 
 def test_transition_rules_refer_to_existing_fields() -> None:
     """The API server rejects a CRD whose rules refer to a field that has been renamed."""
-    for dotted in (*IMMUTABLE, *MUTABLE_WHILE_SUSPENDED):
+    for dotted in (*IMMUTABLE, *REPLACES_PODS):
         node = SCHEMA["properties"]["spec"]
         for name in dotted.split("."):
             assert name in node["properties"], dotted

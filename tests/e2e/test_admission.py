@@ -285,22 +285,19 @@ IMMUTABLE = {
     "nodes": 3,
     "ranksPerNode": 2,
     "accelerator": "nvidia",
-    "network.interface": "eth1",
-    "memory.shm": "2Gi",
-    "cache.size": "1Gi",
     "training.model.numHiddenLayers": 4,
     "training.data.path": "/elsewhere",
     "training.sequenceLength": 128,
     "training.seed": 43,
     "checkpoint.path": "s3://ckpt/elsewhere",
     "checkpoint.run": "tests/other",
-    "checkpoint.secretName": "other",
     "checkpoint.resume": "Never",
-    "checkpoint.memory.everySteps": 5,
     "checkpoint.s3.region": "here",
 }
-REMOVABLE = ("cache", "checkpoint.run", "checkpoint.secretName", "network.interface")
-WHILE_SUSPENDED = {
+REMOVABLE = ("checkpoint.run",)
+REPLACES_PODS = {
+    "memory.shm": "2Gi",
+    "checkpoint.secretName": "other",
     "image": "ciuic/deepseek-train:other",
     "training.steps": 20,
     "training.learningRate.peak": 0.001,
@@ -358,7 +355,7 @@ def test_immutable_field_cannot_be_removed(kubectl: Command, existing: str, dott
 def test_immutable_field_cannot_be_added(kubectl: Command, namespace: str) -> None:
     """An immutable field that was omitted at creation cannot be set later."""
     kubectl("-n", namespace, "apply", "-f", "-", stdin=job())
-    for field, value in {"cache": {"medium": "EmptyDir"}, "checkpoint.run": "tests/run"}.items():
+    for field, value in {"checkpoint.run": "tests/run"}.items():
         changed = job()
         _set(changed["spec"], field, value)
         result = kubectl("-n", namespace, "apply", "-f", "-", stdin=changed, check=False)
@@ -387,17 +384,17 @@ def operator_stopped(operator: Operator, kubectl: Command) -> Iterator[None]:
 
 
 class TestWithoutOperator:
-    @pytest.mark.parametrize("dotted", WHILE_SUSPENDED)
-    def test_field_can_be_edited_only_while_suspended(
+    @pytest.mark.parametrize("dotted", REPLACES_PODS)
+    def test_field_can_be_edited_until_the_job_completes(
         self, kubectl: Command, namespace: str, operator_stopped: None, dotted: str
     ) -> None:
         kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
-        _set_state(kubectl, namespace, "Running")
-        refused = _edit(kubectl, namespace, (dotted, WHILE_SUSPENDED[dotted]))
+        _set_state(kubectl, namespace, "Complete")
+        refused = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
         assert refused.returncode != 0
-        assert f"{_group(dotted)} may change only while the job is suspended" in refused.stderr
-        _set_state(kubectl, namespace, "Suspended")
-        allowed = _edit(kubectl, namespace, (dotted, WHILE_SUSPENDED[dotted]))
+        assert f"{_group(dotted)} cannot be changed after the job has completed" in refused.stderr
+        _set_state(kubectl, namespace, "Running")
+        allowed = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
         assert allowed.returncode == 0, allowed.stderr
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from ciuic_api.names import SPARE, pod_name
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
@@ -30,6 +30,7 @@ from ciuic_operator.core.model import (
     PromoteSpare,
     World,
 )
+from ciuic_operator.core.revision import compute_revision
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.builder import termination_grace_seconds
@@ -97,6 +98,11 @@ class Cluster:
     suspended: bool = False
     """The current value of runPolicy.suspend."""
     restart_request: str = ""
+    spec_error: str = ""
+    """A problem that the operator finds in the current spec."""
+    revision: Revision = field(init=False)
+    pod_images: dict[str, str | None] = field(default_factory=dict)
+    """The image that each pod was created with, by UID."""
     avoid_nodes: tuple[str, ...] = ()
     honors_grace_period: bool = False
     """Whether a deleted pod gets its full grace period. Otherwise it is killed within seconds."""
@@ -138,8 +144,14 @@ class Cluster:
 
     def __post_init__(self) -> None:
         self.random = Random(self.seed)
+        self.revision = compute_revision(self.spec, 1)
         self.start_operator()
         self._collectives()
+
+    def edit(self, **fields: Any) -> None:
+        """Change fields of the spec, as `kubectl apply` does."""
+        self.spec = JobSpec.model_validate(self.spec.to_json() | fields)
+        self.revision = compute_revision(self.spec, self.revision.generation + 1)
 
     def add_previous_run(self, steps: tuple[int, ...]) -> None:
         """Add checkpoints at the given steps, as if a deleted job had written them."""
@@ -247,6 +259,9 @@ class Cluster:
             created_at=EPOCH,
             spec=self.spec.model_copy(update={"run_policy": run_policy}),
             status=self.status,
+            revision=self.revision,
+            problems=((Reason.INVALID_SPEC, self.spec_error),) if self.spec_error else (),
+            pod_error=self.spec_error,
             restart_request=self.restart_request,
             avoid_nodes=self.avoid_nodes,
             watchdog=True,
@@ -317,7 +332,7 @@ class Cluster:
         pod = builders.pod(
             action.slot, action.incarnation, name=name, uid=uid, excluded_nodes=job.excluded_nodes, **fields
         )
-        self.pods[uid] = pod
+        self.pods[uid], self.pod_images[uid] = pod, job.spec.image
         self._record_transition(uid)
         operator.pods[uid] = pod  # The create response arrives before the watch event.
         seconds = self.random.uniform(*START_SECONDS)

@@ -278,6 +278,15 @@ def suspend(cluster: Cluster) -> str | None:
     return "suspended"
 
 
+def change_image(cluster: Cluster) -> str | None:
+    """Edit the image, and sometimes undo the edit before the update has finished."""
+    previous = cluster.spec.image
+    cluster.edit(image=f"trainer:{cluster.revision.generation}")
+    if cluster.random.random() < 0.4:
+        cluster.clock.after(cluster.random.uniform(0.1, 10), lambda: cluster.edit(image=previous))
+    return f"image changed to {cluster.spec.image}"
+
+
 def request_restart(cluster: Cluster) -> str | None:
     cluster.record_fault()
     cluster.restart_request = str(cluster.clock.now)
@@ -333,5 +342,7 @@ EXTERNAL_EVENTS: tuple[Fault, ...] = (
     suspend,
     suspend,
     request_restart,
+    change_image,
+    change_image,
 )
 """These user actions and cluster events can overlap with the job's own faults."""

@@ -81,7 +81,8 @@ class InvariantChecker:
         before, after = cluster.status, plan.status
         if after.attempt < before.attempt or after.next_incarnation < before.next_incarnation:
             raise Violation(f"a counter decreased: {before.attempt}->{after.attempt}")
-        if before.state in TERMINAL and after.state is not before.state:
+        is_retry = before.state is State.FAILED and plan.reason is Reason.RETRYING
+        if before.state in TERMINAL and after.state is not before.state and not is_retry:
             raise Violation(f"the job left terminal state {before.state} for {after.state}")
         if after.restarts.total > before.restarts.total:
             self._check_restart(before.attempt, plan)
@@ -97,6 +98,8 @@ class InvariantChecker:
                 raise Violation(f"failed although {max(good)} can be restored: {plan.message}")
         if after.ranks_started and not before.ranks_started:
             self._check_selection(cluster, world, plan)
+            if len(images := {cluster.pod_images[pod.uid] for pod in world.active_pods}) > 1:
+                raise Violation(f"attempt {after.attempt} starts with pods of different specs: {images}")
             leaving = {*cluster.terminating_nodes, *world.job.excluded_nodes}
             if any(pod.node in leaving for pod in world.current_pods.values()):
                 # The job restores this pod's snapshot and then drains it, which takes another restart.

@@ -492,9 +492,12 @@ class SimulatedPod:
                 rollback=self.ranks.rollback if self.ranks is not None else None,
                 rendezvous=f"{self.uid}:{29500 + self.local.attempt}",
                 upload=UploadState(
-                    committed=self.uploader.committed, size_bytes=int(self.upload_seconds[1]), bytes_per_second=1.0
+                    committed=self.uploader.committed,
+                    size_bytes=int(self.upload_seconds[1]),
+                    bytes_per_second=1.0,
+                    failing_seconds=self.uploader.failing_seconds,
                 ),
-                uploads_done=self.uploader.done,
+                uploads_done=self.uploader.done and not (self.ranks is not None and self.ranks.alive),
             ),
         )
 

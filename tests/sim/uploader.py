@@ -41,12 +41,19 @@ class Uploader:
     confirmed_at: float = -1e9
     """When a directive last confirmed the attempt."""
     pending_at: float | None = None
+    failing_since: float | None = None
 
     def poll_idle_seconds(self) -> float | None:
         now = self.actor.cluster.clock.now
         if self.pending:
             self.pending_at = now
         return None if self.pending_at is None else now - self.pending_at
+
+    @property
+    def failing_seconds(self) -> float:
+        return (
+            0.0 if self.failing_since is None or not self.pending else self.actor.cluster.clock.now - self.failing_since
+        )
 
     @property
     def done(self) -> bool:
@@ -118,8 +125,10 @@ class Uploader:
         if checkpoint not in self.pending:
             return
         if not self.actor.cluster.store.put_shard(checkpoint, self.actor.slot):
+            self.failing_since = self.failing_since or self.actor.cluster.clock.now
             self.actor.later(RETRY_SECONDS, lambda: self.upload(checkpoint))
             return
+        self.failing_since = None
         self.pending.discard(checkpoint)
         newer = self.committed is not None and self.committed.step > checkpoint.step
         if self.actor.slot == 0 and not newer:  # agents upload the newest first, and with it older ones are superseded

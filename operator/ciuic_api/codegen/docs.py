@@ -15,7 +15,7 @@ from ciuic_api.names import (
 from ciuic_api.reasons import Reason
 from ciuic_api.remediation import find_remediation
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.mutability import IMMUTABLE, MUTABLE_WHILE_SUSPENDED
+from ciuic_api.spec.mutability import IMMUTABLE, REPLACES_PODS
 
 from .crd import INT_OR_STRING, custom_resource_definition, model_schema
 
@@ -39,7 +39,7 @@ def api_markdown() -> str:
         f"# {KIND} ({API_VERSION})\n",
         "Each object in the spec has its own table. The `Mutable` column shows when you can edit a field of an existing job:\n\n"
         "- `any time`: you can edit the field while the job runs.\n"
-        "- `suspended`: set `runPolicy.suspend: true` and wait for the state `Suspended` first.\n"
+        "- `replaces pods`: the job saves a checkpoint and resumes in new pods. See [Updating jobs](updating-jobs.md).\n"
         "- `never`: delete the job and apply it again. It resumes from its checkpoints, even with different `nodes` or"
         " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`.\n",
         "## metadata\n",
@@ -210,9 +210,9 @@ def _describe_mutability(dotted: str) -> str:
 
     if listed(IMMUTABLE):
         return "never"
-    if listed(MUTABLE_WHILE_SUSPENDED):
-        return "suspended"
-    if any(field.startswith(f"{dotted}.") for field in (*IMMUTABLE, *MUTABLE_WHILE_SUSPENDED)):
+    if listed(REPLACES_PODS):
+        return "replaces pods"
+    if any(field.startswith(f"{dotted}.") for field in (*IMMUTABLE, *REPLACES_PODS)):
         return "see its table"
     return "any time"
 

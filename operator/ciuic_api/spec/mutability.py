@@ -3,14 +3,10 @@
 from ciuic_api.schema import cel
 from ciuic_api.training.spec import IMMUTABLE_FIELDS, Training
 
-_HAS_NO_PODS = (
-    "has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended'"
-    " || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec')"
-)
-"""A rejected job has no pods, like a suspended one, so the user can correct it and apply it again."""
+_IS_NOT_COMPLETE = "!has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'"
 
 
-def _build_immutability_rule(dotted: str, while_suspended: bool = False) -> dict[str, str]:
+def _build_immutability_rule(dotted: str, once_complete: bool = False) -> dict[str, str]:
     """Build a CEL rule that forbids changing a field. It is evaluated at the root, so it also catches adding or removing
     the field."""
     parent = dotted.rpartition(".")[0]
@@ -22,11 +18,11 @@ def _build_immutability_rule(dotted: str, while_suspended: bool = False) -> dict
         f"{present['self']} == {present['oldSelf']}"
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
     )
-    if while_suspended:
-        rule = f"({rule}) || ({_HAS_NO_PODS})"
+    if once_complete:
+        rule = f"({rule}) || {_IS_NOT_COMPLETE}"
         message = (
-            f"{dotted} may change only while the job is suspended; set runPolicy.suspend: true and wait for the state Suspended,"
-            " or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)"
+            f"{dotted} cannot be changed after the job has completed; delete the job and apply it again"
+            f" {_describe_resume(dotted)}"
         )
     else:
         message = f"{dotted} cannot be changed; delete the job and apply it again {_describe_resume(dotted)}"
@@ -61,23 +57,23 @@ COMPATIBILITY_FIELDS = tuple(f"training.{name}" for name in IMMUTABLE_FIELDS)
 """The fields whose values must match a checkpoint for a job to resume from it."""
 
 IMMUTABLE = (
-    *("nodes", "ranksPerNode", "accelerator", "customAccelerator", "command", "prefork", "network", "memory", "cache"),
-    *("args", "launchMode"),
+    *("nodes", "ranksPerNode", "accelerator", "customAccelerator"),
     *(DATA_PATH_FIELD, *(f"training.{name}" for name in IMMUTABLE_FIELDS)),
-    *(f"checkpoint.{name}" for name in ("path", "run", "directory", "resume", "secretName", "s3", "memory")),
+    *(f"checkpoint.{name}" for name in ("path", "run", "directory", "resume", "s3")),
 )
 """The fields that cannot change after a job is created."""
 
-MUTABLE_WHILE_SUSPENDED = (
-    *("image", "podTemplate", "startupHook", "checkpoint.everySteps", "checkpoint.transferConcurrency"),
+REPLACES_PODS = (
+    *("image", "podTemplate", "command", "args", "launchMode", "prefork", "startupHook", "network", "memory", "cache"),
+    *(f"checkpoint.{name}" for name in ("everySteps", "transferConcurrency", "secretName", "memory")),
     *(
         f"training.{name}"
         for field, info in Training.model_fields.items()
         if (name := info.alias or field) not in IMMUTABLE_FIELDS
     ),
 )
-"""The fields that can change only while the job is suspended. Fields that are neither listed here nor immutable can
-change at any time."""
+"""The fields that are part of the pods, so that changing one replaces all pods. Fields that are neither listed here nor
+immutable take effect without a restart."""
 
 TRANSITIONS = (
     cel(
@@ -87,5 +83,5 @@ TRANSITIONS = (
     ),
     _build_data_path_rule(),
     *(_build_immutability_rule(dotted) for dotted in IMMUTABLE if dotted != DATA_PATH_FIELD),
-    *(_build_immutability_rule(dotted, while_suspended=True) for dotted in MUTABLE_WHILE_SUSPENDED),
+    *(_build_immutability_rule(dotted, once_complete=True) for dotted in REPLACES_PODS),
 )

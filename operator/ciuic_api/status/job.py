@@ -34,6 +34,7 @@ class State(enum.StrEnum):
     RUNNING = "Running"
     RESTARTING = "Restarting"
     SUSPENDING = "Suspending"
+    """The job is saving a final checkpoint and deleting its pods, to be suspended or to apply an update."""
     SUSPENDED = "Suspended"
     COMPLETE = "Complete"
     FAILED = "Failed"
@@ -381,6 +382,15 @@ class DrainDeadline(Schema):
     """The shortest grace period with which one of its pods was deleted."""
 
 
+class Revision(Schema):
+    """The spec that the job's pods were built from, or with which the job failed."""
+
+    generation: int
+    """The metadata.generation of that spec."""
+    hashes: Annotated[tuple[str, ...], Truncated(128)] = ()
+    """A hash of each editable field that does not have its default value, as `field=hash`."""
+
+
 class InternalState(Schema):
     """Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend on them."""
 
@@ -415,8 +425,7 @@ class InternalState(Schema):
     """When the operator requested diagnostics for the current stall, in RFC 3339 format."""
     handled_restart_request: Annotated[str, Truncated(64)] = ""
     """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
-    pod_template_hash: str | None = None
-    """Hash of the pod template and image at the time the attempt's pods were first created."""
+    revision: Revision | None = None
 
 
 STATUS_GROUPS: dict[str, type[Schema]] = {
@@ -473,11 +482,11 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     preflight: PreflightStatus | None = None
     slow_rank: SlowRank | None = None
     image: Annotated[str | None, Truncated(1024)] = None
-    """The image of the rank pods. A new default in the chart takes effect only after the job is suspended and resumed."""
+    """The image of the rank pods. A new default in the chart takes effect when the job is updated or resumed."""
     agent_image: Annotated[str | None, Truncated(1024)] = None
-    """The image that provides the agent. A new chart value takes effect only after the job is suspended and resumed."""
+    """The image that provides the agent. A new chart value takes effect when the job is updated or resumed."""
     start_time: str | None = None
-    """When the job was started or last resumed, in RFC 3339 format."""
+    """When the job was started, or last resumed, updated or retried, in RFC 3339 format."""
     completion_time: str | None = None
     """When the job completed or failed, in RFC 3339 format."""
     conditions: Annotated[tuple[Condition, ...], Truncated(24)] = ()
@@ -495,6 +504,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
         for group in STATUS_GROUPS:
             if isinstance(fields.get(group), dict):
                 fields.update(fields.pop(group))
+        fields.pop("podTemplateHash", None)  # Earlier versions wrote this field.
         return fields
 
     @classmethod

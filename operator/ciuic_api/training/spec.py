@@ -78,8 +78,8 @@ class Data(Schema):
     directory or a pattern such as `/data/train-*.parquet`. S3 data uses the endpoint, region and credentials of
     `checkpoint`, and needs `cache`. The default is sample text for the Tiny model only."""
     sources: Annotated[tuple[Source, ...] | None, Field(min_length=1, max_length=32)] = None
-    """Several datasets that are mixed by weight, as an alternative to `path`. You can change the weights while the job is
-    suspended; each dataset then resumes from its previous position."""
+    """Several datasets that are mixed by weight, as an alternative to `path`. You can change the weights of an existing
+    job; each dataset then resumes from its previous position."""
     tokenizer: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The model whose tokenizer and chat template are applied to raw data, in the same format as
     `training.model.pretrained`, which is the default."""

@@ -257,6 +257,8 @@ def _get_pod_phase(metadata: Json, status: Json, state: Json) -> str:
         return "Terminating"
     waiting = (state.get("waiting") or {}).get("reason")
     terminated = (state.get("terminated") or {}).get("reason")
+    if terminated == "Completed" and status.get("reason") == "DeadlineExceeded":
+        return "Completed"  # The operator has stopped a sidecar after the trainer exited.
     unscheduled = any(
         c.get("type") == "PodScheduled" and c.get("status") == "False" for c in status.get("conditions") or ()
     )

@@ -7,6 +7,7 @@ import typer
 from rich.text import Text
 
 from ciuic_api.names import NODE_NAME
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
@@ -43,16 +44,23 @@ def resume_job(
 def restart_job(
     name: JobName, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
 ) -> None:
-    """Restart all ranks in their pods from the newest checkpoint.
+    """Restart all ranks in their pods from the newest checkpoint, or retry a failed job.
 
     This does not count toward the restart limit and also works without the watchdog.
     """
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_job(name)
     summary = summarize_job(job, [])
-    if summary.is_finished:
+    if summary.state == State.FAILED and not (job["spec"].get("runPolicy") or {}).get("suspend"):
+        cluster.restart(job, datetime.now(UTC))
+        out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
+        print_watch_hint(cluster, name)
+        return
+    if summary.state == State.COMPLETE:
         raise CliError(f"{name} has finished ({summary.state}); there is nothing to restart")
-    if summary.state in (State.SUSPENDING, State.SUSPENDED):
+    if summary.reason == Reason.UPDATING:
+        raise CliError(f"{name} is being updated, which restarts its ranks")
+    if summary.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):
         raise CliError(f"{name} is suspended; `kubectl deepseek resume {name}{format_options(cluster)}` starts it")
     if not summary.ranks_started:
         raise CliError(
@@ -79,7 +87,7 @@ def avoid_node(
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_job(name)
     summary = summarize_job(job, cluster.list_pods(job))
-    if summary.is_finished:
+    if summary.state == State.COMPLETE:
         raise CliError(f"{name} has finished ({summary.state}); it will not create new pods")
     if not NODE_NAME.fullmatch(node):
         raise CliError(f"{node!r} is not a valid node name; `kubectl get nodes` lists the nodes")
@@ -117,9 +125,12 @@ def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
 
 def _set_suspended(cluster: Cluster, name: str, suspended: bool) -> None:
     job = cluster.get_job(name)
-    if state := get_terminal_state(job):
+    state, is_suspended = get_terminal_state(job), bool((job["spec"].get("runPolicy") or {}).get("suspend"))
+    if state == State.FAILED and not is_suspended:
+        raise CliError(f"{name} has failed; `kubectl deepseek restart {name}{format_options(cluster)}` retries it")
+    if state == State.COMPLETE:
         raise CliError(f"{name} has finished ({state}); there is nothing to {'suspend' if suspended else 'resume'}")
-    if bool((job["spec"].get("runPolicy") or {}).get("suspend")) is suspended:
+    if is_suspended is suspended:
         out.print(f"Job {name} is already suspended." if suspended else f"Job {name} is not suspended.")
         return
     try:

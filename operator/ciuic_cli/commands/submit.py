@@ -19,6 +19,7 @@ from ciuic_api.schema import QUANTITY, Quantity, find_range_errors, without_null
 from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_api.spec.loader import load_documents as documents_of
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
+from ciuic_api.status.job import State
 from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
 from ciuic_api.training.spec import Training
 from ciuic_cli.client import kube
@@ -98,7 +99,7 @@ def _apply(cluster: Cluster, document: Json, force: bool) -> None:
         created, warnings = cluster.apply(document, force)
     except ApiRejectedError as error:
         state = _fetch_terminal_state(cluster, document)
-        if state and error.causes:
+        if state == State.COMPLETE and error.causes:
             raise CliError(
                 f"{name} has finished ({state}) and cannot be changed; delete it and submit it again to resume from"
                 " its newest checkpoint"

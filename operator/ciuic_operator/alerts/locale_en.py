@@ -42,7 +42,7 @@ ENGLISH = Locale(
         AlertKind.AGENT_UNREACHABLE: "{job}: all pods are sending heartbeats again",
         AlertKind.OPERATOR_MISMATCH: "{job}: pods no longer connect to another operator installation",
         AlertKind.NETWORK_PARTITION: "{job}: network partition resolved",
-        AlertKind.FAILED: "{job}: the failed job was deleted",
+        AlertKind.FAILED: "{job}: the failed job was retried or deleted",
     },
     actions={
         AlertKind.RESTARTING: "Starting attempt {attempt} (restart {restarts} of this job).",

@@ -42,7 +42,7 @@ CHINESE = Locale(
         AlertKind.AGENT_UNREACHABLE: "{job}：所有 Pod 心跳已恢复",
         AlertKind.OPERATOR_MISMATCH: "{job}：Pod 不再连接另一套 Operator",
         AlertKind.NETWORK_PARTITION: "{job}：网络分区已解除",
-        AlertKind.FAILED: "{job}：失败的任务已删除",
+        AlertKind.FAILED: "{job}：失败的任务已重试或删除",
     },
     actions={
         AlertKind.RESTARTING: "正在启动第 {attempt} 次尝试（本任务第 {restarts} 次重启）",
@@ -169,6 +169,9 @@ CHINESE = Locale(
         Reason.SUSPENDING: "正在保存并上传最终检查点，随后删除 Pod",
         Reason.SUSPENDED: "任务已暂停，将 runPolicy.suspend 设为 false 即可恢复",
         Reason.RESUMED: "任务已从暂停状态恢复",
+        Reason.UPDATING: "任务配置已修改，正在保存最终检查点，随后替换所有 Pod",
+        Reason.UPDATED: "任务正在使用修改后的配置恢复训练",
+        Reason.RETRYING: "失败的任务已被修正或手动重启，正在重试",
         Reason.UNKNOWN: "当前版本的 Operator 无法识别状态中的原因，请查看详细信息",
         Reason.COMPLETED: "所有 rank 均正常退出，最终检查点已保存",
     },

@@ -13,7 +13,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Condition, Failure, FailureRecord, JobStatus, State
 from ciuic_operator.core.model import Job, get_current_step
-from ciuic_operator.core.status import find_active_condition, seconds_since
+from ciuic_operator.core.status import find_active_condition, follows_failure, seconds_since
 
 from .model import Alert
 
@@ -81,7 +81,7 @@ def is_waiting(status: JobStatus) -> bool:
 def is_restarting(status: JobStatus) -> bool:
     """Return whether the attempt that follows the job's last failure has yet to resume training."""
     failure = status.last_failure
-    if failure is None or failure.recovered_seconds is not None or status.attempt != failure.attempt + 1:
+    if failure is None or failure.recovered_seconds is not None or not follows_failure(status, failure):
         return False
     return status.state not in INACTIVE_STATES
 
@@ -142,6 +142,8 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
             quiet = pods_removed or (attempt_ended and kind in PER_ATTEMPT_KINDS)
             resolution = partial(alert, resolved=True, quiet=quiet, message="")
             yield resolution(kind=kind, reason=str(kind), step=step, checkpoint_step=committed)
+    if before.state is State.FAILED and after.state is not State.FAILED:
+        yield alert(kind=AlertKind.FAILED, resolved=True, quiet=True, message="")
     if after.state in TERMINAL and before.state is not after.state:
         # Resuming a job resets start_time, so use the earlier of the two times.
         start_times = (after.start_time, after.goodput.since if after.goodput is not None else None)

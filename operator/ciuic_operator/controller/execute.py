@@ -35,6 +35,7 @@ from ciuic_operator.core.model import (
     Plan,
     PodBody,
     PromoteSpare,
+    StopPod,
     World,
 )
 from ciuic_operator.kube.client import JsonObject
@@ -42,6 +43,7 @@ from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.flow_control import FairSemaphore
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import PodRecord
+from ciuic_operator.pods.security import explain_privileges
 from ciuic_operator.telemetry.metrics import Metrics
 
 from .creation_errors import CreationErrors
@@ -58,6 +60,8 @@ MAX_CONCURRENT_CREATIONS = 32
 """Concurrent pod creations across all jobs are limited to half of the API request limit, leaving capacity for other calls."""
 CREATION_BUDGET_SECONDS = 30.0
 """One reconcile pass creates pods for at most this long and leaves the rest to the next, as admission webhooks can be slow."""
+POD_SECURITY_TEXT = "violates PodSecurity"
+"""The API server gives these rejections no reason code of their own. This text only selects a hint for the user."""
 
 PROGRESS_FIELDS = (
     "message",
@@ -92,6 +96,7 @@ class ExecutorClient(Protocol):
     async def get_pod(self, namespace: str, name: str) -> PodRecord: ...
     async def create_pod(self, namespace: str, body: PodBody, wait_for_admission: bool) -> PodRecord: ...
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord: ...
+    async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord: ...
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None: ...
 
 
@@ -225,12 +230,14 @@ class Executor:
                 raise result
         return errors
 
-    async def _run_action(self, job: Job, action: PromoteSpare | DeletePod | EmitEvent | DeleteJob) -> None:
+    async def _run_action(self, job: Job, action: PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob) -> None:
         match action:
             case PromoteSpare():
                 await self._promote_spare(job, action)
             case DeletePod():
                 await self._delete_pod(job, action)
+            case StopPod():
+                await self._stop_pod(job, action)
             case EmitEvent():
                 self._events.emit(job, action.reason, action.message, action.warning)
             case DeleteJob():
@@ -259,7 +266,7 @@ class Executor:
             body = self._render(job, action.slot, action.incarnation)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             detail = error if isinstance(error, ValueError) else repr(error)
-            message = f"spec.podTemplate is invalid ({detail}); correct it while the job is suspended"
+            message = f"spec.podTemplate is invalid ({detail}); correct it and apply the job again"
             self._record_refusal(job, batch, message)
             raise Invalid(f"cannot build the pod manifest: {message}", message) from error
         try:
@@ -274,6 +281,8 @@ class Executor:
             message = error.server_message.replace(f'"{name}" ', "")
             if isinstance(error, RequestTimeout):
                 message = "pod creation timed out; check for a slow admission webhook"
+            if POD_SECURITY_TEXT in message:
+                message = f"{message}. {explain_privileges(job)}".rstrip()
             if action.slot == SPARE:
                 self._record_refusal(job, batch, message or str(error))
                 return  # Training does not depend on a spare, so do not make the reconcile loop back off.
@@ -300,6 +309,14 @@ class Executor:
             log.info("%s/%s: pod %s deleted: %s", job.namespace, job.name, action.name, action.message)
         except (NotFound, Conflict):
             self._pods.remove(action.uid)
+
+    async def _stop_pod(self, job: Job, action: StopPod) -> None:
+        try:
+            self._pods.update_from_response(await self._kube.stop_pod(job.namespace, action.name, action.uid))
+        except NotFound:
+            self._pods.remove(action.uid)
+        except (Forbidden, Invalid):  # Releasing the pod's GPUs matters more than its logs.
+            await self._delete_pod(job, DeletePod(name=action.name, uid=action.uid, message="it cannot be stopped"))
 
     async def _delete_job(self, job: Job) -> None:
         try:

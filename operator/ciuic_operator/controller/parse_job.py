@@ -21,6 +21,7 @@ from ciuic_api.spec.scheduling import parse_queue_request
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.model import Job
+from ciuic_operator.core.revision import compute_revision
 
 Problem = tuple[Reason, str]
 MAX_EXCLUDED_NODES = 64
@@ -51,6 +52,8 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
     spec, spec_unreadable = _parse_spec(body.get("spec"))
     if spec_unreadable:
         problems.append((Reason.INVALID_SPEC, spec_unreadable))
+    generation = int(meta.get("generation", 0))
+    revision = None if spec_unreadable else compute_revision(spec, generation)
     status, status_unreadable = JobStatus(), ""
     try:
         status = JobStatus.model_validate(body.get("status") or {})
@@ -91,13 +94,16 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         namespace=namespace,
         name=name,
         uid=str(meta["uid"]),
-        generation=int(meta.get("generation", 0)),
+        generation=generation,
         created_at=datetime.fromisoformat(meta["creationTimestamp"]),
         spec=spec,
         status=status,
         watchdog=watchdog,
         agent_image=status.agent_image or agent_image,
         uses_trainer_image=uses_trainer_image,
+        is_trainer_repository=uses_trainer_image or _get_repository(spec.image or "") == _get_repository(default_image),
+        revision=revision,
+        labels=dict(labels),
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
         restart_request=annotations.get(names.ANNOTATION_RESTART, "")[:64],
@@ -126,6 +132,12 @@ def _uses_trainer_image(spec: JobSpec, default_image: str) -> bool:
     """Return whether a spec names no image, or exactly the default one. Another tag may be a user's own build."""
     image = spec.image or find_trainer_container(spec.pod_template or {}).get("image")
     return not image or image == default_image
+
+
+def _get_repository(image: str) -> str:
+    """Return an image reference without its tag and digest."""
+    registry, slash, name = image.partition("@")[0].rpartition("/")
+    return f"{registry}{slash}{name.partition(':')[0]}"
 
 
 def _parse_spec(raw_spec: Any) -> tuple[JobSpec, str]:

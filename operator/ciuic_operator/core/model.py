@@ -12,7 +12,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.scheduling import QueueRequest, is_externally_scheduled
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
-from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
+from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, Revision
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
@@ -49,6 +49,11 @@ class Job:
     """New pods get their agent from this image: the one recorded in the status, or else the operator's current one."""
     uses_trainer_image: bool = False
     """Whether the job runs the chart's trainer image, as opposed to a custom image."""
+    is_trainer_repository: bool = False
+    """Whether the job's image is any version of the chart's trainer image, so that it needs no root and writes only to /tmp."""
+    revision: Revision | None = None
+    """The hashes of the current spec, or None if it cannot be parsed."""
+    labels: Mapping[str, str] = field(default_factory=dict)
     take_over: str = ""
     """The annotation ciuic.io/take-over-run gives this UID of the job whose checkpoints may be taken over."""
     avoid_nodes: tuple[str, ...] = ()
@@ -149,6 +154,8 @@ class Pod:
     """The trainer container's exit code is set only while it is terminated. The kubelet restarts it unless the code is 0."""
     ran_seconds: float = 0.0
     """The terminated trainer container ran for this many seconds after its last start."""
+    stop_requested: bool = False
+    """Whether a StopPod action has been applied to this pod."""
     restarts: int = 0
     """The kubelet has restarted the trainer container this many times."""
     excluded_nodes: tuple[str, ...] = ()
@@ -463,6 +470,14 @@ class DeletePod:
 
 
 @dataclass(frozen=True, kw_only=True)
+class StopPod:
+    """This action stops all containers of a pod and releases its resources, but keeps the pod and its logs."""
+
+    name: str
+    uid: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class EmitEvent:
     """This action emits a Kubernetes event for the job. Repeats of the same reason and message are dropped."""
 
@@ -476,7 +491,7 @@ class DeleteJob:
     """This action deletes a finished job whose time to live has expired."""
 
 
-Action = CreatePod | PromoteSpare | DeletePod | EmitEvent | DeleteJob
+Action = CreatePod | PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -100,7 +100,7 @@ def clear_stall(world: World, status: JobStatus) -> JobStatus:
 
 
 def fail_job(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
-    """Build a plan that marks the job as Failed, after which it is never restarted."""
+    """Build a plan that marks the job as Failed, after which only the user can start it again."""
     status = update_status(clear_stall(world, status), completion_time=timestamp(world.now))
     return make_plan(world, status, State.FAILED, reason, message, urgent=True, warning=True, recheck_after=0.0)
 

@@ -6,7 +6,16 @@ from typing import Any, Concatenate, ParamSpec
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MAX_LINEAGE_LINKS, MAX_SKIPS, Condition, JobStatus, LineageLink, State
+from ciuic_api.status.job import (
+    MAX_LINEAGE_LINKS,
+    MAX_SKIPS,
+    Condition,
+    Failure,
+    FailureRecord,
+    JobStatus,
+    LineageLink,
+    State,
+)
 
 
 def timestamp(time: datetime) -> str:
@@ -139,6 +148,11 @@ def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
                 }
             )
     return update_status(status, lineage=tuple(links))
+
+
+def follows_failure(status: JobStatus, failure: Failure | FailureRecord) -> bool:
+    """Return whether the current attempt is the automatic restart after a failure, with no suspension or retry between."""
+    return status.attempt == failure.attempt + 1 and failure.at >= (status.start_time or "")
 
 
 def has_started_before(status: JobStatus) -> bool:

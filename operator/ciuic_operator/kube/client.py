@@ -16,7 +16,7 @@ from ciuic_api.names import LABEL_JOB
 from ciuic_operator.core.errors import LeaseLost, NotFound
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 
-from .objects import PodRecord, parse_pod
+from .objects import STOP_DEADLINE_SECONDS, PodRecord, parse_pod
 from .transport import CALL_SECONDS, Query, Transport
 
 JsonObject = dict[str, Any]
@@ -276,6 +276,15 @@ class Kube:
         patch += [
             {"op": "replace", "path": f"/metadata/labels/{label.replace('/', '~1')}", "value": value}
             for label, value in labels.items()
+        ]
+        path, kind = PODS.path(namespace, name), "application/json-patch+json"
+        return parse_pod(await self._write("PATCH", path, patch, content_type=kind))
+
+    async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord:
+        """Make the kubelet stop a pod's containers. Raises Invalid if the pod with this name has a different UID."""
+        patch: list[JsonObject] = [
+            {"op": "test", "path": "/metadata/uid", "value": uid},
+            {"op": "add", "path": "/spec/activeDeadlineSeconds", "value": STOP_DEADLINE_SECONDS},
         ]
         path, kind = PODS.path(namespace, name), "application/json-patch+json"
         return parse_pod(await self._write("PATCH", path, patch, content_type=kind))

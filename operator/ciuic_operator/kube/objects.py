@@ -85,6 +85,7 @@ class _PodStatus(_Json, frozen=True):
 
 class _PodSpec(_Json, frozen=True):
     node_name: str = ""
+    active_deadline_seconds: int | None = None
 
 
 class _Pod(_Json, frozen=True):
@@ -156,6 +157,8 @@ class NodeRecord:
 
 _decode_pod = msgspec.json.Decoder(_Pod).decode
 _decode_node = msgspec.json.Decoder(_Node).decode
+STOP_DEADLINE_SECONDS = 1
+"""Setting a pod's activeDeadlineSeconds to this value is the only way to stop the pod without deleting it."""
 UNREACHABLE_TAINTS = frozenset({"node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"})
 TERMINATION_TAINTS = frozenset(NOTICE_SECONDS)
 CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
@@ -207,6 +210,7 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             else 0.0,
             image_digest=container.image_id.partition("@")[2],
             restarts=container.restart_count,
+            stop_requested=pod.spec.active_deadline_seconds == STOP_DEADLINE_SECONDS,
         ),
     )
 

@@ -15,7 +15,7 @@ from ciuic_operator.planner.lifecycle.directives import add_measurements, build_
 from ciuic_operator.planner.reporting.conditions import update_warnings
 
 from .checkpoints import flush
-from .lifecycle import completion, running, startup, suspend, validation
+from .lifecycle import completion, running, startup, suspend, update, validation
 from .placement import pods, spares
 from .recovery import (
     drain,
@@ -51,10 +51,12 @@ class JobPhase(enum.Enum):
 # The last rule of each phase always returns a plan.
 RULES: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.DELETING: (completion.handle_deletion,),
-    JobPhase.FINISHED: (completion.clean_up_finished_job,),
+    JobPhase.FINISHED: (update.retry_failed_job, completion.clean_up_finished_job),
     JobPhase.SUSPENDED: (suspend.suspend_job,),
-    JobPhase.RESUMING: (suspend.resume_job,),
+    JobPhase.RESUMING: (update.apply_update, suspend.resume_job),
     JobPhase.PREPARING: (
+        # No pod may be built from an edited spec while older pods exist.
+        update.apply_update,
         # Deadlines do not run while the spec is refused, but they end every wait below.
         validation.reject_invalid_spec,
         completion.enforce_deadlines,
@@ -82,6 +84,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # These come first because the rules below can wait indefinitely.
         completion.enforce_deadlines,
         pods.delete_duplicate_pods,
+        # An edit may be the fix for a failure, so it does not wait for a backoff.
+        update.apply_update,
         # The exit codes of a script that was asked to stop mean neither success nor failure.
         script_drain.drain_script,
         # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
@@ -132,9 +136,10 @@ def plan(world: World) -> Plan:
     result = spares.reconcile_spares(observed, result)
     result = validation.update_spec_valid_condition(observed, result)
     # These steps detect changes since the persisted status, so they get the original world.
-    result = update_warnings(world, result)
+    result = update_warnings(world, result, update.describe_deferred_update(world))
     result = recovery_times.update_accounting(world, result)
     result = grace_period.report_drain_loss(world, result)
+    result = replace(result, status=update.record_revision(observed.job, result.status))
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(result.status, persisted=world.job.status)
     directives = add_measurements(result, build_directives(observed, status))

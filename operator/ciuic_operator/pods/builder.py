@@ -1,7 +1,6 @@
 """These pure functions build the manifests of rank pods and compute the size of their in-memory checkpoint volume."""
 
 import hashlib
-import json
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +11,7 @@ from ciuic_api.schema import quantity_bytes, without_nulls
 from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint
 from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.spec.pod.rdma import selects_non_root_user
+from ciuic_api.spec.pod.security import build_security_defaults
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.compatibility import build_compatibility_key
@@ -20,6 +20,8 @@ from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, SESSION_TOKEN, STORE_
 from ciuic_operator.core.model import Job, PodBody
 
 from .agent_injection import inject_agent
+from .labels import select_pod_labels
+from .security import add_scratch_volume
 from .template_merge import merge_template
 
 GRACE_SECONDS = 30
@@ -145,12 +147,6 @@ def drain_timeout_seconds(job: Job) -> int:
     return max(termination_grace_seconds(job), 2 * GRACE_SECONDS)
 
 
-def pod_template_hash(job: Job) -> str:
-    """Hash the pod template and image, so that the operator can detect changes that CEL validation cannot."""
-    text = json.dumps([job.spec.pod_template, job.spec.image], sort_keys=True)
-    return hashlib.sha256(text.encode()).hexdigest()[:12]
-
-
 def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBody:
     """Build the manifest of a rank pod or spare. Raises ValueError if the job's pod settings are invalid.
 
@@ -174,6 +170,7 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
+            "labels": select_pod_labels(job.labels),
             "annotations": {
                 "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
                 "karpenter.sh/do-not-disrupt": "true",
@@ -206,7 +203,11 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
     _add_rdma(job, pod)
     if _needs_root(job):
         container.setdefault("securityContext", {})["runAsUser"] = 0
+    elif defaults := build_security_defaults(job.spec.pod_template or {}, job.is_trainer_repository):
+        container["securityContext"] = merge_template(defaults, container.get("securityContext", {}))
     pod = merge_template(pod, without_nulls(job.spec.pod_template or {}))
+    # The trainer image has its home directory in /tmp.
+    add_scratch_volume(pod["spec"], _get_trainer_container(pod), redirect_caches=not job.is_trainer_repository)
     if pod["spec"].get("hostNetwork"):  # The node's DNS server cannot resolve the operator's Service.
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
     _add_store_volume(job, pod)

@@ -115,6 +115,10 @@ class Cluster:
         slot, incarnation = int(labels["ciuic.io/slot"]), int(labels["ciuic.io/incarnation"])
         return parse_pod(msgspec.json.encode(pod_body(name, 99, "u", slot=slot, incarnation=incarnation)))
 
+    async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord:
+        self._do(f"stop {name} {uid}", "stop_pod")
+        return parse_pod(msgspec.json.encode(pod_body(name, 99, "u")))
+
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None:
         self._do(f"delete {name} {uid} {grace_seconds}", "delete_pod")
 

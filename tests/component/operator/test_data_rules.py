@@ -41,16 +41,13 @@ def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json,
     assert result.returncode != 0 and message in result.stderr, result.stderr
 
 
-def test_only_weights_can_change_and_only_while_suspended(api: ApiServer) -> None:
+def test_only_weights_can_change(api: ApiServer) -> None:
     def changed(*sources: Json) -> str:
         body = job({"data": {"sources": list(sources)}, "rankWeights": [1, 2]}, cache={})
         return api.run("apply", "--dry-run=server", "-f", "-", stdin=body).stderr
 
     first = job({"data": {"sources": [WEB, CODE]}, "rankWeights": [1, 2]}, cache={})
     assert (result := api.run("apply", "-f", "-", stdin=first)).returncode == 0, result.stderr
-    assert "training.data may change only while the job is suspended" in changed({**WEB, "weight": 5}, CODE)
-    status = ["patch", "dsj", "data-rules", "--subresource=status", "--type=merge", "-p"]
-    assert api.run(*status, '{"status": {"state": "Suspended"}}').returncode == 0
     assert changed({**WEB, "weight": 5}, CODE) == ""
     assert "training.data cannot be changed" in changed({**WEB, "path": "s3://tokens/other"}, CODE)
     api.kubectl("delete", "dsj", "data-rules")

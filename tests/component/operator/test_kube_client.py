@@ -81,6 +81,7 @@ async def all_calls(kube: Kube) -> None:
     await kube.pod_events("team", "u")
     await kube.create_pod("team", {}, wait_for_admission=True)
     await kube.label_pod("team", "p", "u", {"ciuic.io/slot": "1"})
+    await kube.stop_pod("team", "p", "u")
     await kube.delete_pod("team", "p", "u", 0)
     await kube.create_event("team", {})
     await kube.cluster_uid()
@@ -101,7 +102,7 @@ async def test_rbac_rules_match_the_api_calls() -> None:
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
     public = {name for name in vars(Kube) if not name.startswith("_")}
-    assert len(public) == 21, f"a call was added: name it in all_calls as well ({sorted(public)})"
+    assert len(public) == 22, f"a call was added: name it in all_calls as well ({sorted(public)})"
 
 
 WRITES: dict[str, tuple[Any, ...]] = {
@@ -109,6 +110,7 @@ WRITES: dict[str, tuple[Any, ...]] = {
     "delete_job": ("team", "tiny", "uid"),
     "create_pod": ("team", {}, False),
     "label_pod": ("team", "p", "u", {}),
+    "stop_pod": ("team", "p", "u"),
     "delete_pod": ("team", "p", "u", None),
     "create_event": ("team", {}),
     "create_secret": ("system", {}),

@@ -160,6 +160,12 @@ def test_restart_sets_the_annotation(monkeypatch: pytest.MonkeyPatch) -> None:
     assert list(parts["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
 
 
+def test_restart_retries_a_failed_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    api = FakeApi(responses("running", state="Failed") | {f"PATCH {TINY}": (200, {})})
+    assert run(monkeypatch, api, "restart", "tiny").stdout.startswith("Retrying job tiny")
+    assert list(api.requests[-1][2]["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
+
+
 @pytest.mark.parametrize(
     ("status", "message"),
     [
@@ -358,11 +364,11 @@ def test_finished_job_cannot_be_changed(monkeypatch: pytest.MonkeyPatch, tmp_pat
     file.write_text(
         "apiVersion: ciuic.io/v1alpha1\nkind: DeepSeekJob\nmetadata: {name: tiny}\nspec: {nodes: 1, command: [a]}\n"
     )
-    cause = {"field": "spec", "message": "Invalid value: nodes may change only while the job is suspended"}
+    cause = {"field": "spec", "message": "Invalid value: nodes cannot be changed"}
     refusal = {"kind": "Status", "code": 422, "reason": "Invalid", "message": "no", "details": {"causes": [cause]}}
     for state, expected in (
         ("Complete", "tiny has finished (Complete) and cannot be changed"),
-        ("Running", "may change only"),
+        ("Running", "nodes cannot be changed"),
     ):
         api = FakeApi({f"PATCH {TINY}": (422, refusal), f"GET {TINY}": (200, {"status": {"state": state}})})
         assert expected in str(run(monkeypatch, api, "submit", str(file)).exception)

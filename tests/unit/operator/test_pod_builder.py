@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.names import SPARE
+from ciuic_api.spec.pod.security import build_restricted_context
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire import agent_config
 from ciuic_operator.core.model import Job
@@ -362,3 +363,53 @@ def test_checkpoint_claim_is_listed_once_and_mounted(volumes: list[dict[str, Any
     assert {"name": name, "mountPath": path} in trainer["volumeMounts"]
     (config,) = (agent_config.decode(entry["value"]) for entry in trainer["env"] if entry["name"] == agent_config.ENV)
     assert config.store == agent_config.StoreConfig(bucket="shared", prefix="ckpts/a", directory=path, concurrency=5)
+
+
+def test_pods_inherit_job_labels_except_those_of_other_controllers() -> None:
+    inherited = {"team": "moe", "app.kubernetes.io/name": "sft", "notciuic.io/x": "1"}
+    excluded = (
+        "kueue.x-k8s.io/queue-name",
+        "scheduling.volcano.sh/x",
+        "app.kubernetes.io/instance",
+        "ciuic.io/watchdog",
+    )
+    template = {"metadata": {"labels": {"tier": "template"}}}
+    labels = inherited | dict.fromkeys(excluded, "x") | {"tier": "job", "ciuic.io/slot": "7"}
+    result = build_rank_pod(replace(job(podTemplate=template), labels=labels), 0, 0, PLATFORM)["metadata"]["labels"]
+    assert result.items() >= (inherited | {"tier": "template", "ciuic.io/slot": "0"}).items()
+    assert not set(excluded) & set(result)
+
+
+def build_trainer(is_trainer_repository: bool, pod_context: dict[str, Any], **container: Any) -> dict[str, Any]:
+    template = {"spec": {"securityContext": pod_context, "containers": [{"name": "trainer", **container}]}}
+    built = replace(job(podTemplate=template), is_trainer_repository=is_trainer_repository)
+    return dict(build_rank_pod(built, 0, 0, PLATFORM)["spec"]["containers"][0])
+
+
+@pytest.mark.parametrize(
+    ("is_trainer_repository", "pod_context", "expected"),
+    [
+        (True, {}, build_restricted_context(read_only=True)),
+        (True, {"runAsUser": 0}, None),
+        (False, {}, None),
+        (False, {"runAsUser": 1000}, build_restricted_context()),
+    ],
+)
+def test_trainer_is_restricted_unless_it_may_need_root(
+    is_trainer_repository: bool, pod_context: dict[str, Any], expected: dict[str, Any] | None
+) -> None:
+    assert build_trainer(is_trainer_repository, pod_context).get("securityContext") == expected
+
+
+def test_security_defaults_do_not_override_the_template() -> None:
+    assert "seccompProfile" not in build_trainer(True, {"seccompProfile": {"type": "Unconfined"}})["securityContext"]
+    assert build_trainer(True, {}, securityContext={"privileged": True})["securityContext"] == {"privileged": True}
+
+
+def test_read_only_root_gets_writable_temporary_and_cache_directories() -> None:
+    context = {"readOnlyRootFilesystem": True}
+    trainer = build_trainer(False, {}, securityContext=context)
+    assert {"name": "ciuic-scratch", "mountPath": "/tmp"} in trainer["volumeMounts"]
+    assert {"name": "XDG_CACHE_HOME", "value": "/tmp/.cache"} in trainer["env"]
+    own = build_trainer(False, {}, securityContext=context, volumeMounts=[{"name": "own", "mountPath": "/tmp"}])
+    assert [mount["name"] for mount in own["volumeMounts"] if mount["mountPath"] == "/tmp"] == ["own"]

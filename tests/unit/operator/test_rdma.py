@@ -54,7 +54,7 @@ def test_only_the_trainer_image_becomes_root_by_default(
     rdma: Json, fields: Json, user: int | None, has_ipc_lock: bool
 ) -> None:
     context = build_pod_spec(rdma, **fields)["containers"][0].get("securityContext", {})
-    assert (context.get("runAsUser"), "capabilities" in context) == (user, has_ipc_lock)
+    assert (context.get("runAsUser"), "add" in context.get("capabilities", {})) == (user, has_ipc_lock)
 
 
 def test_sriov_requests_virtual_functions() -> None:

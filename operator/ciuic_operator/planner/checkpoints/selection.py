@@ -140,7 +140,7 @@ def select_checkpoint(
         summary = _describe_lost_checkpoints(status, run)
         details = _describe_restore_errors(status, run)
         message = (
-            f"{summary}, but no checkpoint can be restored ({details}). Recover the checkpoint files and recreate the job,"
+            f"{summary}, but no checkpoint can be restored ({details}). Recover the checkpoint files and restart the job,"
             " or choose another checkpoint.run to start from step 0."
         )
         return Selection(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)

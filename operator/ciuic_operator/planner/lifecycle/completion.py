@@ -5,7 +5,7 @@ from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report
-from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, Pod, World
+from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, Pod, StopPod, World
 from ciuic_operator.core.plan_builders import clear_stall, fail_job, keep_state, make_plan
 from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import Fault, find_faults, received_sigterm
@@ -17,7 +17,7 @@ from ciuic_operator.planner.messages import format_all_ranks, join_sentences
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
 
 EXIT_TIMEOUT_SECONDS = 30.0
-"""An agent has this long to exit after its job finishes. Then its pod is deleted."""
+"""An agent has this long to exit after its job finishes. Then its pod is deleted. Sidecars are stopped after this time."""
 
 
 def handle_deletion(world: World) -> Plan:
@@ -29,28 +29,38 @@ def handle_deletion(world: World) -> Plan:
 def clean_up_finished_job(world: World) -> Plan:
     """Apply the pod cleanup policy and the TTL to a finished job.
 
-    Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout.
+    Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout. If
+    only a sidecar keeps running, the pod is stopped instead, which also preserves its logs.
     """
     job, status = world.job, world.job.status
     elapsed_seconds = seconds_since(status.completion_time, world.now)
     ttl, policy = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
     actions: list[Action] = []
-    is_uploading = elapsed_seconds <= final_upload_seconds(status) and any(
-        _is_uploading(world, pod) for pod in world.active_pods
-    )
-    if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
+    if ttl is not None and elapsed_seconds >= ttl and not has_final_upload(world):
         actions.append(DeleteJob())
     for pod in world.pods:
         has_exited = pod.phase in ("Succeeded", "Failed")
         timeout_seconds = EXIT_TIMEOUT_SECONDS + (final_upload_seconds(status) if _is_uploading(world, pod) else 0)
         is_overdue = policy is not CleanPodPolicy.NONE and not has_exited and elapsed_seconds > timeout_seconds
-        if not pod.deleting and ((policy is CleanPodPolicy.ALL and has_exited) or is_overdue):
+        if pod.deleting:
+            continue
+        if is_overdue and pod.done and policy is CleanPodPolicy.RUNNING:
+            if not pod.stop_requested:
+                actions.append(StopPod(name=pod.name, uid=pod.uid))
+        elif is_overdue or (policy is CleanPodPolicy.ALL and has_exited):
             actions.append(DeletePod(name=pod.name, uid=pod.uid, message="the job has finished"))
     has_active_pods = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
     recheck = EXIT_TIMEOUT_SECONDS / 2 if has_active_pods else 3600.0
     if ttl is not None:
         recheck = min(recheck, max(ttl - elapsed_seconds, 1.0))
     return keep_state(world, actions=tuple(actions), recheck_after=recheck)
+
+
+def has_final_upload(world: World) -> bool:
+    """Return whether the pods of a finished job may still be uploading its last checkpoint."""
+    status = world.job.status
+    has_time = seconds_since(status.completion_time, world.now) <= final_upload_seconds(status)
+    return has_time and any(_is_uploading(world, pod) for pod in world.active_pods)
 
 
 def _is_uploading(world: World, pod: Pod) -> bool:

@@ -7,6 +7,7 @@ from ciuic_operator.core.goodput import milliseconds_since
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_plan
 from ciuic_operator.core.status import (
+    follows_failure,
     seconds_since,
     update_status,
 )
@@ -91,7 +92,7 @@ def _record_recovery_time(world: World, status: JobStatus) -> JobStatus:
     failure = status.last_failure
     if failure is None or failure.recovered_seconds is not None or world.awaits_script_step:
         return status
-    if status.attempt != failure.attempt + 1:
+    if not follows_failure(status, failure):
         return status  # The job was suspended in between, which is not recovery time.
     seconds = milliseconds_since(status.failure_history[-1].failed_at or failure.at, world.now) // 1000
     return update_status(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))

@@ -34,7 +34,7 @@ def release_pods(world: World, reason: Reason, cause: str = "") -> Plan | None:
     status = world.job.status
     timeout_seconds = UPLOAD_TIMEOUT_SECONDS if _is_uploading(world) else SUSPEND_TIMEOUT_SECONDS
     timed_out = status.state is State.SUSPENDING and seconds_since(status.state_since, world.now) > timeout_seconds
-    if all(_is_gone(pod, world, timed_out or status.state is State.SUSPENDED) for pod in world.pods):
+    if all(is_pod_gone(pod, world, timed_out or status.state is State.SUSPENDED) for pod in world.pods):
         return None
     rollback = find_rollback_request(world)
     if rollback is not None and status.rollback is None:
@@ -89,7 +89,7 @@ def _describe_suspension(world: World, stopped: bool, timed_out: bool) -> str:
     return "No ranks are running. Waiting for uploads to finish before deleting the pods."
 
 
-def _is_gone(pod: Pod, world: World, timed_out: bool) -> bool:
+def is_pod_gone(pod: Pod, world: World, timed_out: bool) -> bool:
     """Return whether a terminating pod can be treated as deleted because its node is lost or the wait has timed out."""
     if not pod.deleting:
         return False
@@ -98,15 +98,15 @@ def _is_gone(pod: Pod, world: World, timed_out: bool) -> bool:
     return lost or timed_out
 
 
-def resume_job(world: World) -> Plan:
-    """Resume a suspended job with a new attempt. An attempt that was stopped is never started again."""
+def resume_job(world: World, reason: Reason = Reason.RESUMED, cause: str = "") -> Plan:
+    """Resume a job with a new attempt, because a stopped attempt is never started again. `cause` begins the message."""
     status = world.job.status
     if status.ranks_started and (drain_message := describe_drain_wait(world)):
         return make_plan(world, status, status.state, Reason.SUSPENDING, drain_message, recheck_after=1.0)
     if status.attempt > 0:
         status = next_attempt(world, status)
-    status = update_status(
-        status, start_time=timestamp(world.now), image=None, agent_image=None, pod_template_hash=None, budget=None
-    )
+    status = update_status(status, start_time=timestamp(world.now), image=None, agent_image=None, budget=None)
     message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
-    return make_plan(world, status, State.PENDING, Reason.RESUMED, message, urgent=True, recheck_after=0.0)
+    return make_plan(
+        world, status, State.PENDING, reason, f"{cause} {message}".lstrip(), urgent=True, recheck_after=0.0
+    )

@@ -6,7 +6,7 @@ from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.training import memory_estimate
-from ciuic_operator.core.model import Plan, World
+from ciuic_operator.core.model import Job, Plan, World
 from ciuic_operator.core.plan_builders import make_plan
 from ciuic_operator.core.status import set_condition, transition_condition, update_status
 from ciuic_operator.pods.builder import find_memory_tier_error
@@ -44,6 +44,11 @@ def _find_spec_error(world: World) -> tuple[Reason, str] | None:
     job, status = world.job, world.job.status
     if world.pods or (status.attempt > 0 and not job.pod_error):
         return None
+    return find_spec_problem(job)
+
+
+def find_spec_problem(job: Job) -> tuple[Reason, str] | None:
+    """Return the reason and message of the first problem with a job's spec, labels or annotations."""
     problems, checkpoint = job.problems, job.spec.checkpoint
     if (job.spec.training or checkpoint) and (checkpoint is None or checkpoint.path is None):
         problems = (*problems, (Reason.INVALID_SPEC, MISSING_PATH_MESSAGE))

@@ -28,7 +28,6 @@ from ciuic_operator.planner.checkpoints.flush import (
     would_lose_snapshot,
 )
 from ciuic_operator.planner.messages import join_sentences
-from ciuic_operator.pods.builder import pod_template_hash
 
 from .node_exclusion import (
     decide_exclusion,
@@ -139,7 +138,6 @@ def create_missing_pods(world: World) -> Plan | None:
         next_incarnation=first + len(to_create),
         image=job.spec.image,
         agent_image=job.agent_image or None,
-        pod_template_hash=status.pod_template_hash or pod_template_hash(job),
     )
     description = f"pods for slots {_format_slots(missing)}" if len(missing) > 1 else f"the pod for slot {missing[0]}"
     reason, message = Reason.CREATING_PODS, f"Creating {description}."
@@ -346,7 +344,7 @@ def explain_pending_pod(world: World, pod: Pod) -> tuple[Reason, str]:
     if pod.waiting_reason in IMAGE_REASONS and pod.init_container == AGENT_INIT_CONTAINER:
         message = (
             f"the agent image of pod {pod.name} cannot be pulled: {pod.waiting_message}. Check the pod's imagePullSecrets"
-            " and the chart value agentImage; after changing either, suspend and resume the job"
+            " and the chart value agentImage; after changing the chart value, suspend and resume the job"
         )
         return Reason.IMAGE_UNAVAILABLE, message
     if pod.waiting_reason in IMAGE_REASONS:

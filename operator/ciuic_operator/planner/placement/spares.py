@@ -12,6 +12,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, PromoteSpare, World
 from ciuic_operator.core.plan_builders import Notice, make_plan, starting_state
+from ciuic_operator.core.revision import list_outdated_fields
 from ciuic_operator.core.status import find_active_condition, update_status
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.planner.messages import join_sentences
@@ -78,7 +79,7 @@ def reconcile_spares(world: World, plan: Plan) -> Plan:
         DeletePod(name=pod.name, uid=pod.uid, message="the spare is unusable or no longer needed") for pod in surplus
     ]
     missing = 0 if world.pod_rejection or _is_in_recreate_delay(world) else max(0, desired - len(usable))
-    if missing:
+    if missing and not list_outdated_fields(world.job):  # A new spare would not match the other pods.
         first = status.next_incarnation
         actions += [CreatePod(slot=SPARE, incarnation=first + index) for index in range(missing)]
         actions += [

@@ -12,7 +12,7 @@ from ciuic_operator.core.status import has_started_before
 MAX_FACTS, MAX_VALUES, MAX_NAMED_PODS = 16, 3, 3
 _OVERRIDE = "to start anyway, set preflight.mode: Warn"
 _RECREATE = f"then suspend and resume the job; {_OVERRIDE}"
-_PIN = "suspend the job, pin spec.image by digest and resume it"
+_PIN = "pin spec.image by digest"
 _VERSION = ("VersionMismatch", Severity.ERROR, f"give all pods the same image and mounted packages, {_RECREATE}")
 _OTHER = ("SettingMismatch", Severity.WARNING, "configure all nodes in the same way")
 _RULES = {

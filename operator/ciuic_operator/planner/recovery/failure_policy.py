@@ -165,8 +165,8 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     if not job.watchdog:
         message = join_sentences(
             fault.message,
-            "The job is not restarted because the watchdog is disabled. To enable automatic restarts, delete the job and"
-            ' apply it again with the label ciuic.io/watchdog: "true".',
+            "The job is not restarted because the watchdog is disabled. To retry it with automatic restarts, add the"
+            ' label ciuic.io/watchdog: "true".',
         )
         return fail_job(world, status, Reason.WATCHDOG_OFF, message)
     if (failure_plan := enforce_restart_limits(world, status, fault)) is not None:

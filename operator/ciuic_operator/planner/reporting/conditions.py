@@ -23,7 +23,6 @@ from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import spares
 from ciuic_operator.planner.placement.stragglers import describe_replacement
 from ciuic_operator.planner.preflight.gate import describe_warnings
-from ciuic_operator.pods.builder import pod_template_hash
 
 from .checkpoint_use import update_checkpoint_warnings
 from .grace_period import check_grace_period
@@ -36,10 +35,13 @@ RECENT_STEPS = 128
 """A skipped step is reported for this many steps, which matches the window of the trainer's loss guards."""
 
 
-def update_warnings(world: World, plan: Plan) -> Plan:
-    """Set or clear every warning condition in a plan, and add events for new warnings."""
+def update_warnings(world: World, plan: Plan, deferred_update: str = "") -> Plan:
+    """Set or clear every warning condition in a plan, and add events for new warnings.
+
+    `deferred_update` explains why an edit of the spec is not being applied.
+    """
     plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_describe_unknown_receivers(world)))
-    plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_describe_ignored_spec(world)))
+    plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_describe_ignored_spec(world, deferred_update)))
     plan = with_warning(world, plan, ConditionKind.PREFLIGHT_WARNING, describe_warnings(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _check_log_rules(world))
     plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _check_resource_pressure(world))
@@ -117,16 +119,12 @@ def _describe_unknown_receivers(world: World) -> str:
     )
 
 
-def _describe_ignored_spec(world: World) -> str:
+def _describe_ignored_spec(world: World, deferred: str) -> str:
     """Describe the settings that cannot be applied to a running job. They never stop training."""
     job, status = world.job, world.job.status
     if status.attempt == 0 or status.state in (*TERMINAL, State.SUSPENDED):
-        return ""
-    messages = [message for _, message in job.problems]
-    if status.pod_template_hash is not None and status.pod_template_hash != pod_template_hash(job):
-        messages.append(
-            "podTemplate was changed on a running job, so only new pods use it. Suspend and resume the job to update all pods."
-        )
+        return deferred
+    messages = [deferred] if deferred else [message for _, message in job.problems]
     if any(report.hook_missing for report in world.attempt_reports):
         messages.append(
             "startupHook is not loaded, so hang detection is limited and the Trainer is not resumed. If a script sets"

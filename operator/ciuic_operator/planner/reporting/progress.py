@@ -42,7 +42,7 @@ def aggregate_reports(world: World) -> JobStatus:
     connected = sum(agent.connected for agent in world.slot_agents.values())
     ready = f"{connected}/{world.job.nodes}"
     status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
-    if not status.ranks_started:
+    if not status.ranks_started and status.state is not State.FAILED:
         status = update_status(
             status, handled_restart_request=world.job.restart_request
         )  # The coming start satisfies the request.

@@ -10,7 +10,7 @@ from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Plan, World, find_completed_step
-from ciuic_operator.core.status import update_status
+from ciuic_operator.core.status import follows_failure, update_status
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.planner.checkpoints.selection import select_tier
 
@@ -74,7 +74,7 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
     if entry is None or entry.recovered or entry.stages is None or entry.failed_at is None:
         return after
     recorded, failed_at = entry.stages, entry.failed_at
-    if after.attempt != entry.attempt + 1:
+    if not follows_failure(after, entry):
         return after  # The job was not restarted, or it was suspended in between.
     # A script without a restored checkpoint may load its own, so its starting point is unknown.
     starts_from_checkpoint = after.restored is not None and after.ranks_started and not world.job.status.ranks_started

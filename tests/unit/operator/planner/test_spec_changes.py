@@ -9,18 +9,16 @@ from ciuic_api.status.job import PendingRollback, RestartBudget, SkippedSamples
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
-from ciuic_operator.core.model import DeletePod
+from ciuic_operator.core.model import DeletePod, Job, StopPod
 from ciuic_operator.core.phase_timeouts import hash_timing_fields
-from ciuic_operator.pods.builder import pod_template_hash
+from ciuic_operator.core.revision import compute_revision
 from tests.support.builders import (
     PODS,
     JobStatus,
     State,
     exited_report,
     job,
-    quiesced_report,
     replace,
-    restarting,
     spec,
     status,
     training_report,
@@ -116,12 +114,65 @@ def ignored(base: Any) -> str:
 
 def test_ignored_spec_changes_are_reported() -> None:
     original = job(status())
-    recorded = status(pod_template_hash=pod_template_hash(original))
-    assert ignored(replace(original, status=recorded)) == ""
-    invalid = replace(original, status=recorded, problems=((Reason.INVALID_SPEC, "avoid-nodes: no blanks"),))
+    assert ignored(original) == ""
+    invalid = replace(original, problems=((Reason.INVALID_SPEC, "avoid-nodes: no blanks"),))
     assert ignored(invalid) == "avoid-nodes: no blanks."
-    changed = job(recorded, podTemplate={"spec": {"priorityClassName": "high"}})
-    assert ignored(changed).startswith("podTemplate was changed on a running job")
-    resumed = restarting(pod_template_hash=None)
-    plan = planner.plan(world(job(resumed), PODS, {slot: quiesced_report(slot, 2) for slot in (0, 1)}))
-    assert all(condition.type != "SpecIgnored" for condition in plan.status.conditions)
+
+
+def edited(persisted: JobStatus, generation: int = 2, **fields: Any) -> Job:
+    """Return a job whose pods were built from the default spec, and whose spec now has these fields."""
+    recorded = persisted.model_copy(update={"revision": compute_revision(spec(), 1)})
+    return replace(job(recorded, **fields), revision=compute_revision(spec(**fields), generation))
+
+
+def test_operator_upgrade_that_changes_the_hashes_restarts_nothing() -> None:
+    upgraded = edited(status(), generation=1, image="other")
+    plan = planner.plan(world(upgraded, PODS, {slot: training_report(slot) for slot in (0, 1)}))
+    assert plan.reason is Reason.TRAINING and plan.status.revision == upgraded.revision
+
+
+def test_status_of_an_earlier_version_is_readable() -> None:
+    assert JobStatus.model_validate({"attempt": 3, "internal": {"podTemplateHash": "c776bf9c46b6"}}).attempt == 3
+
+
+def test_invalid_edit_is_reported() -> None:
+    invalid = replace(edited(status(), image="other"), problems=((Reason.INVALID_SPEC, "x is wrong"),))
+    assert ignored(invalid) == "The change to image is not applied because the spec is invalid: x is wrong."
+    failed = replace(invalid, status=invalid.status.model_copy(update={"state": State.FAILED}))
+    assert ignored(failed) == "The job is not retried because its spec is invalid: x is wrong."
+
+
+@pytest.mark.parametrize(
+    ("reason", "fields", "is_retried"),
+    [
+        ("CrashLoop", {"image": "other"}, True),
+        ("CrashLoop", {}, False),
+        ("DeadlineExceeded", {"runPolicy": {"activeDeadlineSeconds": 9000}}, True),
+        ("CrashLoop", {"runPolicy": {"ttlSecondsAfterFinished": 9000}}, False),
+        ("CrashLoop", {"runPolicy": {"suspend": True}, "image": "other"}, False),
+    ],
+)
+def test_only_corrections_retry_a_failed_job(reason: str, fields: dict[str, Any], is_retried: bool) -> None:
+    failed = status(State.FAILED, reason=reason, completion_time="2026-11-30T11:59:00Z")
+    assert (planner.plan(world(edited(failed, **fields))).reason is Reason.RETRYING) is is_retried
+
+
+@pytest.mark.parametrize("has_label", [True, False])
+def test_watchdog_label_retries_a_job_that_failed_without_it(has_label: bool) -> None:
+    failed = job(status(State.FAILED, reason="WatchdogOff"), watchdog=has_label)
+    assert (planner.plan(world(failed)).reason is Reason.RETRYING) is has_label
+
+
+def test_edit_that_fails_a_job_does_not_retry_it() -> None:
+    lowered = edited(status(), runPolicy={"activeDeadlineSeconds": 1})
+    failed = planner.plan(world(lowered)).status
+    assert planner.plan(world(replace(lowered, status=failed))).reason is Reason.DEADLINE_EXCEEDED
+
+
+@pytest.mark.parametrize(("policy", "action"), [("Running", StopPod), ("All", DeletePod), ("None", None)])
+def test_pod_with_a_running_sidecar_keeps_its_logs(policy: str, action: type | None) -> None:
+    complete = job(status(State.COMPLETE, completion_time="2026-11-30T11:59:00Z"), runPolicy={"cleanPodPolicy": policy})
+    pod = replace(PODS[0], exit_code=0)
+    assert [type(entry) for entry in planner.plan(world(complete, (pod,))).actions] == ([action] if action else [])
+    if action is StopPod:
+        assert not planner.plan(world(complete, (replace(pod, stop_requested=True),))).actions

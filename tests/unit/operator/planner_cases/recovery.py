@@ -193,13 +193,13 @@ CASES: tuple[Case, ...] = (
         "preflight fails in every pod",
         preflight_world(RAN_BEFORE, 0, 1),
         Reason.PREFLIGHT_FAILED,
-        all_of(no_action, excludes(), message_contains("slot 0", "apply it again with another")),
+        all_of(no_action, excludes(), message_contains("slot 0", "apply the job again with another")),
     ),
     Case(
         "preflight fails in a job that has never run",
         preflight_world(restarting(), 1),
         Reason.PREFLIGHT_FAILED,
-        all_of(no_action, excludes(), message_contains("slot 1", "apply it again with another")),
+        all_of(no_action, excludes(), message_contains("slot 1", "apply the job again with another")),
     ),
     Case(
         "restored from memory",

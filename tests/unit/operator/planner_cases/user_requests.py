@@ -3,6 +3,7 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import LogObservation
 from ciuic_operator.core.model import CreatePod, EmitEvent, World
+from ciuic_operator.core.revision import compute_revision
 from tests.support.builders import (
     PODS,
     State,
@@ -49,7 +50,21 @@ def with_changed_pattern(base: World) -> World:
     return replace(base, job=replace(base.job, spec=base.job.spec.model_copy(update={"watchdog": watchdog})))
 
 
+def with_edited_image(base: World) -> World:
+    recorded = base.job.status.model_copy(update={"revision": compute_revision(base.job.spec, 1)})
+    spec = base.job.spec.model_copy(update={"image": "other"})
+    return replace(base, job=replace(base.job, status=recorded, spec=spec, revision=compute_revision(spec, 2)))
+
+
 CASES: tuple[Case, ...] = (
+    # Edits
+    Case(
+        "an edit stops the ranks before any pod is deleted",
+        with_edited_image(HEALTHY),
+        Reason.UPDATING,
+        all_of(no_action, message_contains("the change to image")),
+    ),
+    Case("an edit retries a failed job", with_edited_image(world(job(status(State.FAILED)))), Reason.RETRYING),
     # Another operator installation
     Case(
         "pods of another installation keep training",

@@ -7,7 +7,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Finding, Preflight
 from ciuic_trainer.agent.rdma.check import check_rdma
 
-from .network import RECREATE_ADVICE, check_network
+from .network import UPDATE_ADVICE, check_network
 from .software import check_software
 
 MIN_SHM_BYTES = 64 * 1024**2
@@ -21,7 +21,7 @@ def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Pref
         return Preflight()
     message = f"/dev/shm has {size // 2**20} MiB, but collective operations need at least 64 MiB"
     return Preflight(
-        findings=(Finding(code="SharedMemory", message=message, remedy=f"{RECREATE_ADVICE} a larger memory.shm"),)
+        findings=(Finding(code="SharedMemory", message=message, remedy=f"{UPDATE_ADVICE} a larger memory.shm"),)
     )
 
 

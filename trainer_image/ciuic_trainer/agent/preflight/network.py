@@ -13,7 +13,7 @@ from ciuic_api.wire.preflight import Finding, Interface, Preflight, Severity
 from ciuic_trainer.agent.ranks.launch import find_interface_name, get_pod_address
 
 MAX_INTERFACES = 16
-RECREATE_ADVICE = "delete the job and apply it again with"
+UPDATE_ADVICE = "apply the job again with"
 """Network and memory settings are immutable, so correcting one means recreating the job."""
 _VIRTUAL_KINDS = ("veth", "bridge", "tun", "vxlan", "netkit")
 """These devices report a link speed that says nothing about their throughput."""
@@ -102,7 +102,7 @@ def _join_names(interfaces: Sequence[Interface]) -> str:
 
 
 def _explain_unusable(pattern: str, matched: Sequence[Interface], available: Sequence[Interface]) -> Finding:
-    advice = f"{RECREATE_ADVICE} another interface"
+    advice = f"{UPDATE_ADVICE} another interface"
     if not matched:
         return Finding(
             code="InterfaceMissing",

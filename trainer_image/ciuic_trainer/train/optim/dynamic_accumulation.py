@@ -36,7 +36,7 @@ class AccumulationState(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the state of dynamic gradient accumulation. It is checkpointed, so a resumed job keeps its batch size."""
 
     factor: float = 1.0
-    """The multiplier on gradientAccumulation. It is relative, because that setting can change while the job is suspended."""
+    """The multiplier on gradientAccumulation. It is relative, because that setting can change between attempts."""
     consecutive_idle_steps: int = msgspec.field(default=0, name="consecutive_idle_steps")
 
 

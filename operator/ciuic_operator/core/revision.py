@@ -1,0 +1,43 @@
+"""Hashes the editable fields of a spec, so that the operator can tell which of them a user has changed."""
+
+import hashlib
+import json
+from typing import Any
+
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.mutability import REPLACES_PODS
+from ciuic_api.status.job import Revision
+
+from .model import Job
+
+SUSPEND_FIELD = "runPolicy.suspend"
+LIMIT_FIELDS = ("watchdog", "runPolicy.activeDeadlineSeconds", "runPolicy.startupDeadlineSeconds", SUSPEND_FIELD)
+"""Changing one of these fields needs no new pods, but retries a failed job."""
+
+
+def compute_revision(spec: JobSpec, generation: int) -> Revision:
+    """Hash each editable field that differs from its default. `spec` must be as the user wrote it."""
+    values = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    hashes = []
+    for field in (*REPLACES_PODS, *LIMIT_FIELDS):
+        value: Any = values
+        for name in field.split("."):
+            value = (value or {}).get(name)
+        if value is not None:
+            hashes.append(f"{field}={hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]}")
+    return Revision(generation=generation, hashes=tuple(hashes))
+
+
+def list_outdated_fields(job: Job) -> list[str]:
+    """Return the fields whose current values are not those that the job's pods were built from."""
+    return [field for field in list_changed_fields(job.status.revision, job.revision) if field in REPLACES_PODS]
+
+
+def list_changed_fields(recorded: Revision | None, current: Revision | None) -> list[str]:
+    """Return the fields that a user has edited since `recorded`, in alphabetical order.
+
+    Hashes that differ within one generation come from another operator version, so they must not restart any job.
+    """
+    if recorded is None or current is None or recorded.generation == current.generation:
+        return []
+    return sorted({entry.partition("=")[0] for entry in {*recorded.hashes} ^ {*current.hashes}})

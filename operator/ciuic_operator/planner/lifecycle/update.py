@@ -1,0 +1,125 @@
+"""Planner rules that apply an edited spec by replacing all pods, and that retry a failed job. See decision 0050."""
+
+from dataclasses import replace
+
+from ciuic_api.conditions import ConditionKind, UploadHealth
+from ciuic_api.names import LABEL_WATCHDOG
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.mutability import REPLACES_PODS
+from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_operator.core.goodput import record_suspension
+from ciuic_operator.core.model import DeletePod, Job, Plan, World
+from ciuic_operator.core.plan_builders import keep_state
+from ciuic_operator.core.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
+from ciuic_operator.core.status import find_active_condition, parse_time, seconds_since, update_status
+from ciuic_operator.planner.messages import join_sentences
+
+from .completion import has_final_upload
+from .suspend import SUSPEND_TIMEOUT_SECONDS, is_pod_gone, release_pods, resume_job
+from .validation import find_spec_problem
+
+
+def apply_update(world: World) -> Plan | None:
+    """Save a final checkpoint, delete all pods and resume, if the pods were built from an earlier spec."""
+    fields = list_outdated_fields(world.job)
+    if not fields or (_can_keep_pods(world) and _describe_obstacle(world.job)):
+        return None
+    names = ", ".join(fields)
+    if (
+        plan := release_pods(world, Reason.UPDATING, f"Replacing all pods to apply the change to {names}.")
+    ) is not None:
+        return plan
+    return _adopt_spec(world, resume_job(world, Reason.UPDATED, f"Applied the change to {names}."))
+
+
+def retry_failed_job(world: World) -> Plan | None:
+    """Start a new attempt of a failed job that the user has corrected or restarted. Its history is kept."""
+    job, status = world.job, world.job.status
+    cause = _describe_retry_request(job) if status.state is State.FAILED else ""
+    if not cause or job.spec.run_policy.suspend or find_spec_problem(job) or has_final_upload(world):
+        return None
+    # The job stays Failed until its pods are gone. In any other state, they could upload a snapshot of a diverged model.
+    timed_out = seconds_since(status.completion_time, world.now) > SUSPEND_TIMEOUT_SECONDS
+    if not all(is_pod_gone(pod, world, timed_out) for pod in world.pods):
+        remaining = (pod for pod in world.pods if not pod.deleting)
+        actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job is retried") for pod in remaining)
+        return keep_state(world, actions=actions)
+    status = update_status(status, completion_time=None)
+    if status.goodput is not None and job.status.completion_time is not None:
+        status = update_status(
+            status, goodput=record_suspension(status.goodput, parse_time(job.status.completion_time))
+        )
+    if status.reason == Reason.CHECKPOINTS_LOST:  # The user may have repaired the files.
+        status = update_status(status, quarantined=())
+    plan = resume_job(world.with_status(status), Reason.RETRYING, f"Retrying the failed job because {cause}.")
+    return _adopt_spec(world, plan) if plan.status.state is State.PENDING else keep_state(world)
+
+
+def record_revision(job: Job, status: JobStatus) -> JobStatus:
+    """Record the current spec in the status, unless it contains a change that has not been acted on."""
+    recorded, current = status.revision, job.revision
+    if current is None or recorded == current:
+        return status
+    changed = list_changed_fields(recorded, current)
+    if job.status.state is State.FAILED and changed and recorded is not None:
+        # Suspending a failed job leaves it unchanged. It is recorded, so that resuming it counts as a change.
+        added = [entry for entry in current.hashes if entry.startswith(SUSPEND_FIELD) and entry not in recorded.hashes]
+        return update_status(status, revision=recorded.model_copy(update={"hashes": (*recorded.hashes, *added)}))
+    return status if any(field in REPLACES_PODS for field in changed) else update_status(status, revision=current)
+
+
+def describe_deferred_update(world: World) -> str:
+    """Explain why an edit or a retry is not being carried out, or return an empty string."""
+    job, status = world.job, world.job.status
+    if status.state is State.FAILED:
+        problem = find_spec_problem(job) if _describe_retry_request(job) else None
+        return join_sentences(f"The job is not retried because its spec is invalid: {problem[1]}") if problem else ""
+    names = ", ".join(list_outdated_fields(job))
+    if not names:
+        return ""
+    if status.state in TERMINAL:
+        return f"The job completed before the change to {names} was applied. Delete the job and apply it again."
+    obstacle = _describe_obstacle(job) if _can_keep_pods(world) else ""
+    return join_sentences(f"The change to {names} is not applied because {obstacle}") if obstacle else ""
+
+
+def _can_keep_pods(world: World) -> bool:
+    """Return whether the job can continue without a new pod, which would be built from the new spec."""
+    status, pods = world.job.status, world.current_pods
+    return status.attempt > 0 and bool(pods) and (status.ranks_started or len(pods) == world.job.nodes)
+
+
+def _describe_obstacle(job: Job) -> str:
+    if (problem := find_spec_problem(job)) is not None:
+        return f"the spec is invalid: {problem[1]}"
+    stale = find_active_condition(job.status, ConditionKind.CHECKPOINT_STALE)
+    if stale is not None and stale.reason == UploadHealth.FAILING:
+        return (
+            "checkpoint uploads are failing. It is applied when they recover. To apply it now and lose the steps since"
+            " the last upload, suspend and resume the job"
+        )
+    return ""
+
+
+def _describe_retry_request(job: Job) -> str:
+    if job.restart_request and job.restart_request != job.status.handled_restart_request:
+        return "a restart was requested"
+    if fields := list_changed_fields(job.status.revision, job.revision):
+        return f"{', '.join(fields)} changed"
+    if job.status.reason == Reason.WATCHDOG_OFF and job.watchdog:
+        return f"the label {LABEL_WATCHDOG} was set"
+    return ""
+
+
+def _adopt_spec(world: World, plan: Plan) -> Plan:
+    """Record the current spec in a plan that resumes the job, and forget what was detected with the old one."""
+    if plan.status.state is not State.PENDING:
+        return plan
+    status = update_status(
+        plan.status,
+        revision=world.job.revision,
+        handled_restart_request=world.job.restart_request,
+        launch_mode=None,
+        preflight=None,
+    )
+    return replace(plan, status=status)
