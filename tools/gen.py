@@ -1,6 +1,6 @@
 """Generate files from the API models and the chart. With `--check`, only verify that they are current.
 
-charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinition
+charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinitions
 operator/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
 docs/api.md, docs/reasons.md            the reference documentation
 docs/learning-rate.svg                  a plot of the learning rate schedules
@@ -21,7 +21,7 @@ from typing import Any
 
 import yaml
 
-from ciuic_api.codegen.crd import custom_resource_definition
+from ciuic_api.codegen.crd import custom_resource_definition, record_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
@@ -46,9 +46,10 @@ MARK = "# from the templates\n"
 
 
 def crd_yaml() -> str:
-    document = custom_resource_definition()
-    document["metadata"]["annotations"] = {"helm.sh/resource-policy": "keep"}
-    text = to_yaml(document)
+    documents = [custom_resource_definition(), record_resource_definition()]
+    for document in documents:
+        document["metadata"]["annotations"] = {"helm.sh/resource-policy": "keep"}
+    text = "---\n".join(map(to_yaml, documents))
     if "{{" in text:
         raise SystemExit("The CRD contains '{{', which Helm treats as a template. Remove it from the description.")
     return text

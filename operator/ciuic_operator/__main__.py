@@ -38,6 +38,7 @@ log = logging.getLogger("ciuic_operator")
 
 RETRY_SECONDS = 2.0
 SHUTDOWN_TIMEOUT_SECONDS = 5.0
+RECORD_FLUSH_SECONDS = 2.0
 T = TypeVar("T")
 
 
@@ -141,6 +142,7 @@ async def run_as_leader(
         tasks["resync"] = asyncio.create_task(components.resync.run())
         tasks["alerts"] = asyncio.create_task(components.alerts.run())
         tasks["events"] = asyncio.create_task(components.events.run())
+        tasks["records"] = asyncio.create_task(components.recorder.run())
         tasks["lag"] = asyncio.create_task(probes.measure_lag())
         tasks["jobs"] = asyncio.create_task(components.reconciler.wait_for_lease_loss())
         # Start kopf last: on exit, it cancels every task that was created after it.
@@ -157,6 +159,10 @@ async def run_as_leader(
             await components.reconciler.stop(SHUTDOWN_TIMEOUT_SECONDS)
             if "events" in tasks:
                 await asyncio.wait([asyncio.create_task(components.events.flush())], timeout=SHUTDOWN_TIMEOUT_SECONDS)
+            if "records" in tasks:
+                tasks["records"].cancel()
+                await asyncio.wait([tasks["records"]])
+                await components.recorder.flush(RECORD_FLUSH_SECONDS)
             await components.agent_server.stop()
         stop_kopf.set()
         if "kopf" in tasks:

@@ -26,6 +26,7 @@ from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.informer import Store, Watch
 from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_node, parse_pod
 from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.records.recorder import Recorder
 from ciuic_operator.telemetry.gpu_metrics import GpuSeries
 from ciuic_operator.telemetry.metrics import Metrics
 from ciuic_operator.telemetry.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
@@ -40,6 +41,7 @@ class Components:
     resync: Resync
     alerts: AlertDispatcher
     events: EventRecorder
+    recorder: Recorder
     pods: Watch[PodRecord]
     nodes: Watch[NodeRecord]
     checks: dict[str, Check]
@@ -78,6 +80,7 @@ def build_components(
         executor.forget(job_uid)
         creation_errors.forget(job_uid)
         alerts.forget(job_uid)
+        recorder.forget(job_uid)
 
     def render(job: Job, slot: int, incarnation: int) -> PodBody:
         return build_rank_pod(job, slot, incarnation, platform)
@@ -98,12 +101,15 @@ def build_components(
         find_job=jobs.find_job,
         slot_pods=lambda job, slot: pods.by_index("slot", (job.namespace, job.name, slot)),
     )
-    agent_server = AgentServer(
+    now = SteadyClock()
+    recorder = Recorder(kube, lambda uid: agent_server.agents(uid), now)
+    agent_server: AgentServer = AgentServer(
         admit=authenticator.admit,
         check=authenticator.check,
         is_leader=is_leader,
         on_change=lambda uid: reconciler.wake(uid),
         on_rejection=metrics.record_rejection,
+        on_metrics=recorder.add_metrics,
     )
     events = EventRecorder(kube.create_event, system_time)
     alerts_dir = Path(config.alerts_dir)
@@ -124,7 +130,7 @@ def build_components(
         max_correlated_backoff_seconds=config.max_correlated_backoff_seconds,
         server_identity=platform.server_identity,
         secret=hashlib.sha256(b"peers" + authority.key_pem).digest(),
-        now=SteadyClock(),
+        now=now,
     )
     executor = Executor(
         kube=kube,
@@ -146,6 +152,7 @@ def build_components(
         metrics=metrics,
         read_job=kube.get_job,
         forget=forget,
+        on_reconciled=recorder.observe,
     )
     resync = Resync(
         jobs=jobs,
@@ -172,6 +179,7 @@ def build_components(
         resync=resync,
         alerts=alerts,
         events=events,
+        recorder=recorder,
         pods=pod_watch,
         nodes=node_watch,
         checks={

@@ -35,8 +35,15 @@ def restored(completed: int) -> None:
         writer.restored(completed)
 
 
-def step(completed: int, *, loss: float | None = None, tokens_per_second: float | None = None) -> None:
-    """Report the number of completed optimizer steps. The job's status shows the loss and throughput of rank 0.
+def step(
+    completed: int,
+    *,
+    loss: float | None = None,
+    tokens_per_second: float | None = None,
+    learning_rate: float | None = None,
+    gradient_norm: float | None = None,
+) -> None:
+    """Report the number of completed optimizer steps. The status and the dashboard show the metrics of rank 0.
 
     Raises ValueError if `completed` is negative or at least 10**15.
     """
@@ -45,6 +52,7 @@ def step(completed: int, *, loss: float | None = None, tokens_per_second: float 
     if writer := _get_writer():
         writer.set_source(Source.EXPLICIT)
         writer.enter(Phase.STEP)
+        writer.set_optimizer_metrics(learning_rate, gradient_norm)
         writer.step(completed, loss=loss, tokens_per_second=tokens_per_second)
 
 

@@ -3424,4 +3424,31 @@ spec:
           message: training.deepspeedConfigMap cannot be changed after the job has completed; delete the job and apply it
             again (it resumes from its checkpoints)
           fieldPath: .spec
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: deepseekjobrecords.ciuic.io
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  group: ciuic.io
+  names:
+    kind: DeepSeekJobRecord
+    plural: deepseekjobrecords
+    singular: deepseekjobrecord
+  scope: Namespaced
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        type: object
+        description: The curves, rank states or failures of a DeepSeekJob. See `kubectl deepseek dashboard`.
+        properties:
+          data:
+            type: string
+            maxLength: 786432
+            description: JSON, compressed with zlib and encoded in Base64. The format can change in any release.
 {{- end }}

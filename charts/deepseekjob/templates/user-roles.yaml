@@ -15,6 +15,10 @@ rules:
   - apiGroups: [ciuic.io]
     resources: [deepseekjobs]
     verbs: [get, list, watch, create, update, patch, delete, deletecollection]
+  # Only the operator writes records.
+  - apiGroups: [ciuic.io]
+    resources: [deepseekjobrecords]
+    verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -27,6 +31,6 @@ metadata:
     helm.sh/resource-policy: keep
 rules:
   - apiGroups: [ciuic.io]
-    resources: [deepseekjobs]
+    resources: [deepseekjobs, deepseekjobrecords]
     verbs: [get, list, watch]
 {{- end }}

@@ -10,6 +10,7 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import MAX_JOB_NAME
+from ciuic_api.records import MAX_DATA_CHARACTERS, RECORD_KIND, RECORD_PLURAL
 from ciuic_api.schema import cel
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.mutability import TRANSITIONS
@@ -131,6 +132,31 @@ def custom_resource_definition() -> dict[str, Any]:
             },
             "scope": "Namespaced",
             "versions": [version],
+        },
+    }
+
+
+def record_resource_definition() -> dict[str, Any]:
+    """Return the CustomResourceDefinition of the records that the operator keeps for each job."""
+    data = {
+        "type": "string",
+        "maxLength": MAX_DATA_CHARACTERS,
+        "description": "JSON, compressed with zlib and encoded in Base64. The format can change in any release.",
+    }
+    schema = {
+        "type": "object",
+        "description": "The curves, rank states or failures of a DeepSeekJob. See `kubectl deepseek dashboard`.",
+        "properties": {"data": data},
+    }
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{RECORD_PLURAL}.{GROUP}"},
+        "spec": {
+            "group": GROUP,
+            "names": {"kind": RECORD_KIND, "plural": RECORD_PLURAL, "singular": RECORD_KIND.lower()},
+            "scope": "Namespaced",
+            "versions": [{"name": VERSION, "served": True, "storage": True, "schema": {"openAPIV3Schema": schema}}],
         },
     }
 

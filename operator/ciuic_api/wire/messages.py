@@ -32,6 +32,8 @@ DELETION_CONFIRMATION_SECONDS = 5.0
 """The agent in slot 0 deletes old checkpoints only if the operator confirmed its attempt within this time."""
 MAX_GPUS = 64
 MAX_REPORT_BYTES = 256 * 1024
+MAX_OUTPUT_LINES, MAX_OUTPUT_LINE_CHARACTERS = 30, 300
+"""These limits apply to the output of one rank in a report."""
 
 
 RANKS_REMAIN = "RanksRemain"
@@ -127,6 +129,13 @@ class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The first incomplete collective and the latest collectives of each process group, if they were recorded."""
 
 
+class RankOutput(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """The last lines that a stalled or failed rank printed, with secrets removed."""
+
+    rank: Int64
+    lines: tuple[str, ...] = ()
+
+
 class Diagnostics(Message, frozen=True, kw_only=True, omit_defaults=True):
     """A summary of the diagnostics that an agent collected after a stall or a rank failure."""
 
@@ -134,6 +143,8 @@ class Diagnostics(Message, frozen=True, kw_only=True, omit_defaults=True):
     request_id: Int64 = 0
     """The ID of the operator's diagnostics request, or 0 if the agent collected them because a rank exited."""
     stacks: tuple[Stack, ...] = ()
+    output: tuple[RankOutput, ...] = ()
+    """It is omitted once the ranks of a later attempt are running, to keep heartbeats small."""
     uri: str = ""
     """The s3:// URI of the full diagnostics. It is empty if they could not be uploaded."""
 
@@ -243,6 +254,8 @@ class Metrics(Message, frozen=True, kw_only=True, omit_defaults=True):
     tokens_per_second: float | None = None
     steps_per_second: float | None = None
     eval_loss: Loss | None = None
+    learning_rate: float | None = None
+    gradient_norm: Loss | None = None
     skipped_steps: Int64 = 0
     """The number of completed steps whose optimizer update was skipped."""
 

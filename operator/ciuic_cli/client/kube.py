@@ -74,6 +74,9 @@ class Cluster:
         labeled = self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods", query)["items"]
         return [pod for pod in labeled if _belongs_to(pod, job)]
 
+    def get_object(self, path: str) -> Json:
+        return self._json("GET", path)
+
     def list_objects(self, path: str, selector: str = "") -> list[Json]:
         """Return the objects at an API path that match a label selector."""
         return list(self._json("GET", path, {"labelSelector": selector})["items"])

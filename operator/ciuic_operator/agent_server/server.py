@@ -128,6 +128,7 @@ class AgentServer:
         is_leader: Callable[[], bool],
         on_change: Callable[[str], None],
         on_rejection: Callable[[str], None],
+        on_metrics: Callable[[str, Report], None] = lambda job_uid, report: None,
     ) -> None:
         self._admit = admit
         self._check = check
@@ -138,6 +139,8 @@ class AgentServer:
         """This callback receives a job's UID when a report or connection change requires a reconcile."""
         self._on_rejection = on_rejection
         """This callback receives the reason code of each rejected connection or report, for metrics."""
+        self._on_metrics = on_metrics
+        """This callback receives a job's UID and each report that has training metrics, which only one pod sends."""
         self._reports: dict[str, dict[str, _ReceivedReport]] = {}
         self._namespace_bytes: Counter[str] = Counter()
         self._directives: dict[str, dict[str, tuple[Directive, bytes]]] = {}
@@ -321,6 +324,8 @@ class AgentServer:
             )
             received = _ReceivedReport(peer, report, triggers, now, stable_since, memory_bytes)
             self._reports.setdefault(peer.job_uid, {})[peer.pod_uid] = received
+            if report.metrics is not None:
+                self._on_metrics(peer.job_uid, report)
             if previous is None or previous.triggers != triggers:
                 self._on_change(peer.job_uid)
         connection.send_requested.set()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from ciuic_api.reasons import Reason
+from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.backoff import backoff_seconds
 from ciuic_operator.core.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
 from ciuic_operator.core.model import Plan, World
@@ -63,6 +64,7 @@ class Reconciler:
         metrics: Metrics,
         read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]],
         forget: Callable[[str], None],
+        on_reconciled: Callable[[World, JobStatus], None] = lambda world, status: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._jobs = jobs
@@ -74,6 +76,7 @@ class Reconciler:
         self._read_job = read_job
         self._forget = forget
         """This callback receives the UID of each deleted job."""
+        self._on_reconciled = on_reconciled
         self._clock = clock
         self._loops: dict[str, _Loop] = {}
         self._retired: set[asyncio.Task[None]] = set()
@@ -211,6 +214,7 @@ class Reconciler:
             attempt = plan.status.attempt
             log.info("%s: %s (attempt %d): %s", self._name(loop.uid), plan.reason, attempt, plan.message)
         wait = await self._execute(observation.world, observation.version, plan)
+        self._on_reconciled(observation.world, plan.status)
         await asyncio.sleep(sleep_seconds)
         return wait
 

@@ -13,6 +13,7 @@ import msgspec
 
 from ciuic_api import GROUP, PLURAL, VERSION
 from ciuic_api.names import LABEL_JOB
+from ciuic_api.records import RECORD_PLURAL
 from ciuic_operator.core.errors import LeaseLost, NotFound
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 
@@ -39,6 +40,7 @@ class Resource:
 
 
 JOBS = Resource(GROUP, VERSION, PLURAL)
+RECORDS = Resource(GROUP, VERSION, RECORD_PLURAL)
 PODS = Resource("", "v1", "pods")
 NODES = Resource("", "v1", "nodes")
 EVENTS = Resource("", "v1", "events")
@@ -66,6 +68,7 @@ class Rule:
 RULES = (
     Rule(group=GROUP, resource=PLURAL, verbs=("get", "list", "watch", "delete")),
     Rule(group=GROUP, resource=f"{PLURAL}/status", verbs=("patch",)),
+    Rule(group=GROUP, resource=RECORD_PLURAL, verbs=("get", "create", "patch")),
     Rule(group="", resource="pods", verbs=("get", "list", "watch", "create", "patch", "delete")),
     Rule(group="", resource="nodes", verbs=("list", "watch")),
     Rule(group="", resource="events", verbs=("create", "list")),
@@ -226,6 +229,22 @@ class Kube:
 
     async def delete_job(self, namespace: str, name: str, uid: str) -> None:
         await self._write("DELETE", JOBS.path(namespace, name), _delete_options(uid))
+
+    async def get_record(self, namespace: str, name: str) -> JsonObject:
+        return _decode_object(await self._transport.call("GET", RECORDS.path(namespace, name)))
+
+    async def apply_record(self, body: JsonObject) -> None:
+        """Replace the data and the owner of a DeepSeekJobRecord, or create it."""
+        metadata = body["metadata"]
+        patch: list[JsonObject] = [
+            {"op": "add", "path": "/metadata/ownerReferences", "value": metadata["ownerReferences"]},
+            {"op": "add", "path": "/data", "value": body["data"]},
+        ]
+        path = RECORDS.path(metadata["namespace"], metadata["name"])
+        try:
+            await self._write("PATCH", path, patch, content_type="application/json-patch+json")
+        except NotFound:
+            await self._write("POST", RECORDS.path(metadata["namespace"]), body)
 
     # ---- pods and nodes
 

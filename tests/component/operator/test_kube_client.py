@@ -9,7 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from ciuic_operator.core.errors import LeaseLost
+from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
+from ciuic_operator.core.errors import LeaseLost, NotFound
 from ciuic_operator.kube import client
 from ciuic_operator.kube.client import NODES, PODS, RULES, Kube
 from ciuic_operator.kube.transport import CALL_SECONDS, Query
@@ -46,6 +47,8 @@ class Recorder:
         allow()
         self._record(method, path, body, content_type, watch=False)
         self.seconds.append(seconds)
+        if method == "PATCH" and RECORD_PLURAL in path:
+            raise NotFound(path)
         return msgspec.json.encode(ANSWER | {"webhooks": [{"clientConfig": {}}]})
 
     async def lines(self, path: str, query: Query, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
@@ -72,6 +75,8 @@ async def all_calls(kube: Kube) -> None:
     await kube.list_job_keys()
     await kube.write_job_status("team", "tiny", "7", {"state": "Running"})
     await kube.delete_job("team", "tiny", "uid")
+    await kube.get_record("team", "tiny.ranks")
+    await kube.apply_record(build_record("team", "tiny", "uid", Part.HISTORY, History()))
     for resource in (PODS, NODES):
         assert [page async for page in kube.pages(resource)]
         async with aclosing(kube.watch(resource, "5", 70.0)) as stream:
@@ -102,7 +107,7 @@ async def test_rbac_rules_match_the_api_calls() -> None:
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
     public = {name for name in vars(Kube) if not name.startswith("_")}
-    assert len(public) == 22, f"a call was added: name it in all_calls as well ({sorted(public)})"
+    assert len(public) == 24, f"a call was added: name it in all_calls as well ({sorted(public)})"
 
 
 WRITES: dict[str, tuple[Any, ...]] = {

@@ -22,7 +22,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from ciuic_api.codegen.crd import custom_resource_definition
+from ciuic_api.codegen.crd import custom_resource_definition, record_resource_definition
 from localcluster.binaries import install_api_server
 from localcluster.layout import Layout
 from tests.support.waiting import until
@@ -105,7 +105,14 @@ def running(directory: Path, version: str | None = None, *, install_crd: bool = 
             kubeconfig = write_kubeconfig(directory, url)
             api = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid)
             if install_crd:
-                api.kubectl("apply", "--server-side", "-f", "-", stdin=custom_resource_definition())
+                definitions = [record_resource_definition(), custom_resource_definition()]
+                api.kubectl(
+                    "apply",
+                    "--server-side",
+                    "-f",
+                    "-",
+                    stdin={"apiVersion": "v1", "kind": "List", "items": definitions},
+                )
                 until(lambda: "Established" in api.run(*ESTABLISHED).stdout)
             # No controller is running to create this account.
             api.kubectl("create", "serviceaccount", "default")

@@ -67,7 +67,7 @@ class Reporter:
             listener=checkpoints.peers.listener,
             peers=checkpoints.peers.get_heartbeats(),
             phase_times=ranks.read_phase_times(),
-            diagnostics=runner.diagnostics.newest,
+            diagnostics=runner.diagnostics.get_summary(pod.local.started_attempt),
             log=ranks.log.get_states(),
             resource_pressure=self._resource_pressure.warnings,
             gpu_faults=runner.gpus.faults,

@@ -30,6 +30,7 @@ def _attach_optimizers(torch: Any) -> None:
 
     def on_step(optimizer: object, _args: object, _kwargs: object) -> None:
         if not is_compiling():  # Tracing the heartbeat would break the graph.
+            heartbeats.report_learning_rate(optimizer)
             heartbeats.count_optimizer_step(optimizer)
 
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(on_step)

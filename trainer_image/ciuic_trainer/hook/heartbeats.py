@@ -71,9 +71,17 @@ class Heartbeats:
         self._stepped_optimizers.add(id(optimizer))
 
     @guarded
+    def report_learning_rate(self, optimizer: Any) -> None:
+        """Report the highest learning rate of an optimizer with the next step."""
+        if self._writer is not None:
+            rates = (_as_number(group.get("lr")) for group in optimizer.param_groups)
+            self._writer.set_optimizer_metrics(max((rate for rate in rates if rate is not None), default=None))
+
+    @guarded
     def report_losses(self, logs: dict[str, Any]) -> None:
         if writer := self._get_writer():
             if "loss" in logs:
+                writer.set_optimizer_metrics(_as_number(logs.get("learning_rate")), _as_number(logs.get("grad_norm")))
                 writer.step(writer.current.step, loss=float(logs["loss"]))
             if "eval_loss" in logs:
                 writer.eval_loss(float(logs["eval_loss"]))
@@ -118,6 +126,11 @@ class Heartbeats:
 
     def _get_writer(self) -> ProgressWriter | None:
         return None if self._writer is None or self._writer.has_explicit_steps else self._writer
+
+
+def _as_number(value: object) -> float | None:
+    """Return a Python number as a float. Tensors are ignored, because reading one would wait for the device."""
+    return float(value) if isinstance(value, (int, float)) else None
 
 
 heartbeats = Heartbeats()

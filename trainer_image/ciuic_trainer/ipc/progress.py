@@ -24,7 +24,7 @@ from ciuic_api.wire.phases import Phase as Phase
 from . import phase_durations
 
 _SLOT_OFFSETS_BYTES = (0, 256)
-_BODY = struct.Struct("<QQQQQIddddQQdBQQ")
+_BODY = struct.Struct("<QQQQQIddddQQdBQQdd")
 """A binary progress record holds a sequence number followed by the `Progress` fields, in the order that the writer packs them."""
 _CRC = struct.Struct("<I")
 _ACTIVITY = struct.Struct("<QQ")
@@ -91,6 +91,8 @@ class Progress:
     """The number of steps that were already completed when this process began to train."""
     total_steps: int = 0
     """The step at which training ends, or 0 if unknown."""
+    learning_rate: float | None = None
+    gradient_norm: float | None = None
 
 
 class ProgressWriter:
@@ -156,6 +158,14 @@ class ProgressWriter:
     def eval_loss(self, loss: float) -> None:
         self._write(replace(self._current, eval_loss=loss))
 
+    def set_optimizer_metrics(self, learning_rate: float | None, gradient_norm: float | None = None) -> None:
+        """Set the metrics that are not None. This is not progress, so they are only published with the next update."""
+        current = self._current
+        learning_rate = current.learning_rate if learning_rate is None else float(learning_rate)
+        gradient_norm = current.gradient_norm if gradient_norm is None else float(gradient_norm)
+        if (learning_rate, gradient_norm) != (current.learning_rate, current.gradient_norm):
+            self._current = replace(current, learning_rate=learning_rate, gradient_norm=gradient_norm)
+
     def set_compute_seconds(self, seconds: float | None) -> None:
         """Set the rank's compute time per micro-step. This is not progress, so it is only published with the next update."""
         self._current = replace(self._current, compute_seconds=seconds or 0.0)
@@ -201,6 +211,8 @@ class ProgressWriter:
             progress.source,
             progress.first_step,
             progress.total_steps,
+            _pack_optional(progress.learning_rate),
+            _pack_optional(progress.gradient_norm),
         )
         offset = _SLOT_OFFSETS_BYTES[self._sequence % 2]
         self._map[offset : offset + _BODY.size + _CRC.size] = body + _CRC.pack(zlib.crc32(body))
@@ -254,7 +266,7 @@ def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
         body = raw[: _BODY.size]
         if not any(body) or _CRC.unpack(raw[_BODY.size :])[0] != zlib.crc32(body):
             continue
-        sequence, attempt, step, micro_step, pid, phase, updated_at, *numbers = _BODY.unpack(body)
+        sequence, attempt, step, micro_step, pid, phase, updated_at, *numbers, learning_rate, norm = _BODY.unpack(body)
         loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds, source, first_step, total_steps = numbers
         progress = Progress(
             attempt=attempt,
@@ -272,6 +284,8 @@ def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
             source=Source(source),
             first_step=first_step,
             total_steps=total_steps,
+            learning_rate=_unpack_optional(learning_rate),
+            gradient_norm=_unpack_optional(norm),
         )
         records.append((sequence, progress))
     return records

@@ -429,6 +429,7 @@ class Trainer:
     def _report_step(self, result: StepResult, rates: LearningRates, seconds: float) -> None:
         step, count = self.state.step, len(result.micro_losses)
         tokens_per_second = self.stepper.tokens_per_step(count) / seconds
+        self.progress.set_optimizer_metrics(rates.highest, result.gradient_norm)
         self.progress.step(
             step, loss=result.loss, tokens_per_second=tokens_per_second, skipped_steps=self.state.skipped_steps
         )

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from ciuic_api.wire.messages import Stack
+from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS, MAX_OUTPUT_LINES, RankOutput, Stack
 from ciuic_trainer.agent.diagnostics.collectives import read_dump, select_for_report
 from ciuic_trainer.agent.ranks.group import RankInfo
 from ciuic_trainer.agent.ranks.processes import list_descendants
@@ -29,6 +29,8 @@ MAX_CHILDREN = 64
 CHILDREN_TIMEOUT_SECONDS = 3.0
 """No further child processes are inspected once the inspection of a rank has taken this long."""
 MAX_COLLECTIVES = 100
+MAX_OUTPUT_CHARACTERS = 8 * 1024
+"""The ranks of a pod share this much output in a report."""
 MAX_FILE_CHARACTERS = 64 * 1024
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 POD_FILES = (
@@ -45,6 +47,18 @@ def summarize_ranks(targets: Sequence[RankInfo]) -> dict[str, Any]:
     """Return the exit code, progress and last log lines of each rank after a failure, without inspecting any process."""
     ranks = [{"rank": entry.rank, "exit_code": entry.exit_code, **_describe_progress(entry)} for entry in targets]
     return {"ranks": ranks, **_inspect_pod()}
+
+
+def select_output(targets: Sequence[RankInfo]) -> tuple[RankOutput, ...]:
+    """Return the last lines of each rank for the operator. They were redacted when they were read."""
+    selected = []
+    for target in targets:
+        lines = [line[:MAX_OUTPUT_LINE_CHARACTERS] for line in target.lines[-MAX_OUTPUT_LINES:]]
+        while sum(map(len, lines)) > MAX_OUTPUT_CHARACTERS // len(targets):
+            del lines[0]
+        if lines:
+            selected.append(RankOutput(rank=target.rank, lines=tuple(lines)))
+    return tuple(selected)
 
 
 def _inspect_pod() -> dict[str, Any]:

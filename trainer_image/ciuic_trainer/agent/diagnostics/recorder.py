@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_trainer.agent.ranks.group import RankInfo
 from ciuic_trainer.agent.rdma.ports import describe_ports
@@ -55,13 +57,23 @@ class DiagnosticsRecorder:
         """Start collecting the stacks of stalled ranks. A repeated request is ignored."""
         if self._register_request(attempt, number):
             ranks = list_ranks()
-            self._start_recording(attempt, number, slot, lambda: collect.inspect_ranks(ranks))
+            summary = Diagnostics(attempt=attempt, request_id=number, output=collect.select_output(ranks))
+            self._start_recording(summary, slot, lambda: collect.inspect_ranks(ranks))
 
     def record_failure(self, attempt: int, slot: int, list_ranks: Callable[[], Sequence[RankInfo]]) -> None:
         """Record the state of all ranks after one has failed and before the others are killed, once per attempt."""
         if self._register_request(attempt, 0):
-            details = collect.summarize_ranks(list_ranks())
-            self._start_recording(attempt, 0, slot, lambda: ((), details))
+            ranks = list_ranks()
+            details = collect.summarize_ranks(ranks)
+            failed = [rank for rank in ranks if rank.exit_code]
+            summary = Diagnostics(attempt=attempt, output=collect.select_output(failed or ranks))
+            self._start_recording(summary, slot, lambda: ((), details))
+
+    def get_summary(self, running_attempt: int) -> Diagnostics | None:
+        """Return the newest diagnostics for a report. `running_attempt` is the last attempt that started ranks."""
+        if self.newest is not None and self.newest.output and self.newest.attempt < running_attempt:
+            return replace(self.newest, output=())
+        return self.newest
 
     def is_done(self) -> bool:
         """Return whether all collection and upload tasks have finished."""
@@ -89,21 +101,22 @@ class DiagnosticsRecorder:
         self._request_order.setdefault((attempt, number), len(self._request_order))
         return is_new
 
-    def _start_recording(self, attempt: int, number: int, slot: int, collector: Collector) -> None:
-        self._track_task(asyncio.create_task(self._record(attempt, number, slot, collector)))
+    def _start_recording(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
+        self._track_task(asyncio.create_task(self._record(summary, slot, collector)))
 
     def _track_task(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _record(self, attempt: int, number: int, slot: int, collector: Collector) -> None:
+    async def _record(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
+        attempt, number = summary.attempt, summary.request_id
         loop = asyncio.get_running_loop()
         try:
             stacks, details = await loop.run_in_executor(self.threads, collector)
         except Exception as error:
             logger.exception("collecting diagnostics failed with an unexpected error")
             stacks, details = (), {"error": repr(error)}
-        self._publish(Diagnostics(attempt=attempt, request_id=number, stacks=stacks))
+        self._publish(replace(summary, stacks=stacks))
         header = {"attempt": attempt, "number": number, "slot": slot, **self.describe_gpus()}
         with suppress(OSError):  # This includes TimeoutError.
             reading = loop.run_in_executor(self.port_thread, describe_ports)
@@ -122,7 +135,7 @@ class DiagnosticsRecorder:
         except StoreError as error:
             logger.warning("diagnostics file %s could not be uploaded: %s", name, error)
             return
-        self._publish(Diagnostics(attempt=attempt, request_id=number, stacks=stacks, uri=uri))
+        self._publish(replace(summary, stacks=stacks, uri=uri))
 
     def _write(self, name: str, data: bytes) -> None:
         self.directory.mkdir(exist_ok=True)

@@ -110,6 +110,8 @@ class MetricsTracker:
             tokens_per_second=progress.tokens_per_second,
             steps_per_second=(last_step - first_step) / (last_at - first_at) if last_at > first_at else None,
             eval_loss=_encode_loss(progress.eval_loss),
+            learning_rate=progress.learning_rate,
+            gradient_norm=_encode_loss(progress.gradient_norm),
             skipped_steps=progress.skipped_steps,
         )
 

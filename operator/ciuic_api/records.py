@@ -1,0 +1,198 @@
+"""The content of DeepSeekJobRecord objects, in which the operator stores data that is too large for the job status.
+
+Each job has three records. Times are Unix seconds. Structs with `array_like` are encoded by position, so add new fields
+at the end. Unknown fields are ignored.
+"""
+
+import base64
+import enum
+import zlib
+from typing import Any, TypeVar
+
+import msgspec
+
+from . import API_VERSION, KIND
+
+RECORD_KIND = "DeepSeekJobRecord"
+RECORD_PLURAL = "deepseekjobrecords"
+MAX_DATA_CHARACTERS = 768 * 1024
+MAX_DECODED_BYTES = 32 * 1024**2
+
+T = TypeVar("T")
+
+
+class Part(enum.StrEnum):
+    """The records of a job. They are separate objects because they change at different rates."""
+
+    RANKS = "ranks"
+    HISTORY = "history"
+    FAILURES = "failures"
+
+
+class Sample(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The training metrics of one step, or the summary of `count` consecutive samples.
+
+    A summary has the time, attempt and step of its last sample, and the mean of each metric.
+    """
+
+    time: float
+    count: int = 1
+    attempt: int = 0
+    step: int = 0
+    loss: float | None = None
+    max_loss: float | None = None
+    """The highest loss in a summary, which keeps spikes visible."""
+    eval_loss: float | None = None
+    learning_rate: float | None = None
+    gradient_norm: float | None = None
+    max_gradient_norm: float | None = None
+    tokens_per_second: float | None = None
+    steps_per_second: float | None = None
+    nonfinite: bool = False
+    """Whether a loss was NaN or infinite. Such values are omitted from the other fields."""
+
+
+class GpuSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The metrics of all GPUs of a job at one time, or the summary of `count` consecutive samples."""
+
+    time: float
+    count: int = 1
+    attempt: int = 0
+    busy_percent: float | None = None
+    min_busy_percent: float | None = None
+    max_used_bytes: float | None = None
+    max_temperature_celsius: float | None = None
+    power_watts: float | None = None
+
+
+class AttemptStart(msgspec.Struct, frozen=True):
+    attempt: int
+    time: float
+    restored_step: int | None = None
+
+
+class Commit(msgspec.Struct, frozen=True, array_like=True):
+    """A checkpoint that was committed to the store."""
+
+    time: float
+    attempt: int
+    step: int
+
+
+class History(msgspec.Struct, frozen=True):
+    """The curves of the whole run. All lists are sorted by time."""
+
+    samples: tuple[Sample, ...] = ()
+    gpus: tuple[GpuSample, ...] = ()
+    attempts: tuple[AttemptStart, ...] = ()
+    checkpoints: tuple[Commit, ...] = ()
+
+
+class RankRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    rank: int
+    phase: str
+    step: int
+    stalled_seconds: int = 0
+    """Time since the rank's last progress or, if it reports no progress, since its last activity."""
+    compute_seconds: float | None = None
+    """The compute time per micro-step, excluding waits for other ranks."""
+    exit_code: int | None = None
+    gpu_busy_percent: int | None = None
+    gpu_used_bytes: int | None = None
+    gpu_total_bytes: int | None = None
+    gpu_temperature_celsius: int | None = None
+    gpu_throttle: str | None = None
+
+
+class PodRow(msgspec.Struct, frozen=True, array_like=True):
+    slot: int
+    name: str
+    node: str | None = None
+    heartbeat_age_seconds: int | None = None
+    """The age of the agent's latest report, or None if the agent has not reported."""
+    ranks: tuple[RankRow, ...] = ()
+
+
+class RankTable(msgspec.Struct, frozen=True):
+    """The latest state of every rank."""
+
+    time: float
+    attempt: int
+    pods: tuple[PodRow, ...] = ()
+
+
+class StackGroup(msgspec.Struct, frozen=True):
+    """Ranks that have the same process state and stack trace."""
+
+    ranks: tuple[int, ...]
+    process_state: str = ""
+    frames: tuple[str, ...] = ()
+    """The frames of the main thread, innermost first."""
+    cpu_share: float = 0.0
+    """The CPU usage of the busiest rank, where 1.0 is one core."""
+    collective: str = ""
+    """The last collective that the first of the ranks called, if it was recorded."""
+
+
+class RankLines(msgspec.Struct, frozen=True):
+    rank: int
+    lines: tuple[str, ...] = ()
+
+
+class Evidence(msgspec.Struct, frozen=True):
+    """What the agents collected for a failure or stall. The suspect rank comes first in both lists."""
+
+    stalled: bool
+    """Whether the ranks were inspected while they were still running."""
+    pods: int
+    """The number of pods that sent diagnostics."""
+    stacks: tuple[StackGroup, ...] = ()
+    omitted_ranks: int = 0
+    """The number of ranks whose stack traces did not fit."""
+    output: tuple[RankLines, ...] = ()
+
+
+class Incident(msgspec.Struct, frozen=True):
+    """The failure that ended an attempt or, if there was none, the attempt's latest stall."""
+
+    attempt: int
+    time: float
+    reason: str
+    message: str = ""
+    rank: int | None = None
+    slot: int | None = None
+    node: str | None = None
+    failure: dict[str, Any] | None = None
+    """The entry of status.failureHistory, or None for a stall that has not caused a restart."""
+    evidence: Evidence | None = None
+
+
+class Failures(msgspec.Struct, frozen=True):
+    incidents: tuple[Incident, ...] = ()
+    """The newest incidents, oldest first."""
+
+
+def record_name(job: str, part: Part) -> str:
+    return f"{job}.{part}"
+
+
+def build_record(namespace: str, job: str, job_uid: str, part: Part, content: msgspec.Struct) -> dict[str, Any]:
+    """Return the Kubernetes object for a record. It is owned by the job, so it is deleted with the job."""
+    owner = {"apiVersion": API_VERSION, "kind": KIND, "name": job, "uid": job_uid}
+    return {
+        "apiVersion": API_VERSION,
+        "kind": RECORD_KIND,
+        "metadata": {"namespace": namespace, "name": record_name(job, part), "ownerReferences": [owner]},
+        "data": base64.b64encode(zlib.compress(msgspec.json.encode(content))).decode(),
+    }
+
+
+def parse_record(body: dict[str, Any], job_uid: str, model: type[T]) -> T | None:
+    """Return the content of a record, or None if it is invalid or belongs to an earlier job with the same name."""
+    if all(owner.get("uid") != job_uid for owner in body["metadata"].get("ownerReferences") or ()):
+        return None
+    try:
+        text = zlib.decompressobj().decompress(base64.b64decode(body.get("data", "")), MAX_DECODED_BYTES)
+        return msgspec.json.decode(text, type=model)
+    except (ValueError, zlib.error, msgspec.DecodeError, RecursionError):
+        return None

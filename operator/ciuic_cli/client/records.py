@@ -1,0 +1,31 @@
+"""Reads the DeepSeekJobRecords of a job. Each function returns None if the operator has not written the record."""
+
+from typing import TypeVar
+
+from ciuic_api.records import RECORD_PLURAL, Failures, History, Part, RankTable, parse_record, record_name
+from ciuic_cli.common.errors import NotFoundError
+
+from .kube import JOBS, Cluster, Json
+
+T = TypeVar("T")
+
+
+def read_ranks(cluster: Cluster, job: Json) -> RankTable | None:
+    return _read_record(cluster, job, Part.RANKS, RankTable)
+
+
+def read_history(cluster: Cluster, job: Json) -> History | None:
+    return _read_record(cluster, job, Part.HISTORY, History)
+
+
+def read_failures(cluster: Cluster, job: Json) -> Failures | None:
+    return _read_record(cluster, job, Part.FAILURES, Failures)
+
+
+def _read_record(cluster: Cluster, job: Json, part: Part, model: type[T]) -> T | None:
+    metadata = job["metadata"]
+    path = f"{JOBS}/namespaces/{metadata['namespace']}/{RECORD_PLURAL}/{record_name(metadata['name'], part)}"
+    try:
+        return parse_record(cluster.get_object(path), metadata["uid"], model)
+    except NotFoundError:
+        return None

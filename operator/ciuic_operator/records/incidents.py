@@ -1,0 +1,145 @@
+"""Pure functions that describe a job's failures and stalls with the stack traces and output that its agents reported.
+
+Everything in a report is untrusted, so all lists and texts are truncated.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.records import Evidence, Failures, Incident, RankLines, StackGroup
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS, MAX_OUTPUT_LINES, Diagnostics, Stack
+from ciuic_operator.core.goodput import parse_timestamp
+from ciuic_operator.core.model import Agent
+from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.diagnosis.faults import INFERRED_REASONS
+
+MAX_INCIDENTS = 200
+DETAILED_INCIDENTS = 8
+"""Older incidents lose their evidence, and their message is shortened."""
+SHORT_MESSAGE_CHARACTERS = 200
+MAX_STACK_GROUPS = 8
+MAX_FRAMES = 12
+MAX_FRAME_CHARACTERS = 160
+MAX_NAME_CHARACTERS = 64
+MAX_OUTPUT_RANKS = 3
+
+
+def list_incidents(status: JobStatus) -> list[Incident]:
+    """Return the job's last failure and its current stall, if any, without evidence."""
+    incidents = []
+    if (failure := status.last_failure) is not None:
+        entry = next((entry for entry in status.failure_history if entry.attempt == failure.attempt), None)
+        incidents.append(
+            Incident(
+                attempt=failure.attempt,
+                time=parse_timestamp((entry and entry.failed_at) or failure.at).timestamp(),
+                reason=failure.reason,
+                message=failure.message,
+                rank=failure.rank,
+                slot=failure.slot,
+                node=failure.node,
+                failure=entry.to_json() if entry is not None else {},
+            )
+        )
+    stall = find_active_condition(status, ConditionKind.STALLED)
+    if stall is not None and (failure is None or failure.attempt < status.attempt):
+        incidents.append(
+            Incident(
+                attempt=status.attempt,
+                time=parse_timestamp(stall.last_transition_time).timestamp(),
+                reason=Reason.STALLED,
+                message=stall.message,
+                rank=stall.rank,
+                slot=stall.slot,
+                node=stall.node,
+            )
+        )
+    return incidents
+
+
+def select_diagnostics(incident: Incident, request_id: int, agents: Iterable[Agent]) -> list[Diagnostics]:
+    """Return the diagnostics that concern an incident. Those of a stall that ended before a crash do not."""
+    was_stalled = incident.reason in (*INFERRED_REASONS, Reason.GPU_FAULT, Reason.STALLED)
+    request_ids = (0, request_id) if was_stalled else (0,)
+    return [
+        bundle
+        for agent in agents
+        if (bundle := agent.report.diagnostics) is not None
+        and bundle.attempt == incident.attempt
+        and bundle.request_id in request_ids
+    ]
+
+
+def build_evidence(bundles: Sequence[Diagnostics], suspect: int | None, ranks_per_node: int) -> Evidence:
+    """Group the stack traces, and select the output of the suspect rank and of one rank of each other group."""
+    groups = _group_stacks((stack for bundle in bundles for stack in bundle.stacks[:ranks_per_node]), suspect)
+    output = {entry.rank: entry.lines for bundle in bundles for entry in bundle.output[:ranks_per_node]}
+    candidates = (suspect, *(group.ranks[0] for group in groups if suspect not in group.ranks), *sorted(output))
+    shown = [rank for rank in dict.fromkeys(candidates) if rank is not None and rank in output][:MAX_OUTPUT_RANKS]
+    kept = groups if len(groups) <= MAX_STACK_GROUPS else [*groups[: MAX_STACK_GROUPS - 1], groups[-1]]
+    return Evidence(
+        stalled=bool(groups),
+        pods=len(bundles),
+        stacks=tuple(kept),
+        omitted_ranks=sum(len(group.ranks) for group in groups) - sum(len(group.ranks) for group in kept),
+        output=tuple(
+            RankLines(rank, tuple(line[:MAX_OUTPUT_LINE_CHARACTERS] for line in output[rank][-MAX_OUTPUT_LINES:]))
+            for rank in shown
+        ),
+    )
+
+
+def _group_stacks(stacks: Iterable[Stack], suspect: int | None) -> list[StackGroup]:
+    """Group equal stacks. The suspect's group is first, then the smallest, because a rank that differs is a likely cause."""
+    by_stack: dict[tuple[str, tuple[str, ...]], list[Stack]] = {}
+    for stack in sorted(stacks, key=lambda stack: stack.rank):
+        by_stack.setdefault((stack.process_state[:1], stack.frames[:MAX_FRAMES]), []).append(stack)
+    groups = [
+        StackGroup(
+            ranks=tuple(stack.rank for stack in members),
+            process_state=state,
+            frames=tuple(frame[:MAX_FRAME_CHARACTERS] for frame in frames),
+            cpu_share=max(stack.cpu_share for stack in members),
+            collective=_describe_last_collective(members[0]),
+        )
+        for (state, frames), members in by_stack.items()
+    ]
+    return sorted(groups, key=lambda group: (suspect not in group.ranks, len(group.ranks)))
+
+
+def _describe_last_collective(stack: Stack) -> str:
+    call = max(stack.collectives, key=lambda call: call.number, default=None)
+    return "" if call is None else f"{call.operation[:MAX_NAME_CHARACTERS]} #{call.number}"
+
+
+def update_incident(old: Incident | None, new: Incident) -> Incident:
+    """Return the newer description of an attempt's incident. Evidence is kept after the pods that sent it are gone."""
+    if old is None or old.evidence is None:
+        return new
+    if old.failure is None and new.failure is not None and new.reason not in (*INFERRED_REASONS, Reason.GPU_FAULT):
+        return new  # The evidence belongs to a stall that is unrelated to the failure.
+    is_same_subject = (old.rank, old.failure is None) == (new.rank, new.failure is None)
+    if new.evidence is None or (is_same_subject and _measure_evidence(old.evidence) > _measure_evidence(new.evidence)):
+        return replace(new, evidence=old.evidence)
+    return new
+
+
+def _measure_evidence(evidence: Evidence) -> tuple[bool, int, int]:
+    return evidence.stalled, len(evidence.output), evidence.pods
+
+
+def extend_failures(stored: Failures, new: Iterable[Incident]) -> Failures:
+    """Add or update incidents, and shorten or drop the old ones."""
+    by_attempt = {incident.attempt: incident for incident in stored.incidents}
+    for incident in new:
+        by_attempt[incident.attempt] = update_incident(by_attempt.get(incident.attempt), incident)
+    incidents = [by_attempt[attempt] for attempt in sorted(by_attempt)][-MAX_INCIDENTS:]
+    older = [
+        replace(incident, evidence=None, message=incident.message[:SHORT_MESSAGE_CHARACTERS])
+        for incident in incidents[:-DETAILED_INCIDENTS]
+    ]
+    return Failures((*older, *incidents[-DETAILED_INCIDENTS:]))
