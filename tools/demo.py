@@ -8,6 +8,7 @@ import json
 import os
 import shlex
 import shutil
+import string
 import subprocess
 import sys
 import threading
@@ -15,7 +16,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from localcluster import builds, preflight
+from localcluster import binaries, builds, preflight
 from localcluster.layout import Layout
 from localcluster.output import Failure, report
 from tools import release
@@ -148,24 +149,34 @@ def install_chart(local: bool, image_values: str) -> None:
     run("kubectl", "-n", SYSTEM_NAMESPACE, "rollout", "status", "deployment/deepseekjob", "--timeout=180s")
 
 
+def start_store(pull_secrets: list[dict[str, str]]) -> str:
+    """Push and start a disposable S3 server in the demo's namespace, and return its endpoint."""
+    directory = ROOT / "deploy" / "demo_store"
+    image = f"{release.Registry.from_environment().prefix}/deepseekjob-demo-store:{binaries.VERSITYGW.version}"
+    release.push_image(image, directory / "Dockerfile", binaries.install(Layout.from_environment(), binaries.VERSITYGW))
+    template = string.Template((directory / "store.yaml").read_text())
+    manifest = template.safe_substitute(IMAGE=image, PULL_SECRETS=json.dumps(pull_secrets))
+    run("kubectl", "-n", NAMESPACE, "apply", "-f", "-", stdin=manifest)
+    run("kubectl", "-n", NAMESPACE, "wait", "pod/store", "--for=condition=Ready", "--timeout=300s")
+    return f"http://store.{NAMESPACE}.svc:7070"
+
+
 def submit_job(local: bool) -> None:
     """Submit the example job to an empty namespace."""
     print_heading(f"Submitting deploy/examples/tiny.yaml to namespace {NAMESPACE}")
     run("kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found", quiet=True)
     create_namespace(NAMESPACE)
     examples = ROOT / "deploy" / "examples"
+    run("kubectl", "-n", NAMESPACE, "apply", "-f", str(examples / "tiny-secret.yaml"))
     read = ("create", "--dry-run=client", "-o", "json", "-f", str(examples / "tiny.yaml"))
     job = json.loads(run("kubectl", "-n", NAMESPACE, *read, quiet=True))
     spec = job["spec"]
-    if local:
-        run("kubectl", "-n", NAMESPACE, "apply", "-f", str(examples / "tiny-secret.yaml"))
-        # Checkpoints outlive the job. Use a new run name, or a repeated demo would already be complete.
-        spec["checkpoint"]["run"] = f"demo/{int(time.time())}"
-    else:
-        print("This job keeps its checkpoints in memory. To survive a lost node, a job also needs checkpoint.path.")
-        spec["checkpoint"] = {"memory": spec["checkpoint"]["memory"]}
-    if os.environ.get("PULL_CREDENTIALS"):
-        spec["podTemplate"]["spec"]["imagePullSecrets"] = [{"name": PULL_SECRET}]
+    # Checkpoints outlive the job. Use a new run name, or a repeated demo would already be complete.
+    spec["checkpoint"]["run"] = f"demo/{int(time.time())}"
+    if not local:
+        pull_secrets = [{"name": PULL_SECRET}] if os.environ.get("PULL_CREDENTIALS") else []
+        spec["podTemplate"]["spec"]["imagePullSecrets"] = pull_secrets
+        spec["checkpoint"]["s3"]["endpoint"] = start_store(pull_secrets)
     run("kubectl", "-n", NAMESPACE, "apply", "-f", "-", stdin=json.dumps(job))
 
 

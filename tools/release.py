@@ -83,23 +83,27 @@ def find_engine() -> str | None:
     return None
 
 
-def push_images(registry: Registry, tag: str) -> None:
-    """Build and push all images with a container engine, or else with the local cluster's BuildKit."""
-    engine, layout = find_engine(), Layout.from_environment()
-    if engine is None and not layout.buildkit_socket.exists():
+def push_image(name: str, dockerfile: Path, context: Path) -> None:
+    """Build and push an image with a container engine, or else with the local cluster's BuildKit."""
+    arguments = {key: os.environ[key] for key in ("BASE", "CUDA") if os.environ.get(key)}
+    layout = Layout.from_environment()
+    if engine := find_engine():
+        options = [f"--build-arg={key}={value}" for key, value in arguments.items()]
+        run(engine, "build", "--file", dockerfile, "--tag", name, *options, context)
+        run(engine, "push", name)
+    elif layout.buildkit_socket.exists():
+        builds.build(layout, name, dockerfile, context, arguments, push=True)
+    else:
         raise Failure(
             f"No container engine is running ({', '.join(ENGINES)}). Start one, or start the local cluster's"
             " BuildKit with `python3 deploy/localcluster up`."
         )
-    arguments = {name: os.environ[name] for name in ("BASE", "CUDA") if os.environ.get(name)}
+
+
+def push_images(registry: Registry, tag: str) -> None:
+    """Build and push the operator, agent and trainer images."""
     for image in IMAGES:
-        name, dockerfile = f"{registry.repository(image)}:{tag}", builds.IMAGES[image].dockerfile
-        if engine is None:
-            builds.build(layout, name, ROOT / dockerfile, ROOT, arguments, push=True)
-        else:
-            options = [f"--build-arg={key}={value}" for key, value in arguments.items()]
-            run(engine, "build", "--file", dockerfile, "--tag", name, *options, ".")
-            run(engine, "push", name)
+        push_image(f"{registry.repository(image)}:{tag}", ROOT / builds.IMAGES[image].dockerfile, ROOT)
 
 
 def package_chart(helm: str | Path, registry: Registry, version: str, destination: Path) -> Path:
