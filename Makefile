@@ -6,7 +6,7 @@ export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
 
-.PHONY: help setup check test test-newest test-cgroup-v2 test-network gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
+.PHONY: help setup check test test-newest test-kueue test-cgroup-v2 test-network gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
 
 help:       ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/: .*## /\t/' | expand -t 14
@@ -20,8 +20,12 @@ check: setup ## run lint, type and import checks, and the unit, contract and sim
 test: setup ## run all tests except soak tests, using the local cluster
 	$(IN_VENV) tools/test
 
-test-newest: setup ## apply the chart and the examples on the newest Kubernetes API server, built from source
+test-newest: setup ## test the chart, the examples and native PodGroups on the newest Kubernetes, built from source
 	$(IN_VENV) DEEPSEEKJOB_KUBERNETES=newest python -m pytest --timeout=3600 tests/component/operator/test_installation.py
+	$(IN_VENV) python -m pytest --timeout=3600 -m soak tests/component/scheduling/test_native_pod_group.py
+
+test-kueue: setup ## queue, preempt and place jobs with the real Kueue controller, built from source
+	$(IN_VENV) python -m pytest --timeout=3600 -m soak tests/component/scheduling/test_kueue.py
 
 test-cgroup-v2: setup ## run a node of the local cluster and a real pod on cgroup v2, in a virtual machine
 	$(IN_VENV) python -m pytest tests/vm/test_node.py

@@ -59,6 +59,7 @@ nav:
       - Running jobs:
           - recovery.md
           - drains.md
+          - scheduling.md
       - Monitoring:
           - alerts.md
           - gpu-metrics.md

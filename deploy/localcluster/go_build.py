@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import shutil
@@ -80,6 +81,14 @@ def build(layout: Layout, target: Target, destination: Path) -> None:
     for link in target.links:
         (destination / link).symlink_to(target.outputs[0])
     log.unlink()
+
+
+def download_source(module: tuple[str, str], directory: Path) -> Path:
+    """Download a Go module into a temporary module cache and return its source directory."""
+    environment = os.environ | {"GOMODCACHE": str(directory / "mod"), "GOFLAGS": "-modcacherw"}
+    command = ["go", "mod", "download", "-json", f"{module[0]}@v{module[1]}"]
+    done = subprocess.run(command, check=True, capture_output=True, text=True, cwd=directory, env=environment)
+    return Path(json.loads(done.stdout)["Dir"])
 
 
 def remove_caches(layout: Layout) -> None:

@@ -20,6 +20,10 @@ LABEL_JOB = "ciuic.io/job"
 LABEL_JOB_UID = "ciuic.io/job-uid"
 LABEL_SLOT = "ciuic.io/slot"
 LABEL_INCARNATION = "ciuic.io/incarnation"
+LABEL_QUOTA_INDEX = "ciuic.io/quota-index"
+"""A pod label with the pod's position in the job's Kueue Workload. It does not change when a spare is promoted."""
+ANNOTATION_GROUP_HASH = "ciuic.io/settings-hash"
+"""An annotation of a Workload or PodGroup with the hash of the job settings that it was created from."""
 
 JSON_RECORD_PREFIX = re.compile(r'\{"kind": "[a-z-]+", "time": ')
 """Matches the start of a structured JSON record in a rank's output. Rank 0 also logs a human-readable version."""

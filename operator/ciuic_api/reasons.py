@@ -37,6 +37,21 @@ class Reason(enum.StrEnum):
         "ResourcePressure",
         "A pod is running out of memory or disk space. The message shows how much is left and what to do.",
     )
+    QUEUED = "Queued", "The job is waiting for Kueue to admit it. The message quotes Kueue."
+    PREEMPTED = (
+        "Preempted",
+        "Kueue needs the job's quota for another job. The job saves a final checkpoint and returns to its queue. This"
+        " does not count as a restart.",
+    )
+    REQUEUING = (
+        "Requeuing",
+        "The job's Workload or PodGroup was evicted or deleted, or no longer matches the job. The job saves a final"
+        " checkpoint and is scheduled again. This does not count as a restart.",
+    )
+    SCHEDULER_UNAVAILABLE = (
+        "SchedulerUnavailable",
+        "The job asks for Kueue or a gang scheduler that is not installed, does not respond or rejects the job.",
+    )
     CREATING_PODS = "CreatingPods", "Rank pods are being created."
     SPARE_PROMOTED = (
         "SparePromoted",

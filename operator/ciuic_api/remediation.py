@@ -37,6 +37,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.UNKNOWN_RECEIVER: Remediation("kubectl {n}edit dsj {job}"),
     Reason.SPEC_IGNORED: Remediation("kubectl {n}edit dsj {job}"),
     Reason.OPERATOR_MISMATCH: Remediation(_SUSPEND),
+    Reason.SCHEDULER_UNAVAILABLE: Remediation(_EVENTS),
     Reason.UNSCHEDULABLE: Remediation(_DESCRIBE),
     Reason.IMAGE_UNAVAILABLE: Remediation(_DESCRIBE),
     Reason.SPARE_NOT_READY: Remediation(_DESCRIBE),

@@ -14,6 +14,7 @@ from ciuic_operator.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.alerts.sender import AlertSender
 from ciuic_operator.controller.creation_errors import CreationErrors
 from ciuic_operator.controller.execute import Executor
+from ciuic_operator.controller.groups import GroupController
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observer
 from ciuic_operator.controller.reconcile import Reconciler
@@ -79,6 +80,7 @@ def build_components(
         observer.forget(job_uid)
         executor.forget(job_uid)
         creation_errors.forget(job_uid)
+        groups.forget(job_uid)
         alerts.forget(job_uid)
         recorder.forget(job_uid)
 
@@ -115,6 +117,7 @@ def build_components(
     alerts_dir = Path(config.alerts_dir)
     senders = [AlertSender(receiver, alerts_dir / receiver.name, metrics, system_time) for receiver in config.receivers]
     alerts = AlertDispatcher(senders, system_time)
+    groups = GroupController(kube=kube, render=render, wake=lambda uid: reconciler.wake(uid), now=system_time)
     observer = Observer(
         jobs=jobs,
         pods=pods,
@@ -124,6 +127,7 @@ def build_components(
         list_jobs=kube.list_job_keys,
         read_pod=kube.get_pod,
         pod_events=kube.pod_events,
+        schedulers=groups.observe,
         creation_errors=creation_errors,
         cluster=cluster,
         receivers=config.receivers,
@@ -137,6 +141,7 @@ def build_components(
         jobs=jobs,
         pods=pods,
         render=render,
+        groups=groups,
         publish=agent_server.publish,
         creation_errors=creation_errors,
         events=events,

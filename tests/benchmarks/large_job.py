@@ -32,7 +32,6 @@ from ciuic_trainer.agent.operator_client import OperatorClient
 from localcluster import binaries, go_build, locking
 from localcluster.layout import Layout
 from tests.benchmarks.bench import kubectl
-from tests.benchmarks.comparison.baselines import download_source
 from tests.benchmarks.fault_matrix.__main__ import install
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
@@ -281,7 +280,7 @@ def fake_nodes() -> Iterator[None]:
         for number in range(NODES)
     ]
     with tempfile.TemporaryDirectory() as directory:
-        files = download_source(("sigs.k8s.io/kwok", KWOK.version), Path(directory)) / "kustomize/stage"
+        files = go_build.download_source(("sigs.k8s.io/kwok", KWOK.version), Path(directory)) / "kustomize/stage"
         stages = [file for stage in STAGES for file in sorted((files / stage).glob("*.yaml"))]
         wanted = [file.read_text() for file in stages if file.name != "kustomization.yaml"]
         (Path(directory) / "stages.yaml").write_text("\n---\n".join(wanted))

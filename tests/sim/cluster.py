@@ -16,6 +16,7 @@ from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
+from ciuic_operator.core.groups import ChangeGroup
 from ciuic_operator.core.model import (
     MAX_REPORT_AGE_SECONDS,
     Agent,
@@ -291,6 +292,8 @@ class Cluster:
                 self.create_pod(operator, action)
             elif isinstance(action, EmitEvent):
                 self.events.setdefault((action.reason, action.message))
+            elif isinstance(action, ChangeGroup):
+                self.change_group(action)
             elif isinstance(action, PromoteSpare):
                 self.promote_spare(operator, action)
             elif isinstance(action, DeletePod) and action.uid in self.pods:
@@ -306,6 +309,9 @@ class Cluster:
             if operator.directives.get(uid) != directive:
                 operator.directives[uid] = directive
                 self.send_directive(uid, directive)
+
+    def change_group(self, action: ChangeGroup) -> None:
+        raise Violation(f"{action} in a cluster without schedulers")
 
     def persist(self, world: World, plan: Plan) -> None:
         self.invariants.check(self, world, plan)
@@ -329,6 +335,8 @@ class Cluster:
         self.names.add(name)
         uid, job = f"uid-{name}", self.job()
         fields: dict[str, Any] = {"phase": "Pending", "node": None, "created_at": self.clock.datetime}
+        if action.quota_index is not None:
+            fields["quota_index"] = action.quota_index
         pod = builders.pod(
             action.slot, action.incarnation, name=name, uid=uid, excluded_nodes=job.excluded_nodes, **fields
         )

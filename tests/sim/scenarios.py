@@ -32,6 +32,7 @@ class Scenario:
     memory_every: int = 1
     upload_seconds: tuple[float, float] = (0.1, 0.6)
     earlier_run: bool = False
+    cluster_type: type[Cluster] = Cluster
     faults: tuple[tuple[float, Fault], ...] = ()
     """The faults, each with its injection time in seconds."""
 
@@ -44,7 +45,7 @@ class Scenario:
     def start(self) -> Cluster:
         watchdog = {"spares": self.spares, "timeouts": TIMEOUTS}
         spec = make_spec(nodes=self.nodes, steps=STEPS, peers=self.peers, watchdog=watchdog)
-        cluster = Cluster(seed=self.seed, spec=spec)
+        cluster = self.cluster_type(seed=self.seed, spec=spec)
         cluster.spare_nodes, cluster.too_small = self.spare_nodes, self.too_small
         cluster.memory_every, cluster.upload_seconds = self.memory_every, self.upload_seconds
         if self.earlier_run:
@@ -115,7 +116,7 @@ def shrink(scenario: Scenario) -> Scenario:
 def _simplify(scenario: Scenario) -> Iterator[Scenario]:
     for number in range(len(scenario.faults)):
         yield replace(scenario, faults=scenario.faults[:number] + scenario.faults[number + 1 :])
-    plain = Scenario(seed=scenario.seed, nodes=2)
+    plain = Scenario(seed=scenario.seed, nodes=2, cluster_type=scenario.cluster_type)
     for item in fields(Scenario):
         simple = getattr(plain, item.name)
         if item.name != "faults" and getattr(scenario, item.name) != simple:

@@ -2985,6 +2985,17 @@ spec:
                   nextIncarnation:
                     type: integer
                     description: The serial number of the next pod. It is persisted before the pod is created.
+                  schedulers:
+                    type: array
+                    description: The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before
+                      one is created.
+                    maxItems: 3
+                    items:
+                      type: string
+                      enum:
+                      - Kueue
+                      - Volcano
+                      - Kubernetes
                   minUptimeReached:
                     type: boolean
                     description: Whether the ranks have run for 10 minutes without interruption. This counts as progress for

@@ -8,6 +8,7 @@ from pydantic.alias_generators import to_camel
 
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import Schema, Truncated
+from ciuic_api.spec.scheduling import Scheduler
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_api.wire.messages import FailureKind, Tier, Transport
 from ciuic_api.wire.phases import Phase
@@ -405,6 +406,8 @@ class InternalState(Schema):
     drain_deadline: DrainDeadline | None = None
     next_incarnation: int = 0
     """The serial number of the next pod. It is persisted before the pod is created."""
+    schedulers: Annotated[tuple[Scheduler, ...], Truncated(len(Scheduler))] = ()
+    """The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before one is created."""
     min_uptime_reached: bool = False
     """Whether the ranks have run for 10 minutes without interruption. This counts as progress for a custom script."""
     announces_restart: bool = False

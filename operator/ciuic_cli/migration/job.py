@@ -5,13 +5,14 @@ from collections.abc import Sequence
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.launchers import find_launcher
 from ciuic_api.names import LABEL_WATCHDOG
+from ciuic_api.spec.scheduling import LABEL_QUEUE
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_cli.common.errors import CliError
 
 from .command import FIRST_POD_HOST, find_process_count, needs_kubeflow_variables, rewrite_arguments
 from .source import Json, Metadata, Spec, parse_pytorch_job
 from .template import (
-    NO_QUEUES,
+    JOB_QUEUE_KEYS,
     convert_metadata,
     find_accelerator,
     flatten_fields,
@@ -24,7 +25,7 @@ from .template import (
 REPLICAS = "spec.pytorchReplicaSpecs"
 OMISSION_REASONS = {
     "spec.elasticPolicy.": "the number of pods is fixed, and the operator sets up the rendezvous",
-    "spec.runPolicy.schedulingPolicy": NO_QUEUES,
+    "spec.runPolicy.schedulingPolicy": "a PodGroup always covers all pods and their resources",
     "": "DeepSeekJob has no such setting",
 }
 """Explains why a field is not carried over. The first key that is a prefix of the field's path applies."""
@@ -50,6 +51,11 @@ def convert_job(document: Json, entrypoint: Sequence[str] = ()) -> tuple[Json, l
     spec = {"nodes": _count_pods(source.spec), "ranksPerNode": ranks, **accelerator, "image": container.pop("image")}
     spec |= _extract_command(source.spec, container, ranks, notes)
     spec |= _convert_policies(source.spec, notes)
+    spec |= _convert_scheduling(source.spec, template["spec"])
+    if LABEL_QUEUE in metadata["labels"] and spec.get("runPolicy", {}).pop("suspend", False):
+        notes.append(
+            "spec.runPolicy.suspend was removed: the job waits for Kueue without it, and Kueue does not reset it."
+        )
     spec["podTemplate"] = template
     for path, value in flatten_fields(spec, "spec"):
         if host := FIRST_POD_HOST.search(str(value)):
@@ -70,7 +76,7 @@ def _convert_job_metadata(source: Metadata, notes: list[str]) -> Json:
         if path in ("metadata.ownerReferences", "metadata.finalizers")
     ]
     metadata: Json = {"name": name, "namespace": source.namespace} if source.namespace else {"name": name}
-    metadata |= convert_metadata(source, notes)
+    metadata |= convert_metadata(source, JOB_QUEUE_KEYS, notes)
     metadata.setdefault("labels", {}).setdefault(LABEL_WATCHDOG, "true")
     return metadata
 
@@ -181,11 +187,22 @@ def _convert_policies(source: Spec, notes: list[str]) -> Json:
     return fields
 
 
+def _convert_scheduling(source: Spec, pod: Json) -> Json:
+    """Return the job spec fields for Volcano, and set the pods' priority class. Only Volcano uses a policy's queue."""
+    policy = source.run_policy.scheduling_policy
+    if policy.priority_class:
+        pod.setdefault("priorityClassName", policy.priority_class)
+    if policy.queue:
+        return {"scheduling": {"gangScheduler": "Volcano", "queue": policy.queue}}
+    return {"scheduling": {"gangScheduler": "Volcano"}} if pod.get("schedulerName") == "volcano" else {}
+
+
 def _report_omissions(source: Spec, notes: list[str]) -> None:
     paths = [
         *source.list_other_fields("spec"),
         *source.elastic_policy.list_other_fields("spec.elasticPolicy"),
         *source.run_policy.list_other_fields("spec.runPolicy"),
+        *source.run_policy.scheduling_policy.list_other_fields("spec.runPolicy.schedulingPolicy"),
     ]
     for role, replica in source.pytorch_replica_specs.items():
         paths += replica.list_other_fields(f"{REPLICAS}.{role}")

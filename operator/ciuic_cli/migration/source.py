@@ -44,7 +44,13 @@ class ElasticPolicy(Section):
     max_restarts: int | None = None
 
 
+class SchedulingPolicy(Section):
+    queue: str | None = None
+    priority_class: str | None = None
+
+
 class RunPolicy(Section):
+    scheduling_policy: SchedulingPolicy = SchedulingPolicy()
     suspend: bool | None = None
     active_deadline_seconds: int | None = None
     ttl_seconds_after_finished: int | None = None

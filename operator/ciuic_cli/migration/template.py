@@ -6,6 +6,13 @@ from typing import Any
 from ciuic_api.accelerators import VENDORS
 from ciuic_api.names import CONTAINER, RESERVED_ENV
 from ciuic_api.spec.pod.validation import find_template_errors
+from ciuic_api.spec.scheduling import (
+    LABEL_MAX_SECONDS,
+    LABEL_PRIORITY_CLASS,
+    LABEL_QUEUE,
+    PROVISIONING_PREFIX,
+    TOPOLOGY_ANNOTATIONS,
+)
 from ciuic_cli.common.errors import CliError
 
 from .source import Json, Metadata, Template
@@ -14,7 +21,8 @@ SOURCE_CONTAINER = "pytorch"
 DEFAULT_GRACE_SECONDS = 30
 GENERATED_ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
 QUEUE_DOMAINS = ("kueue.x-k8s.io", "volcano.sh", "scheduling.k8s.io", "scheduling.x-k8s.io")
-NO_QUEUES = "queues and gang scheduling are not supported"
+JOB_QUEUE_KEYS = (LABEL_QUEUE, LABEL_PRIORITY_CLASS, LABEL_MAX_SECONDS, PROVISIONING_PREFIX)
+"""Keys that begin with one of these have the same meaning on a DeepSeekJob."""
 UNSUPPORTED_POD_FIELDS = {
     "restartPolicy": "the watchdog restarts the ranks",
     "hostPID": "the agent must be PID 1",
@@ -26,13 +34,13 @@ CUSTOM_ACCELERATORS = {
 }
 
 
-def convert_metadata(metadata: Metadata, notes: list[str]) -> Json:
-    """Return the labels and annotations that also apply to a DeepSeekJob."""
+def convert_metadata(metadata: Metadata, queue_keys: tuple[str, ...], notes: list[str]) -> Json:
+    """Return the labels and annotations that also apply to a DeepSeekJob. Of a scheduler's, only `queue_keys` do."""
     result: Json = {}
     for section, entries in (("labels", metadata.labels), ("annotations", metadata.annotations)):
         for key, value in entries.items():
-            if key.partition("/")[0].endswith(QUEUE_DOMAINS):
-                notes.append(f"{key} was removed from the {section}: {NO_QUEUES}.")
+            if key.partition("/")[0].endswith(QUEUE_DOMAINS) and not key.startswith(queue_keys):
+                notes.append(f"{key} was removed from the {section}: see docs/scheduling.md for its replacement.")
             elif key != GENERATED_ANNOTATION:
                 result.setdefault(section, {})[key] = value
     return result
@@ -40,7 +48,7 @@ def convert_metadata(metadata: Metadata, notes: list[str]) -> Json:
 
 def parse_template(source: Template, path: str, notes: list[str]) -> Json:
     """Validate a pod template and rename its training container. Raises CliError."""
-    metadata = convert_metadata(source.metadata, notes)
+    metadata = convert_metadata(source.metadata, tuple(TOPOLOGY_ANNOTATIONS.values()), notes)
     template = {"metadata": metadata, "spec": source.spec} if metadata else {"spec": source.spec}
     if error := next(find_template_errors(template, path), None):
         raise CliError(error)
@@ -79,8 +87,8 @@ def remove_managed_fields(template: Json, notes: list[str]) -> None:
         for probe in ("livenessProbe", "startupProbe")
         if probe in trainer
     ]
-    if pod.get("schedulerName", "default-scheduler") != "default-scheduler":
-        notes.append(f"schedulerName {pod['schedulerName']} was kept, but no PodGroup is created: {NO_QUEUES}.")
+    if pod.get("schedulerName", "default-scheduler") not in ("default-scheduler", "volcano"):
+        notes.append(f"schedulerName {pod['schedulerName']} was kept, but no PodGroup is created for this scheduler.")
 
 
 def preserve_pod_behavior(pod: Json, container: Json, notes: list[str]) -> None:

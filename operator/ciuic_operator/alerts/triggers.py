@@ -22,6 +22,7 @@ NEEDS_INTERVENTION = frozenset(
         Reason.INVALID_SPEC,
         Reason.MEMORY_TIER_TOO_SMALL,
         Reason.WAITING_FOR_OLD_PODS,
+        Reason.SCHEDULER_UNAVAILABLE,
         Reason.UNSCHEDULABLE,
         Reason.IMAGE_UNAVAILABLE,
         Reason.POD_CONFIG_ERROR,

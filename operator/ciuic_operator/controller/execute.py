@@ -25,6 +25,7 @@ from ciuic_operator.core.errors import (
     RequestTimeout,
     Unavailable,
 )
+from ciuic_operator.core.groups import ChangeGroup
 from ciuic_operator.core.model import (
     Action,
     CreatePod,
@@ -100,6 +101,13 @@ class ExecutorClient(Protocol):
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None: ...
 
 
+class GroupClient(Protocol):
+    """The executor needs this subset of the group controller."""
+
+    async def add_pod(self, job: Job, action: CreatePod, pod: PodBody) -> PodBody: ...
+    async def apply(self, job: Job, action: ChangeGroup) -> None: ...
+
+
 @dataclass
 class _CreationBatch:
     """The pods that one reconcile pass still has to create, and the outcome so far."""
@@ -118,6 +126,7 @@ class Executor:
         jobs: JobCache,
         pods: Store[PodRecord],
         render: Callable[[Job, int, int], PodBody],
+        groups: GroupClient,
         publish: Callable[[str, Mapping[str, Directive]], None],
         creation_errors: CreationErrors,
         events: EventRecorder,
@@ -130,6 +139,7 @@ class Executor:
         self._pods = pods
         self._render = render
         """This callback builds a pod manifest from a job, a slot and an incarnation."""
+        self._groups = groups
         self._publish = publish
         self._creation_errors = creation_errors
         self._events = events
@@ -230,7 +240,9 @@ class Executor:
                 raise result
         return errors
 
-    async def _run_action(self, job: Job, action: PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob) -> None:
+    async def _run_action(
+        self, job: Job, action: PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob | ChangeGroup
+    ) -> None:
         match action:
             case PromoteSpare():
                 await self._promote_spare(job, action)
@@ -242,6 +254,8 @@ class Executor:
                 self._events.emit(job, action.reason, action.message, action.warning)
             case DeleteJob():
                 await self._delete_job(job)
+            case ChangeGroup():
+                await self._groups.apply(job, action)
 
     async def _create_pods(self, job: Job, batch: _CreationBatch) -> None:
         """Create pods one by one until none is left, one is refused or the deadline passes."""
@@ -270,6 +284,8 @@ class Executor:
             self._record_refusal(job, batch, message)
             raise Invalid(f"cannot build the pod manifest: {message}", message) from error
         try:
+            if job.schedulers:
+                body = await self._groups.add_pod(job, action, body)
             record = await self._kube.create_pod(job.namespace, body, wait_for_admission=action.slot != SPARE)
         except AlreadyExists:
             record = await self._kube.get_pod(job.namespace, name)

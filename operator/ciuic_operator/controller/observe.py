@@ -10,8 +10,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from ciuic_api.spec.scheduling import Scheduler
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.errors import KubeError, NotFound
+from ciuic_operator.core.groups import SchedulerState
 from ciuic_operator.core.model import Agent, Job, NamespaceHealth, Node, Pod, World
 from ciuic_operator.core.receivers import Receiver
 from ciuic_operator.kube.client import JobKey, PodEvent
@@ -70,6 +72,7 @@ class Observer:
         list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]],
         read_pod: Callable[[str, str], Awaitable[PodRecord]],
         pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]],
+        schedulers: Callable[[Job], Awaitable[Mapping[Scheduler, SchedulerState]]],
         creation_errors: CreationErrors,
         cluster: str,
         receivers: tuple[Receiver, ...],
@@ -87,6 +90,7 @@ class Observer:
         self._list_jobs = list_jobs
         self._read_pod = read_pod
         self._pod_events = pod_events
+        self._schedulers = schedulers
         self._creation_errors = creation_errors
         self._cluster = cluster
         self._receivers = receivers
@@ -107,6 +111,7 @@ class Observer:
         parsed = self._jobs.get(uid)
         if parsed is None:
             return None
+        schedulers = await self._schedulers(parsed.job)
         labeled = self._pods.by_index("job", (parsed.job.namespace, parsed.job.name))
         owned = (record.pod for record in labeled if record.belongs_to(parsed.job))
         pods = tuple(sorted(owned, key=lambda pod: (pod.slot, pod.incarnation)))
@@ -121,6 +126,7 @@ class Observer:
             max_correlated_backoff_seconds=self._max_correlated_backoff_seconds,
             cluster=self._cluster,
             receivers=frozenset(receiver.name for receiver in self._receivers if receiver.allows(parsed.job.namespace)),
+            schedulers=schedulers,
             pod_rejection=self._creation_errors.get_rejection(uid),
             server_identity=self._server_identity,
             secret=self._secret,

@@ -22,7 +22,7 @@ class RunGrants:
         """Grant the run if the job is ready to claim it. Returns the name of another job if that one holds the run."""
         job = world.job
         self.release(job.uid)
-        if determine_phase(job) is not JobPhase.PREPARING or job.problems or not needs_run_grant(world):
+        if determine_phase(world) is not JobPhase.PREPARING or job.problems or not needs_run_grant(world):
             return None
         location = _locate_run(job)
         for other in self._list_jobs():

@@ -10,13 +10,14 @@ from typing import Any
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.scheduling import QueueRequest, is_externally_scheduled
+from ciuic_api.spec.scheduling import QueueRequest, Scheduler, is_externally_scheduled
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, Revision
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 
+from .groups import ChangeGroup, Group, SchedulerState
 from .phase_timeouts import compute_timeout_seconds
 
 MAX_REPORT_AGE_SECONDS = 5.0
@@ -95,6 +96,13 @@ class Job:
         return is_externally_scheduled(self.spec.scheduling, self.queue)
 
     @property
+    def schedulers(self) -> tuple[Scheduler, ...]:
+        """Return the schedulers that must admit the job, in the order in which they do."""
+        gang = self.spec.scheduling.gang_scheduler
+        queues = (Scheduler.KUEUE,) if self.queue is not None else ()
+        return queues if gang is None else (*queues, Scheduler(gang))
+
+    @property
     def has_store(self) -> bool:
         """Return whether the job uploads checkpoints to S3."""
         return self.spec.checkpoint is not None and self.spec.checkpoint.path is not None
@@ -162,6 +170,10 @@ class Pod:
     """The pod's node affinity excludes these nodes."""
     server_identity: str = ""
     """The pod's agent is configured with this operator URL and CA fingerprint."""
+    quota_index: int = -1
+    """The pod's position in the job's Kueue Workload, or -1 if it has none."""
+    gates: tuple[str, ...] = ()
+    """The pod is not scheduled until these scheduling gates are removed."""
 
     @property
     def location(self) -> str:
@@ -252,6 +264,8 @@ class World:
     """This counts the active and failing jobs in this job's namespace."""
     max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
     """The limit on a job's total backoff for a correlated failure; 0 turns the backoff off."""
+    schedulers: Mapping[Scheduler, SchedulerState] = field(default_factory=dict)
+    """The state of each scheduler that the job uses, or in which it may still have a group."""
     pod_rejection: str = ""
     """The API server rejected the last pod creation with this message, for example over a quota. Empty after a success."""
     startup_warnings: Mapping[str, str] = field(default_factory=dict)
@@ -396,6 +410,11 @@ class World:
             return False
         return 0 < status.goodput.attempt < status.attempt and not self.has_script_stepped
 
+    def get_group(self, scheduler: Scheduler) -> Group | None:
+        """Return the job's Workload or PodGroup in a scheduler, or None if it is not known to have one."""
+        state = self.schedulers.get(scheduler)
+        return state.group if state is not None else None
+
     def phase_timeout_seconds(self, phase: Phase) -> float:
         """Return how many seconds a rank may spend in the given phase without making progress."""
         job = self.job
@@ -448,6 +467,8 @@ class CreatePod:
     slot: int
     """The new pod gets this index in the job, or names.SPARE if it is a spare."""
     incarnation: int
+    quota_index: int | None = None
+    """The new pod's position in the job's Kueue Workload."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -491,7 +512,7 @@ class DeleteJob:
     """This action deletes a finished job whose time to live has expired."""
 
 
-Action = CreatePod | PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob
+Action = CreatePod | PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob | ChangeGroup
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,6 +33,10 @@ class Resource:
     version: str
     plural: str
 
+    @property
+    def api_version(self) -> str:
+        return f"{self.group}/{self.version}" if self.group else self.version
+
     def path(self, namespace: str | None = None, name: str | None = None, subresource: str | None = None) -> str:
         root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
         parts = [root, *(["namespaces", namespace] if namespace else []), self.plural]
@@ -49,6 +53,14 @@ SECRETS = Resource("", "v1", "secrets")
 LEASES = Resource("coordination.k8s.io", "v1", "leases")
 TOKEN_REVIEWS = Resource("authentication.k8s.io", "v1", "tokenreviews")
 WEBHOOKS = Resource("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations")
+WORKLOADS = Resource("kueue.x-k8s.io", "v1beta2", "workloads")
+RESOURCE_FLAVORS = Resource("kueue.x-k8s.io", "v1beta2", "resourceflavors")
+WORKLOAD_PRIORITY_CLASSES = Resource("kueue.x-k8s.io", "v1beta2", "workloadpriorityclasses")
+PRIORITY_CLASSES = Resource("scheduling.k8s.io", "v1", "priorityclasses")
+VOLCANO_POD_GROUPS = Resource("scheduling.volcano.sh", "v1beta1", "podgroups")
+KUBERNETES_POD_GROUPS = Resource("scheduling.k8s.io", "v1beta1", "podgroups")
+GROUPS = (WORKLOADS, VOLCANO_POD_GROUPS, KUBERNETES_POD_GROUPS)
+"""The resources with which a job asks a scheduler to admit all of its pods together."""
 LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
 
 
@@ -71,6 +83,12 @@ RULES = (
     Rule(group=GROUP, resource=RECORD_PLURAL, verbs=("get", "create", "patch")),
     Rule(group="", resource="pods", verbs=("get", "list", "watch", "create", "patch", "delete")),
     Rule(group="", resource="nodes", verbs=("list", "watch")),
+    *(Rule(group=r.group, resource=r.plural, verbs=("list", "watch", "create", "patch", "delete")) for r in GROUPS),
+    Rule(group=WORKLOADS.group, resource=f"{WORKLOADS.plural}/status", verbs=("patch",)),
+    *(
+        Rule(group=resource.group, resource=resource.plural, verbs=("list",))
+        for resource in (RESOURCE_FLAVORS, WORKLOAD_PRIORITY_CLASSES, PRIORITY_CLASSES)
+    ),
     Rule(group="", resource="events", verbs=("create", "list")),
     Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),
     Rule(group="authentication.k8s.io", resource="tokenreviews", verbs=("create",)),
@@ -320,6 +338,23 @@ class Kube:
         query = [("fieldSelector", f"involvedObject.uid={uid}"), ("limit", str(PAGE_SIZE))]
         return _decode_events(await self._transport.call("GET", EVENTS.path(namespace), query)).items or ()
 
+    # ---- Workloads and PodGroups
+
+    async def create_group(self, resource: Resource, namespace: str, body: JsonObject) -> bytes:
+        # An older scheduler must reject a field that it does not know, such as the topology, instead of dropping it.
+        return await self._write("POST", resource.path(namespace), body, query=[("fieldValidation", "Strict")])
+
+    async def patch_group(
+        self, resource: Resource, namespace: str, name: str, version: int, patch: JsonObject
+    ) -> bytes:
+        """Merge a patch of either the spec or the status. Raises Conflict if the resourceVersion has changed."""
+        path = resource.path(namespace, name, "status" if "status" in patch else None)
+        body = {"metadata": {"resourceVersion": str(version)}, **patch}
+        return await self._write("PATCH", path, body, content_type="application/merge-patch+json")
+
+    async def delete_group(self, resource: Resource, namespace: str, name: str, uid: str) -> None:
+        await self._write("DELETE", resource.path(namespace, name), _delete_options(uid))
+
     # ---- other resources
 
     async def create_event(self, namespace: str, body: JsonObject) -> None:
@@ -382,7 +417,7 @@ class Kube:
 
 
 def _selector(resource: Resource) -> list[tuple[str, str]]:
-    return [("labelSelector", LABEL_JOB)] if resource == PODS else []
+    return [("labelSelector", LABEL_JOB)] if resource in (PODS, *GROUPS) else []
 
 
 def _delete_options(uid: str) -> JsonObject:

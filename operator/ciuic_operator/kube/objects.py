@@ -10,6 +10,7 @@ from datetime import datetime
 import msgspec
 
 from ciuic_api import names
+from ciuic_api.spec.scheduling import TOPOLOGY_GATE
 from ciuic_operator.core.model import Job, Node, Pod
 from ciuic_operator.core.termination_taints import NOTICE_SECONDS
 
@@ -83,9 +84,14 @@ class _PodStatus(_Json, frozen=True):
     init_container_statuses: tuple[_Container, ...] = ()
 
 
+class _Gate(_Json, frozen=True):
+    name: str
+
+
 class _PodSpec(_Json, frozen=True):
     node_name: str = ""
     active_deadline_seconds: int | None = None
+    scheduling_gates: tuple[_Gate, ...] = ()
 
 
 class _Pod(_Json, frozen=True):
@@ -176,6 +182,9 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
         waiting = init.state.waiting or waiting
     last_exit = terminated or container.last_state.terminated
     scheduled, disrupted = _find_condition(pod, "PodScheduled"), _find_condition(pod, "DisruptionTarget")
+    gates = tuple(gate.name for gate in pod.spec.scheduling_gates)
+    if scheduled is not None and scheduled.reason == "SchedulingGated" and {*gates} <= {TOPOLOGY_GATE}:
+        scheduled = None  # Kueue removes its gate within seconds, and the condition can outlast any gate.
     return PodRecord(
         uid=meta.uid,
         version=int(meta.resource_version),
@@ -189,6 +198,8 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             incarnation=_parse_number(meta.labels.get(names.LABEL_INCARNATION)),
             excluded_nodes=names.parse_node_names(meta.annotations.get(names.ANNOTATION_AVOID, "")),
             server_identity=meta.annotations.get(names.ANNOTATION_AGENT_SERVER, ""),
+            quota_index=_parse_number(meta.labels.get(names.LABEL_QUOTA_INDEX)),
+            gates=gates,
             phase=pod.status.phase,
             node=pod.spec.node_name or None,
             deleting=meta.deletion_timestamp is not None,

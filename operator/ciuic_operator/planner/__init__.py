@@ -9,14 +9,14 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ciuic_api.status.job import TERMINAL, State
-from ciuic_operator.core.model import Job, Plan, World
+from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.status_limits import fit_to_schema
 from ciuic_operator.planner.lifecycle.directives import add_measurements, build_directives
 from ciuic_operator.planner.reporting.conditions import update_warnings
 
 from .checkpoints import flush
-from .lifecycle import completion, running, startup, suspend, update, validation
-from .placement import pods, spares
+from .lifecycle import admission, completion, running, startup, suspend, update, validation
+from .placement import pods, quota, spares
 from .recovery import (
     drain,
     failure_policy,
@@ -40,6 +40,8 @@ class JobPhase(enum.Enum):
     FINISHED = enum.auto()
     SUSPENDED = enum.auto()
     """The spec requests suspension. Pods may still be shutting down."""
+    QUEUED = enum.auto()
+    """Kueue or a gang scheduler has not admitted the job, or no longer does. Pods may still be shutting down."""
     RESUMING = enum.auto()
     PREPARING = enum.auto()
     """The ranks of the current attempt have not been started. Every restart returns to this phase."""
@@ -53,6 +55,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.DELETING: (completion.handle_deletion,),
     JobPhase.FINISHED: (update.retry_failed_job, completion.clean_up_finished_job),
     JobPhase.SUSPENDED: (suspend.suspend_job,),
+    JobPhase.QUEUED: (admission.wait_for_admission,),
     JobPhase.RESUMING: (update.apply_update, suspend.resume_job),
     JobPhase.PREPARING: (
         # No pod may be built from an edited spec while older pods exist.
@@ -71,7 +74,9 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         pods.apply_node_exclusions,
         # A spare fills an empty slot faster than a new pod.
         spares.promote_spares,
+        quota.wait_for_quota,
         pods.create_missing_pods,
+        admission.report_unscheduled_gang,
         # This needs only slot 0, so storage errors are reported while other pods are still pending.
         startup.prepare_first_attempt,
         # Each step relies on the one before: all agents are connected, all old ranks have exited, new ranks start.
@@ -111,14 +116,17 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
 }
 
 
-def determine_phase(job: Job) -> JobPhase:
-    """Derive the phase of a job from its metadata, spec and status."""
+def determine_phase(world: World) -> JobPhase:
+    """Derive the phase of a job from its metadata, spec, status and admission."""
+    job = world.job
     if job.deleting:
         return JobPhase.DELETING
     if job.status.state in TERMINAL:
         return JobPhase.FINISHED
     if job.spec.run_policy.suspend:
         return JobPhase.SUSPENDED
+    if admission.needs_admission(world):
+        return JobPhase.QUEUED
     if job.status.state in (State.SUSPENDING, State.SUSPENDED):
         return JobPhase.RESUMING
     return JobPhase.ACTIVE if job.status.ranks_started else JobPhase.PREPARING
@@ -127,13 +135,15 @@ def determine_phase(job: Job) -> JobPhase:
 def plan(world: World) -> Plan:
     """Return the status to persist, the actions to take and the directives to send for one job."""
     observed = world.with_status(progress.aggregate_reports(world))
-    phase = determine_phase(observed.job)
+    phase = determine_phase(observed)
     result = next(candidate for rule in RULES[phase] if (candidate := rule(observed)) is not None)
     if phase is JobPhase.DELETING:
         return replace(result, status=fit_to_schema(result.status))
 
     result = progress.clear_stale_metrics(result)
     result = spares.reconcile_spares(observed, result)
+    result = quota.limit_to_quota(observed, result)
+    result = admission.reconcile_groups(observed, result)
     result = validation.update_spec_valid_condition(observed, result)
     # These steps detect changes since the persisted status, so they get the original world.
     result = update_warnings(world, result, update.describe_deferred_update(world))

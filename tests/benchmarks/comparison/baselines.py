@@ -1,7 +1,5 @@
 """Build JobSet and Kubeflow Trainer from source and install their charts in the local cluster."""
 
-import json
-import os
 import shutil
 import subprocess
 import sys
@@ -50,7 +48,7 @@ def install() -> None:
     for image, (program, dockerfile) in IMAGES.items():
         _image(image, layout.store / PROGRAMS[program].key, dockerfile)
     with tempfile.TemporaryDirectory() as directory:
-        jobset, trainer = (download_source(module, Path(directory)) for module in (JOBSET, TRAINER))
+        jobset, trainer = (go_build.download_source(module, Path(directory)) for module in (JOBSET, TRAINER))
         _install("jobset", jobset / "charts/jobset", "image.repository=comparison/jobset", "image.tag=dev")
         registry = ("image.registry=docker.io", "image.repository=comparison/trainer", "image.tag=dev")
         _install("trainer", trainer / "charts/kubeflow-trainer", *registry, "jobset.install=false")
@@ -72,14 +70,6 @@ def _image(name: str, context: Path, dockerfile: str) -> None:
         file.write_text(dockerfile)
         localcluster = [sys.executable, str(ROOT / "deploy/localcluster"), "build-image", name]
         subprocess.run([*localcluster, "--file", str(file), "--context", str(context)], check=True)
-
-
-def download_source(module: tuple[str, str], directory: Path) -> Path:
-    """Download a Go module into a temporary module cache and return its source directory."""
-    environment = os.environ | {"GOMODCACHE": str(directory / "mod"), "GOFLAGS": "-modcacherw"}
-    command = ["go", "mod", "download", "-json", f"{module[0]}@v{module[1]}"]
-    done = subprocess.run(command, check=True, capture_output=True, text=True, cwd=directory, env=environment)
-    return Path(json.loads(done.stdout)["Dir"])
 
 
 def _manifest(name: str) -> Path:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 
@@ -58,6 +59,7 @@ class Cluster:
             jobs=self.jobs,
             pods=self.pods,
             render=self.render,
+            groups=AsyncMock(),
             publish=self.publish,
             creation_errors=self.creation_errors,
             events=self.sender,

@@ -67,7 +67,8 @@ class Recorder:
         self.used.add((match["group"] or "", resource, verb))
         self.calls.append((method, path, body))
         if method == "PATCH":
-            assert content_type == "application/json-patch+json"
+            kind = "json-patch" if isinstance(body, list) else "merge-patch"
+            assert content_type == f"application/{kind}+json"
 
 
 async def all_calls(kube: Kube) -> None:
@@ -77,10 +78,17 @@ async def all_calls(kube: Kube) -> None:
     await kube.delete_job("team", "tiny", "uid")
     await kube.get_record("team", "tiny.ranks")
     await kube.apply_record(build_record("team", "tiny", "uid", Part.HISTORY, History()))
-    for resource in (PODS, NODES):
+    for resource in (PODS, NODES, *client.GROUPS):
         assert [page async for page in kube.pages(resource)]
         async with aclosing(kube.watch(resource, "5", 70.0)) as stream:
             assert [line async for line in stream] == []
+    for resource in client.GROUPS:
+        await kube.create_group(resource, "team", {})
+        await kube.patch_group(resource, "team", "g", 7, {"spec": {}})
+        await kube.delete_group(resource, "team", "g", "u")
+    await kube.patch_group(client.WORKLOADS, "team", "g", 7, {"status": {}})
+    for resource in (client.RESOURCE_FLAVORS, client.WORKLOAD_PRIORITY_CLASSES, client.PRIORITY_CLASSES):
+        assert [page async for page in kube.pages(resource)]
     await kube.get_pod("team", "p")
     await kube.is_pod_gone("team", "p", "u")
     await kube.pod_events("team", "u")
@@ -107,7 +115,7 @@ async def test_rbac_rules_match_the_api_calls() -> None:
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
     public = {name for name in vars(Kube) if not name.startswith("_")}
-    assert len(public) == 24, f"a call was added: name it in all_calls as well ({sorted(public)})"
+    assert len(public) == 27, f"a call was added: name it in all_calls as well ({sorted(public)})"
 
 
 WRITES: dict[str, tuple[Any, ...]] = {
@@ -117,6 +125,9 @@ WRITES: dict[str, tuple[Any, ...]] = {
     "label_pod": ("team", "p", "u", {}),
     "stop_pod": ("team", "p", "u"),
     "delete_pod": ("team", "p", "u", None),
+    "create_group": (client.WORKLOADS, "team", {}),
+    "patch_group": (client.WORKLOADS, "team", "g", 7, {}),
+    "delete_group": (client.WORKLOADS, "team", "g", "u"),
     "create_event": ("team", {}),
     "create_secret": ("system", {}),
 }

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -62,6 +63,7 @@ class Sources:
             list_jobs=self.list_jobs,
             read_pod=self.read_pod,
             pod_events=self.pod_events,
+            schedulers=AsyncMock(return_value={}),
             creation_errors=self.creation_errors,
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),

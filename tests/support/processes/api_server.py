@@ -41,6 +41,7 @@ class ApiServer:
     kubectl_path: str
     helm_path: str
     process_id: int
+    server_path: str
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
@@ -74,7 +75,9 @@ def run_command(command: list[str], **options: Any) -> subprocess.CompletedProce
 
 
 @contextmanager
-def running(directory: Path, version: str | None = None, *, install_crd: bool = True) -> Iterator[ApiServer]:
+def running(
+    directory: Path, version: str | None = None, *, install_crd: bool = True, flags: tuple[str, ...] = ()
+) -> Iterator[ApiServer]:
     """Run an API server of the given Kubernetes version, by default that of the local cluster.
 
     Services get loopback addresses, so the API server reaches a local webhook through its Service without kube-proxy.
@@ -94,7 +97,7 @@ def running(directory: Path, version: str | None = None, *, install_crd: bool = 
         f"--cert-dir={directory / 'certs'}", f"--token-auth-file={directory / 'tokens.csv'}", "--authorization-mode=RBAC",
         f"--service-account-key-file={directory / 'sa.key'}", f"--service-account-signing-key-file={directory / 'sa.key'}",
         "--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=127.97.0.0/24",
-        "--endpoint-reconciler-type=none",
+        "--endpoint-reconciler-type=none", *flags,
     ]  # fmt: skip
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     with (directory / "etcd.log").open("wb") as etcd_log, (directory / "apiserver.log").open("wb") as server_log:
@@ -103,7 +106,7 @@ def running(directory: Path, version: str | None = None, *, install_crd: bool = 
             processes.append(start(server, server_log, environment))
             wait_ready(url, processes, directory / "apiserver.log")
             kubeconfig = write_kubeconfig(directory, url)
-            api = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid)
+            api = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid, server[0])
             if install_crd:
                 definitions = [record_resource_definition(), custom_resource_definition()]
                 api.kubectl(

@@ -28,6 +28,8 @@ class Pods:
         self._refreshed_at = time.monotonic()
         self.has_capacity = True
         """Whether `run` starts new pods."""
+        self.has_scheduler = False
+        """Whether `run` leaves it to a real scheduler to assign the pods to nodes."""
         self.agents: dict[str, AgentProcess] = {}
 
     def refresh_tokens(self) -> None:
@@ -62,18 +64,22 @@ class Pods:
             for name, pod in self._job.pods().items():
                 process = self.agents[name].process if name in self.agents else None
                 if "deletionTimestamp" not in pod["metadata"]:
-                    if process is None and self.has_capacity:
-                        self._job.bind(name, name)
-                        self._job.kubectl(
-                            "patch", "pod", name, "--subresource=status", "-p", '{"status": {"phase": "Running"}}'
-                        )
+                    if process is None and self.has_capacity and (not self.has_scheduler or "nodeName" in pod["spec"]):
+                        if not self.has_scheduler:
+                            self._job.bind(name, name)
+                        self._set_phase(name, "Running")
                         self._start_agent(name, pod)
+                    elif process is not None and process.poll() == 0 and pod["status"]["phase"] == "Running":
+                        self._set_phase(name, "Succeeded")
                 elif process is not None and name not in terminated:
                     terminated.add(name)
                     process.terminate()
                 elif process is not None and process.poll() is not None:
                     self.lose(name)
             await asyncio.sleep(0.1)
+
+    def _set_phase(self, name: str, phase: str) -> None:
+        self._job.kubectl("patch", "pod", name, "--subresource=status", "-p", f'{{"status": {{"phase": "{phase}"}}}}')
 
     def lose(self, name: str) -> None:
         """Force-delete a pod and its memory tier."""

@@ -18,13 +18,14 @@ class LiveJob:
     name: str = "tiny"
     agents: dict[str, FakeAgent] = field(default_factory=dict)
     """The fake agents by pod name."""
+    labels: dict[str, str] = field(default_factory=lambda: {"ciuic.io/watchdog": "true"})
 
     def apply(self, **spec: Any) -> None:
         work = {} if "training" in spec else {"command": ["python", "x.py"]}
         body = {
             "apiVersion": "ciuic.io/v1alpha1",
             "kind": "DeepSeekJob",
-            "metadata": {"name": self.name, "namespace": self.namespace, "labels": {"ciuic.io/watchdog": "true"}},
+            "metadata": {"name": self.name, "namespace": self.namespace, "labels": self.labels},
             "spec": {"nodes": 2, "accelerator": "cpu", **work, **spec},
         }
         self.api.kubectl("apply", "--server-side", "-f", "-", stdin=body)
@@ -46,7 +47,7 @@ class LiveJob:
         return status
 
     def pods(self) -> dict[str, dict[str, Any]]:
-        return {pod["metadata"]["name"]: pod for pod in self._reader.pods(self.namespace, LABEL_JOB)}
+        return {pod["metadata"]["name"]: pod for pod in self._reader.pods(self.namespace, f"{LABEL_JOB}={self.name}")}
 
     def uids(self) -> dict[str, str]:
         return {name: pod["metadata"]["uid"] for name, pod in self.pods().items()}

@@ -91,10 +91,10 @@ def test_script_that_spawns_its_own_workers_runs_once_per_pod() -> None:
         (manifest(replica(pod={"hostPID": True})), "hostPID"),
         (manifest(replica() | {"restartPolicy": "Never"}), "restartPolicy"),
         (manifest(replica(), elasticPolicy={"minReplicas": 1}), "minReplicas"),
-        (manifest(replica(), runPolicy={"schedulingPolicy": {"queue": "a"}}), "schedulingPolicy"),
+        (manifest(replica(), runPolicy={"schedulingPolicy": {"minAvailable": 1}}), "schedulingPolicy"),
         (manifest(replica(), runPolicy={"cleanPodPolicy": "None"}), "cleanPodPolicy"),
         (manifest(replica(), futureField=1), "futureField"),
-        (manifest(replica()) | {"metadata": {"name": "a", "labels": {"kueue.x-k8s.io/queue-name": "q"}}}, "kueue"),
+        (manifest(replica()) | {"metadata": {"name": "a", "labels": {"volcano.sh/queue-name": "q"}}}, "volcano"),
     ],
 )
 def test_dropped_setting_is_reported(source: Json, setting: str) -> None:
@@ -144,3 +144,12 @@ def test_output_keeps_other_objects_and_string_types() -> None:
     assert job["spec"]["command"] + job["spec"]["args"] == ["python", "a.py", "--lr", "3e-5", "y"]
     assert job["spec"]["watchdog"] == {"restarts": {"max": 0}}
     assert '"y"' in result.stdout and "# Review: spec.runPolicy.backoffLimit" in result.stdout
+
+
+def test_queues_are_carried_over() -> None:
+    source = manifest(replica()) | {"metadata": {"name": "a", "labels": {"kueue.x-k8s.io/queue-name": "q"}}}
+    source["spec"]["runPolicy"] = {"suspend": True, "schedulingPolicy": {"queue": "gpu", "priorityClass": "high"}}
+    job, _ = convert_job(source)
+    assert job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "q" and not job["spec"]["runPolicy"]
+    assert job["spec"]["scheduling"] == {"gangScheduler": "Volcano", "queue": "gpu"}
+    assert job["spec"]["podTemplate"]["spec"]["priorityClassName"] == "high"

@@ -22,7 +22,7 @@ from .validation import find_spec_problem
 def apply_update(world: World) -> Plan | None:
     """Save a final checkpoint, delete all pods and resume, if the pods were built from an earlier spec."""
     fields = list_outdated_fields(world.job)
-    if not fields or (_can_keep_pods(world) and _describe_obstacle(world.job)):
+    if not fields or must_defer_change(world):
         return None
     names = ", ".join(fields)
     if (
@@ -81,6 +81,11 @@ def describe_deferred_update(world: World) -> str:
         return f"The job completed before the change to {names} was applied. Delete the job and apply it again."
     obstacle = _describe_obstacle(job) if _can_keep_pods(world) else ""
     return join_sentences(f"The change to {names} is not applied because {obstacle}") if obstacle else ""
+
+
+def must_defer_change(world: World) -> bool:
+    """Return whether replacing the pods now would lose steps or leave the job unable to start, and can be avoided."""
+    return _can_keep_pods(world) and bool(_describe_obstacle(world.job))
 
 
 def _can_keep_pods(world: World) -> bool:

@@ -20,7 +20,7 @@ MISSING_PATH_MESSAGE = (
 
 def reject_invalid_spec(world: World) -> Plan | None:
     """Keep a job Pending while its spec cannot run."""
-    error = _find_spec_error(world)
+    error = find_spec_error(world)
     if error is None:
         return None
     reason, message = error
@@ -30,7 +30,7 @@ def reject_invalid_spec(world: World) -> Plan | None:
 
 def update_spec_valid_condition(world: World, plan: Plan) -> Plan:
     """Report in the SpecValid condition whether the spec can run. This also covers jobs that are created suspended."""
-    error = _find_spec_error(world)
+    error = find_spec_error(world)
     if error is None:
         status = transition_condition(plan.status, ConditionKind.SPEC_VALID, True, "Valid", "", world.now)
     else:
@@ -39,7 +39,7 @@ def update_spec_valid_condition(world: World, plan: Plan) -> Plan:
     return replace(plan, status=status)
 
 
-def _find_spec_error(world: World) -> tuple[Reason, str] | None:
+def find_spec_error(world: World) -> tuple[Reason, str] | None:
     """Return the first problem that prevents the job from starting. A job that has pods is never refused."""
     job, status = world.job, world.job.status
     if world.pods or (status.attempt > 0 and not job.pod_error):

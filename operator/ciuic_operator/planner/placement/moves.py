@@ -19,7 +19,7 @@ NOTICE_MARGIN_SECONDS = 30.0
 
 def may_create_extra_pods(world: World) -> bool:
     """Return whether the job may temporarily have more pods than spec.nodes and watchdog.spares add up to."""
-    return not world.pod_rejection and not world.job.pod_error
+    return world.job.queue is None and not world.pod_rejection and not world.job.pod_error
 
 
 def get_termination_taint(world: World, pod: Pod) -> str:
@@ -39,6 +39,12 @@ def list_planned_moves(world: World) -> list[Pod]:
         return pods
     terminating = {entry.node for entry in world.job.status.excluded_nodes if entry.terminating}
     return [pod for pod in pods if pod.node not in terminating and not get_termination_taint(world, pod)]
+
+
+def must_leave_first(world: World, pods: list[Pod]) -> bool:
+    """Return whether a user has requested a move for which a Kueue quota allows no replacements in advance."""
+    job = world.job
+    return job.queue is not None and len(world.spares) < len(pods) and any(pod.node in job.avoid_nodes for pod in pods)
 
 
 def has_time_to_prepare(world: World, pod: Pod) -> bool:

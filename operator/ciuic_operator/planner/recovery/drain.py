@@ -14,7 +14,12 @@ from ciuic_operator.core.plan_builders import make_plan
 from ciuic_operator.diagnosis.faults import EVICTIONS, received_sigterm
 from ciuic_operator.planner.checkpoints.flush import find_unsaved_snapshot
 from ciuic_operator.planner.checkpoints.handoff import is_handoff_complete
-from ciuic_operator.planner.placement.moves import get_termination_taint, has_time_to_prepare, list_planned_moves
+from ciuic_operator.planner.placement.moves import (
+    get_termination_taint,
+    has_time_to_prepare,
+    list_planned_moves,
+    must_leave_first,
+)
 from ciuic_operator.planner.placement.spares import count_expected_spares, count_warm_spares
 from ciuic_operator.pods.builder import drain_timeout_seconds, grace_seconds, termination_grace_seconds
 
@@ -36,7 +41,8 @@ def move_pods(world: World) -> Plan | None:
         return None
     if find_unsaved_snapshot(world) is not None and _is_starting(world):
         return None  # The ranks must restore the snapshot before they can write a final checkpoint.
-    if count_warm_spares(world) < len(pods) or not _can_save_checkpoint(world):
+    has_replacements = count_warm_spares(world) >= len(pods)
+    if not (has_replacements or must_leave_first(world, pods)) or not _can_save_checkpoint(world):
         pods = [pod for pod in pods if get_termination_taint(world, pod)]
         if not pods or _should_wait_for_replacements(world, pods):
             return None

@@ -20,7 +20,7 @@ from ciuic_operator.diagnosis.heartbeats import (
 from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines, requires_action
 from ciuic_operator.diagnosis.stragglers import describe_straggler
 from ciuic_operator.planner.messages import join_sentences
-from ciuic_operator.planner.placement import spares
+from ciuic_operator.planner.placement import quota, spares
 from ciuic_operator.planner.placement.stragglers import describe_replacement
 from ciuic_operator.planner.preflight.gate import describe_warnings
 
@@ -125,6 +125,7 @@ def _describe_ignored_spec(world: World, deferred: str) -> str:
     if status.attempt == 0 or status.state in (*TERMINAL, State.SUSPENDED):
         return deferred
     messages = [deferred] if deferred else [message for _, message in job.problems]
+    messages += quota.list_unapplied_settings(world)
     if any(report.hook_missing for report in world.attempt_reports):
         messages.append(
             "startupHook is not loaded, so hang detection is limited and the Trainer is not resumed. If a script sets"

@@ -33,6 +33,7 @@ from tests.support.builders import (
     world,
 )
 from tests.unit.operator.planner_cases import (
+    admission,
     completion,
     divergence,
     launchers,
@@ -46,6 +47,7 @@ from tests.unit.operator.planner_cases.fixtures import HEALTHY, NEW_STATUS, Case
 
 CASES = (
     *startup.CASES,
+    *admission.CASES,
     *launchers.CASES,
     *running.CASES,
     *recovery.CASES,

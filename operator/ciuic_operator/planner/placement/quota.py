@@ -1,0 +1,127 @@
+"""Keeps a job's pods within the quota that Kueue has admitted.
+
+A Workload for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created without
+one. Kueue places pods in topology order by this index, so a rank pod prefers the index of its slot. See decision 0046.
+"""
+
+from dataclasses import replace
+
+from ciuic_api.names import SPARE
+from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.scheduling import LABEL_PRIORITY_CLASS, Scheduler
+from ciuic_operator.core.groups import Group
+from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, PromoteSpare, World
+from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.status import update_status
+from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.pods.groups import count_workload_pods, hash_group_settings
+
+
+def list_quota_holders(world: World) -> list[Pod]:
+    """List the pods that may still use resources. A pod that is terminating on a lost node does not count."""
+
+    def is_lost(pod: Pod) -> bool:
+        node = world.nodes.get(pod.node or "")
+        return pod.deleting and pod.node is not None and (node is None or node.unreachable)
+
+    return [pod for pod in world.pods if pod.phase not in ("Succeeded", "Failed") and not is_lost(pod)]
+
+
+def is_outdated(world: World, scheduler: Scheduler, group: Group) -> bool:
+    """Return whether a group no longer matches the job, so that it has to be created again."""
+    job = world.job
+    if scheduler not in job.schedulers or group.finished or group.spec_hash != hash_group_settings(job, scheduler):
+        return True
+    # Kueue pins pods to their assigned nodes, so a pod can leave a node only through a new admission.
+    return scheduler is Scheduler.KUEUE and (
+        group.size < job.spec.nodes or bool(group.assigned_nodes & {*job.avoid_nodes} - {*group.avoid_nodes})
+    )
+
+
+def is_admitted(world: World, scheduler: Scheduler) -> bool:
+    """Return whether a scheduler allows the job to create pods."""
+    group = world.get_group(scheduler)
+    if group is None or not group.admitted or group.eviction_reason or group.deleting:
+        return False
+    return not is_outdated(world, scheduler, group)
+
+
+def find_api_error(world: World) -> str:
+    """Return why a scheduler that the job asks for cannot be used, or an empty string."""
+    states = (world.schedulers.get(scheduler) for scheduler in world.job.schedulers)
+    return next((state.api_error for state in states if state is not None and state.api_error), "")
+
+
+def list_unapplied_settings(world: World) -> list[str]:
+    """Describe the scheduling settings that do not apply to the job's current pods."""
+    job, workload = world.job, world.get_group(Scheduler.KUEUE)
+    messages = [error] if (error := find_api_error(world)) else []
+    if workload is None or job.queue is None:
+        return messages
+    remedy = "It applies from the next admission; suspend and resume the job to queue it again."
+    if workload.size < count_workload_pods(job):
+        admitted = format_count(workload.size - job.spec.nodes, "spare")
+        messages.append(f"watchdog.spares is {job.watchdog_config.spares}, but Kueue admitted {admitted}. {remedy}")
+    if bool(workload.priority_class) != bool(job.queue.priority_class):
+        messages.append(f"The label {LABEL_PRIORITY_CLASS} was added or removed after the admission. {remedy}")
+    if error := world.schedulers[Scheduler.KUEUE].write_error:
+        messages.append(f"Cannot update the job's Kueue Workload: {error}")
+    return messages
+
+
+def wait_for_quota(world: World) -> Plan | None:
+    """Delay the replacement of a pod while its predecessor still uses the quota, or while a scheduler cannot be used."""
+    job, status = world.job, world.job.status
+    if not job.schedulers or len(world.current_pods) >= job.nodes:
+        return None
+    if api_error := find_api_error(world):
+        return make_blocked_plan(
+            world, Reason.SCHEDULER_UNAVAILABLE, join_sentences(f"Cannot create pods: {api_error}")
+        )
+    if job.queue is None or _list_free_indexes(world):
+        return None
+    holders = list_quota_holders(world)
+    stopping = [pod for pod in holders if not pod.active]
+    # Ranks come before spares, and a sidecar can keep a pod running after its agent has exited.
+    victims = [pod for pod in stopping if not pod.deleting] if stopping else list(world.spares[-1:])
+    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="a new pod needs its quota") for pod in victims)
+    name = (stopping or victims or holders)[0].name
+    message = f"Waiting for pod {name} to terminate, because the admitted quota has no room for an additional pod."
+    return make_plan(
+        world, status, starting_state(status), Reason.WAITING_FOR_PODS, message, actions=actions, recheck_after=1.0
+    )
+
+
+def limit_to_quota(world: World, plan: Plan) -> Plan:
+    """Give each new pod a quota index, and remove the pods that get none from the plan."""
+    job = world.job
+    creations = [action for action in plan.actions if isinstance(action, CreatePod)]
+    if not creations or not job.schedulers:
+        return plan
+    if not all(is_admitted(world, scheduler) for scheduler in job.schedulers):
+        creations = []
+    elif job.queue is not None:
+        creations = _assign_indexes(creations, _list_free_indexes(world))
+    actions: list[Action] = [*creations, *(action for action in plan.actions if not isinstance(action, CreatePod))]
+    # Reserving serial numbers for the removed pods would write the status in every pass.
+    used = [action.incarnation for action in actions if isinstance(action, CreatePod | PromoteSpare)]
+    status = update_status(plan.status, next_incarnation=max(used, default=job.status.next_incarnation - 1) + 1)
+    return replace(plan, status=status, actions=tuple(actions))
+
+
+def _list_free_indexes(world: World) -> list[int]:
+    workload, holders = world.get_group(Scheduler.KUEUE), list_quota_holders(world)
+    size = workload.size if workload is not None else 0
+    free = sorted({*range(size)} - {pod.quota_index for pod in holders})
+    return free[: max(0, size - len(holders))]  # Pods count even if someone has changed their labels.
+
+
+def _assign_indexes(creations: list[CreatePod], free: list[int]) -> list[CreatePod]:
+    own = {action.slot for action in creations if action.slot != SPARE} & {*free}
+    others = [action for action in creations if action.slot not in own]
+    unclaimed = [index for index in free if index not in own]
+    return [
+        *(replace(action, quota_index=action.slot) for action in creations if action.slot in own),
+        *(replace(action, quota_index=index) for action, index in zip(others, unclaimed, strict=False)),
+    ]

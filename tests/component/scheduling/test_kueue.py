@@ -1,0 +1,232 @@
+"""Jobs with the real Kueue controller, kube-scheduler, operator, agents and S3 server. Run with `make test-kueue`."""
+
+import asyncio
+import json
+import os
+import pydoc_data.topics
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api.spec.scheduling import LABEL_PRIORITY_CLASS, LABEL_QUEUE
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from tests.support import ROOT, WORKLOADS
+from tests.support.processes import api_server
+from tests.support.processes.agents import rank_command
+from tests.support.processes.api_server import ApiServer
+from tests.support.processes.kubelet import Pods
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.processes.s3_server import S3Server
+from tests.support.processes.schedulers import KUEUE_API, RACK, add_node, create_objects, run_kube_scheduler, run_kueue
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.component, pytest.mark.soak]
+
+GPU = "example.com/gpu"
+TAINT = {"key": "pool", "value": "gpu", "effect": "NoSchedule"}
+NODES = ("a-1", "a-2", "b-1", "b-2", "b-3", "b-4")
+"""The first letter is the rack. The quota is for three GPUs."""
+STEPS = 80
+TRAINING_SECONDS = 900.0
+
+
+def build_object(kind: str, name: str, **fields: Any) -> dict[str, Any]:
+    return {"apiVersion": KUEUE_API, "kind": kind, "metadata": {"name": name}, **fields}
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
+    directory = tmp_path_factory.mktemp("kueue")
+    with api_server.running(directory) as api, run_kube_scheduler(api, directory), run_kueue(api, directory):
+        for name in NODES:
+            add_node(api, name, rack=name[0], taints=(TAINT,))
+        quotas = [{"name": GPU, "nominalQuota": 3}, {"name": "memory", "nominalQuota": "100Gi"}]
+        queue = {
+            "namespaceSelector": {},
+            "preemption": {"withinClusterQueue": "LowerPriority"},
+            "resourceGroups": [
+                {"coveredResources": [GPU, "memory"], "flavors": [{"name": "gpu", "resources": quotas}]}
+            ],
+        }
+        flavor = {"nodeLabels": {"pool": "gpu"}, "tolerations": [TAINT], "topologyName": "racks"}
+        levels = [{"nodeLabel": RACK}, {"nodeLabel": "kubernetes.io/hostname"}]
+        create_objects(
+            api,
+            build_object("Topology", "racks", spec={"levels": levels}),
+            build_object("ResourceFlavor", "gpu", spec=flavor),
+            build_object("ClusterQueue", "shared", spec=queue),
+            build_object("WorkloadPriorityClass", "urgent", value=1000),
+        )
+        yield api
+
+
+@dataclass
+class Team:
+    """A namespace with a queue, and a kubelet stand-in for each of its jobs."""
+
+    api: ApiServer
+    directory: Path
+    s3: S3Server
+    namespace: str = field(default_factory=lambda: f"team-{uuid.uuid4().hex[:8]}")
+    kubelets: dict[str, Pods] = field(default_factory=dict)
+    tasks: list[asyncio.Task[None]] = field(default_factory=list)
+
+    def submit(self, name: str, priority_class: str = "", gpus: int = 1, **spec: Any) -> LiveJob:
+        """Apply a job. Without `training`, its ranks idle after the step in the file `<name>.until`."""
+        job = LiveJob(self.api, self.namespace, name)
+        job.labels |= {LABEL_QUEUE: "default"} | ({LABEL_PRIORITY_CLASS: priority_class} if priority_class else {})
+        store = {"endpoint": self.s3.endpoint, "region": "us-east-1", "pathStyle": True}
+        checkpoint: dict[str, Any] = {"path": f"s3://{self.s3.bucket}/runs", "s3": store, "everySteps": 1000}
+        if "training" not in spec:
+            (self.directory / f"{name}.until").write_text("13")
+            spec |= {"command": rank_command("train", self.directory / f"{name}.until"), "prefork": "Never"}
+            checkpoint["memory"] = {"sizeLimit": "16Mi"}
+        containers = [{"name": "trainer", "resources": {"limits": {GPU: gpus}}}]
+        job.apply(checkpoint=checkpoint, podTemplate={"spec": {"containers": containers}}, **spec)
+        if name not in self.kubelets:
+            environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"]))}
+            script = WORKLOADS / "poisoned_rank.py" if "training" in spec else None
+            self.kubelets[name] = Pods(job, self.directory, self.s3.environment() | environment, script)
+            self.kubelets[name].has_scheduler = True
+            self.tasks.append(asyncio.create_task(self.kubelets[name].run()))
+        return job
+
+    def get_workload(self, job: LiveJob) -> dict[str, Any]:
+        (workload,) = self.api.get("workloads", "-n", self.namespace, "-l", f"ciuic.io/job={job.name}")["items"]
+        return dict(workload)
+
+    def get_condition(self, job: LiveJob, kind: str) -> dict[str, Any]:
+        return next((c for c in self.get_workload(job)["status"]["conditions"] if c["type"] == kind), {})
+
+    def read_losses(self, job: LiveJob) -> list[tuple[int, float]]:
+        """Return the step and loss of every step that the job has run, including repeated ones."""
+        logs = sorted(self.directory.glob(f"{job.name}-0-*/agent.log"))
+        lines = [line for log in logs for line in log.read_text().split("\n")[:-1] if '"kind": "step"' in line]
+        return [(record["step"], record["loss"]) for record in (json.loads(line[line.index("{") :]) for line in lines)]
+
+    def read_final_tensors(self, job: LiveJob) -> list[bytes]:
+        """Return the tensor data of each rank's final checkpoint shard, without the safetensors header."""
+        run = self.s3.bucket_path / "runs" / self.namespace / job.name
+        shards = [path.read_bytes() for path in sorted(run.glob(f"steps/*{STEPS}.a*/rank-*")) if path.suffix != ".json"]
+        return [shard[8 + int.from_bytes(shard[:8], "little") :] for shard in shards]
+
+
+@pytest.fixture
+async def team(api: ApiServer, operator: OperatorProcess, tmp_path: Path) -> AsyncIterator[Team]:
+    team = Team(api, tmp_path, S3Server(tmp_path / "s3"))
+    api.kubectl("create", "namespace", team.namespace)
+    api.kubectl("create", "serviceaccount", "default", "-n", team.namespace)
+    # Kueue sends every pod without a managed owner to a queue with this name, which would admit it a second time.
+    queue = build_object("LocalQueue", "default", spec={"clusterQueue": "shared"})
+    api.kubectl("create", "-n", team.namespace, "-f", "-", stdin=queue)
+    team.s3.start()
+    await operator.start()
+    yield team
+    for task in team.tasks:
+        task.cancel()
+    for kubelet in team.kubelets.values():
+        kubelet.stop()
+        print(kubelet.log())
+    team.s3.stop()
+    api.kubectl("delete", "dsj,workloads,pods", "--all", "-n", team.namespace, "--grace-period=0", "--force")
+
+
+def list_nodes(job: LiveJob) -> list[str]:
+    """Return the nodes of a job's pods in rank order, with spares last."""
+    pods = sorted(job.pods().values(), key=lambda pod: pod["metadata"]["labels"]["ciuic.io/slot"])
+    return [pod["spec"].get("nodeName", "") for pod in pods]
+
+
+async def wait_for_message(job: LiveJob, text: str) -> dict[str, Any]:
+    await eventually(f"the status says {text!r}", lambda: text in job.status().get("message", ""), pause=0.2)
+    print(f"{job.name}: {job.status()['message']}")
+    return job.status()
+
+
+async def test_queueing_placement_and_replacement(team: Team, operator: OperatorProcess) -> None:
+    first = team.submit("first", scheduling={"topology": {"key": RACK}}, watchdog={"spares": 1})
+    await first.wait_for_status("it runs with a spare", state="Running", highestStep=13, spares="1/1")
+    assert list_nodes(first) == ["b-1", "b-2", "b-3"], "only rack b has room for the spare too"
+    assert len(team.api.get("workloads", "-n", team.namespace)["items"]) == 1
+    assert team.get_condition(first, "PodsReady")["status"] == "True"
+
+    second = team.submit("second")
+    status = await wait_for_message(second, f"insufficient unused quota for {GPU}")
+    assert (status["state"], status["reason"], second.pods()) == ("Suspended", "Queued", {})
+
+    admitted = team.get_condition(first, "Admitted")
+    await operator.kill()
+    await operator.start()
+    first.kubectl("delete", "pod", "first-1-1", "--wait=false")
+
+    def is_replaced() -> bool:
+        assert len(first.pods()) <= 3, "the pods exceed the quota"
+        return first.status()["attempt"] == 2 and "first-1-1" not in first.pods() and first.status()["spares"] == "1/1"
+
+    await eventually("the spare takes over and is replaced", is_replaced, pause=0.1)
+    await first.wait_for_status("it runs again", state="Running", attempt=2)
+    assert (list_nodes(first), team.get_condition(first, "Admitted")) == (["b-1", "b-3", "b-2"], admitted)
+
+    first.kubectl("patch", "dsj", "first", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
+    await second.wait_for_status("it gets the quota", state="Running", highestStep=13)
+    nodes, admitted = list_nodes(second), team.get_condition(second, "Admitted")
+    second.kubectl("delete", "pod", "second-0-0", "--wait=false")
+    status = await second.wait_for_status("a new pod replaces it", state="Running", attempt=2)
+    assert (list_nodes(second), team.get_condition(second, "Admitted")) == (nodes, admitted)
+    assert status["checkpoints"]["restored"]["step"] == 13
+
+    second.kubectl("annotate", "dsj", "second", f"ciuic.io/avoid-nodes={nodes[0]}")
+    await second.wait_for_status("it is admitted on other nodes", state="Running", attempt=3)
+    assert nodes[0] not in list_nodes(second)
+
+    workload = team.get_workload(second)["metadata"]["name"]
+    second.kubectl("patch", "workload", workload, "--type=merge", "-p", '{"spec": {"active": false}}')
+    await wait_for_message(second, "set its spec.active to true")
+    second.kubectl("patch", "workload", workload, "--type=merge", "-p", '{"spec": {"active": true}}')
+    status = await second.wait_for_status("it is reactivated", state="Running", attempt=4)
+    assert status["restarts"]["total"] == 1
+
+    third = team.submit("third", priority_class="typo")
+    await wait_for_message(third, "is typo, but no WorkloadPriorityClass has that name")
+    team.submit("third")
+    await wait_for_message(third, "insufficient unused quota")
+    team.submit("third", priority_class="urgent")
+    await third.wait_for_status("its new priority preempts the other job", state="Running")
+
+
+async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -> None:
+    (tmp_path / "manual.txt").write_text("\n".join(pydoc_data.topics.topics.values()))
+    tokenize([tmp_path / "manual.txt"], tmp_path / "tokens", Options(held_out_every=10))
+    training = {
+        "steps": STEPS,
+        "data": {"path": str(tmp_path / "tokens")},
+        "model": {"numHiddenLayers": 2},
+        "sequenceLength": 32,
+        "gradientAccumulation": 1,
+    }
+    low = team.submit("low", training=training)
+    await eventually("it trains", lambda: len(team.read_losses(low)) >= 3, TRAINING_SECONDS, pause=0.2)
+    high = team.submit("high", priority_class="urgent")
+    await high.wait_for_status("it preempts the other job", state="Running")
+    status = await wait_for_message(low, "insufficient unused quota")
+    stopped_at = status["checkpoints"]["lastCommitted"]["step"]
+    assert 0 < stopped_at < STEPS and not low.pods()
+    assert "Preempted" in dict(low.events())
+
+    high.kubectl("patch", "dsj", "high", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
+    await low.wait_for_status("it is admitted again", attempt=2)
+    reference = team.submit("reference", training=training)
+    status = await low.wait_for_status("it completes", TRAINING_SECONDS, state="Complete")
+    assert (status["checkpoints"]["restored"]["step"], status["restarts"]["total"]) == (stopped_at, 0)
+    await reference.wait_for_status("it gets the quota and completes", TRAINING_SECONDS, state="Complete", attempt=1)
+    assert team.get_condition(low, "Finished")["reason"] == "Succeeded"
+    assert [step for step, _ in team.read_losses(low)] == list(range(1, STEPS + 1)), "no step is lost or repeated"
+    assert team.read_losses(low) == team.read_losses(reference)
+    tensors = team.read_final_tensors(low)
+    assert len(tensors) == 2 and tensors == team.read_final_tensors(reference)
+    print(f"Preempted after step {stopped_at} of {STEPS}.")

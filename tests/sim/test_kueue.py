@@ -1,0 +1,141 @@
+"""Scenarios for jobs in a Kueue queue. The simulated Kueue checks the quota throughout."""
+
+import os
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.scheduling import QueueRequest
+from ciuic_api.status.job import State
+from ciuic_operator.core.groups import Readiness
+from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.planner.placement import quota
+from tests.sim.cluster import make_spec
+from tests.sim.invariants import Violation
+from tests.sim.kueue import QueuedCluster, delete_workload, preempt_job
+from tests.sim.scenarios import FAULTS_UNTIL_SECONDS, find_violation, generate_scenario, shrink
+from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
+
+SEEDS = int(os.environ.get("SIM_SEEDS", "500")) // 20
+
+
+def start_training(**spec: Any) -> QueuedCluster:
+    """Start a job that takes no regular checkpoints, so that only a final one can preserve its steps."""
+    cluster = QueuedCluster(seed=1, spec=make_spec(nodes=2, steps=NEVER, **spec), honors_grace_period=True)
+    cluster.spare_nodes, cluster.memory_every, cluster.persist_every = 3, NEVER, NEVER
+    wait_until(cluster, lambda: has_reached_step(cluster, 20))
+    return cluster
+
+
+def assert_resumes_without_loss(cluster: QueuedCluster, admissions: int, restarts: int) -> None:
+    wait_until(cluster, lambda: (cluster.status.attempt, cluster.status.state) == (2, State.RUNNING))
+    assert cluster.status.restored is not None and cluster.status.restored.step >= 20
+    assert (cluster.status.lost_steps, cluster.admissions, cluster.status.restarts.total) == (0, admissions, restarts)
+
+
+def delete_slow_pod(cluster: QueuedCluster) -> None:
+    """Delete a pod that keeps terminating long after its agent has exited, as with a slow sidecar."""
+    cluster.honors_grace_period = False
+    delete_pod(cluster, 1, grace_seconds=50)
+
+
+def edit_spec(cluster: QueuedCluster, **fields: Any) -> None:
+    cluster.spec = make_spec(nodes=2, steps=NEVER, **fields)
+
+
+def test_time_in_the_queue_does_not_count_toward_deadlines() -> None:
+    policy = {"startupDeadlineSeconds": 20, "activeDeadlineSeconds": 30}
+    cluster = QueuedCluster(seed=1, spec=make_spec(nodes=2, steps=10, runPolicy=policy), has_quota=False)
+    advance_clock(cluster, 60)
+    assert (cluster.status.reason, cluster.pods) == (Reason.QUEUED, {})
+    cluster.has_quota = True
+    wait_until(cluster, lambda: cluster.workload is not None and cluster.workload.finished)
+    assert cluster.status.state is State.COMPLETE
+
+
+@pytest.mark.parametrize("crash", [None, "after-persist", "after-act"])
+def test_preempted_job_saves_releases_and_resumes(crash: str | None) -> None:
+    cluster = start_training()
+    cluster.has_quota, cluster.crash_next, cluster.upload_seconds = False, crash, (20, 20)
+    preempt_job(cluster)
+    wait_until(cluster, lambda: cluster.status.message == "Waiting in queue team: insufficient quota.")
+    assert Reason.PREEMPTED in cluster.reasons and not cluster.pods
+    cluster.has_quota = True
+    assert_resumes_without_loss(cluster, admissions=2, restarts=0)
+
+
+@pytest.mark.parametrize("spares", [0, 1])
+def test_deleted_pod_is_replaced_within_the_quota(spares: int) -> None:
+    cluster = start_training(watchdog={"spares": spares})
+    delete_slow_pod(cluster)
+    assert_resumes_without_loss(cluster, admissions=1, restarts=1)
+    wait_until(cluster, lambda: sum(pod.active for pod in cluster.pods.values()) == 2 + spares)
+    assert cluster.pods[slot(cluster, 1).uid].quota_index == 1 + spares
+    assert cluster.workload is not None and cluster.workload.readiness.is_ready
+    assert spares or cluster.workload.readiness is Readiness.RECOVERED
+
+
+def test_planned_move_uses_no_extra_pod() -> None:
+    cluster = start_training()
+    cluster.avoid_nodes = ("node1",)
+    cluster.record_fault()
+    assert_resumes_without_loss(cluster, admissions=1, restarts=1)
+
+
+def test_leaving_a_node_that_kueue_assigned_needs_a_new_admission() -> None:
+    cluster = start_training()
+    assert cluster.workload is not None
+    cluster.workload = replace(cluster.workload, assigned_nodes=frozenset({"node0", "node1"}))
+    cluster.avoid_nodes = ("node1",)
+    assert_resumes_without_loss(cluster, admissions=2, restarts=0)
+
+
+def test_added_spares_wait_for_the_next_admission() -> None:
+    cluster = start_training()
+    edit_spec(cluster, watchdog={"spares": 2})
+    advance_clock(cluster, 10)
+    ignored = find_active_condition(cluster.status, ConditionKind.SPEC_IGNORED)
+    assert ignored is not None and "watchdog.spares is 2, but Kueue admitted 0 spares" in ignored.message
+    assert (len(cluster.pods), cluster.status.next_incarnation, cluster.status.attempt) == (2, 2, 1)
+    cluster.suspended = True
+    wait_until(cluster, lambda: cluster.workload is None)
+    cluster.suspended = False
+    wait_until(cluster, lambda: cluster.status.spares == "2/2")
+
+
+@pytest.mark.parametrize("change", ["resources", "queue", "no queue", "deleted Workload"])
+def test_change_is_admitted_again(change: str) -> None:
+    cluster = start_training()
+    if change == "resources":
+        container = {"name": "trainer", "resources": {"requests": {"cpu": "8"}}}
+        edit_spec(cluster, podTemplate={"spec": {"containers": [container]}})
+    elif change == "deleted Workload":
+        delete_workload(cluster)
+    else:
+        cluster.queue = QueueRequest(name="other") if change == "queue" else None
+    assert_resumes_without_loss(cluster, admissions=1 + bool(cluster.queue), restarts=0)
+    assert (cluster.workload is None) == (cluster.queue is None) == (not cluster.status.schedulers)
+
+
+def test_simulation_detects_a_replacement_above_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = start_training()
+    monkeypatch.setattr(quota, "list_quota_holders", lambda world: list(world.active_pods))
+    delete_slow_pod(cluster)
+    with pytest.raises(Violation, match="exceeds the quota"):
+        advance_clock(cluster, 60)
+
+
+def test_seeded_scenarios_with_preemptions() -> None:
+    for seed in range(SEEDS):
+        rng, scenario = Random(seed), generate_scenario(seed)
+        events = [
+            (rng.uniform(1, FAULTS_UNTIL_SECONDS), rng.choice((preempt_job, preempt_job, delete_workload)))
+            for _ in range(rng.randint(0, 2))
+        ]
+        scenario = replace(scenario, cluster_type=QueuedCluster, faults=(*scenario.faults, *events))
+        violation = find_violation(scenario.start())
+        assert violation is None, f"{shrink(scenario)}\n{violation}"

@@ -1,0 +1,112 @@
+"""The real kube-scheduler and Kueue controller for a private API server, and nodes that exist only as API objects."""
+
+import base64
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from localcluster import binaries, go_build
+from localcluster.layout import Layout
+from tests.support.processes.api_server import ApiServer, free_ports, start
+from tests.support.waiting import until
+
+KUEUE_MODULE = "sigs.k8s.io/kueue"
+KUEUE = go_build.Target("kueue", "0.17.0", (f"{KUEUE_MODULE}/cmd/kueue",))
+KUEUE_API = "kueue.x-k8s.io/v1beta2"
+KUEUE_NAMESPACE, KUEUE_SERVICE, KUEUE_SECRET = "kueue-system", "kueue-webhook-service", "kueue-webhook-server-cert"
+KUEUE_WEBHOOKS = ("clusterqueue.kb.io", "pod.kb.io", "resourceflavor.kb.io", "workload.kb.io")
+RACK = "example.com/rack"
+
+
+def create_objects(api: ApiServer, *objects: dict[str, Any]) -> None:
+    api.kubectl("create", "-f", "-", stdin={"apiVersion": "v1", "kind": "List", "items": objects})
+
+
+def add_node(api: ApiServer, name: str, rack: str, taints: tuple[dict[str, str], ...] = ()) -> None:
+    """Add a ready node with one GPU."""
+    amounts = {"cpu": "8", "memory": "64Gi", "pods": "110", "example.com/gpu": "1"}
+    status = {"capacity": amounts, "allocatable": amounts, "conditions": [{"type": "Ready", "status": "True"}]}
+    metadata = {"name": name, "labels": {"kubernetes.io/hostname": name, RACK: rack, "pool": "gpu"}}
+    create_objects(api, {"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status})
+    # This also removes the not-ready taint, for which no controller is running.
+    api.kubectl("patch", "node", name, "--type=merge", "-p", json.dumps({"spec": {"taints": taints}}))
+
+
+@contextmanager
+def run_process(command: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+    with log.open("ab") as output:
+        process = start(command, output, environment)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+@contextmanager
+def run_kube_scheduler(api: ApiServer, directory: Path, *flags: str) -> Iterator[None]:
+    """Run the kube-scheduler that belongs to the API server's binary."""
+    binary = Path(api.server_path).with_name("kube-scheduler")
+    command = [str(binary), f"--kubeconfig={api.kubeconfig}", "--leader-elect=false", "--secure-port=0", *flags]
+    with run_process(command, directory / "scheduler.log"):
+        yield
+
+
+@contextmanager
+def run_kueue(api: ApiServer, directory: Path) -> Iterator[None]:
+    """Build, install and run Kueue with its webhooks, including the one that queues plain pods."""
+    binary = binaries.install(Layout.from_environment(), KUEUE) / "kueue"
+    components = go_build.download_source((KUEUE_MODULE, KUEUE.version), directory) / "config/components"
+    webhook_port, health_port = free_ports(2)
+    api.kubectl("create", "-f", str(components / "crd/bases"))
+    api.kubectl("create", "namespace", KUEUE_NAMESPACE)
+    api.kubectl("create", "secret", "generic", KUEUE_SECRET, "-n", KUEUE_NAMESPACE)
+    api.kubectl("create", "service", "clusterip", KUEUE_SERVICE, f"--tcp={webhook_port}", "-n", KUEUE_NAMESPACE)
+    _install_webhooks(api, components / "webhook/manifests.yaml", webhook_port)
+    config = {
+        "apiVersion": "config.kueue.x-k8s.io/v1beta2",
+        "kind": "Configuration",
+        "namespace": KUEUE_NAMESPACE,
+        "health": {"healthProbeBindAddress": f"127.0.0.1:{health_port}"},
+        "metrics": {"bindAddress": "0"},
+        "webhook": {
+            "host": api.get("service", KUEUE_SERVICE, "-n", KUEUE_NAMESPACE)["spec"]["clusterIP"],
+            "port": webhook_port,
+            "certDir": str(directory),
+        },
+        "leaderElection": {"leaderElect": False},
+        "waitForPodsReady": {"timeout": "30m", "blockAdmission": True},
+        "integrations": {"frameworks": ["pod"], "externalFrameworks": ["DeepSeekJob.v1alpha1.ciuic.io"]},
+        "featureGates": {"VisibilityOnDemand": False, "MultiKueue": False},
+    }
+    (directory / "kueue.yaml").write_text(yaml.safe_dump(config))
+    command = [str(binary), f"--config={directory / 'kueue.yaml'}", f"--kubeconfig={api.kubeconfig}"]
+    with run_process(command, directory / "kueue.log") as process:
+
+        def is_ready() -> bool:
+            assert process.poll() is None, (directory / "kueue.log").read_text()[-3000:]
+            if not (directory / "tls.crt").exists():  # In a pod, the kubelet mounts this Secret.
+                data = api.get("secret", KUEUE_SECRET, "-n", KUEUE_NAMESPACE).get("data", {})
+                for name in sorted(data, reverse=True):
+                    (directory / name).write_bytes(base64.b64decode(data[name]))
+            flavor = {"apiVersion": KUEUE_API, "kind": "ResourceFlavor", "metadata": {"name": "probe"}}
+            return api.run("create", "--dry-run=server", "-f", "-", stdin=flavor).returncode == 0
+
+        until(is_ready)
+        yield
+
+
+def _install_webhooks(api: ApiServer, manifests: Path, port: int) -> None:
+    for configuration in filter(None, yaml.safe_load_all(manifests.read_text())):
+        configuration["metadata"]["name"] = f"kueue-{configuration['metadata']['name']}"
+        configuration["webhooks"] = [hook for hook in configuration["webhooks"] if hook["name"][1:] in KUEUE_WEBHOOKS]
+        for hook in configuration["webhooks"]:
+            hook["clientConfig"]["service"] |= {"name": KUEUE_SERVICE, "namespace": KUEUE_NAMESPACE, "port": port}
+        create_objects(api, configuration)
