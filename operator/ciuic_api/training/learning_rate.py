@@ -5,7 +5,9 @@ import itertools
 import math
 from typing import Annotated, NamedTuple
 
-from ciuic_api.schema import Schema, bounded
+from pydantic import ConfigDict, Field
+
+from ciuic_api.schema import Schema, bounded, cel, rules
 
 MAX_LAYER_GROUPS = 16
 """The maximum number of layer groups with their own learning rate. Each needs 2 parameter groups (with and without weight
@@ -16,6 +18,15 @@ class Schedule(enum.StrEnum):
     COSINE = "Cosine"
     QUARTER_COSINE = "QuarterCosine"
     RISING_COSINE = "RisingCosine"
+    CONSTANT = "Constant"
+    LINEAR = "Linear"
+    MULTI_STEP = "MultiStep"
+    WARMUP_STABLE_DECAY = "WarmupStableDecay"
+
+
+class DecayShape(enum.StrEnum):
+    LINEAR = "Linear"
+    COSINE = "Cosine"
 
 
 class Warmup(enum.StrEnum):
@@ -45,9 +56,48 @@ class ReduceOnPlateau(Schema):
     """The lower bound for the product of all learning rate reductions."""
 
 
+class MultiStep(Schema):
+    """Configures the MultiStep schedule. The defaults are those of DeepSeek LLM. DeepSeek-V2 used milestones [0.6, 0.9]."""
+
+    milestones: Annotated[
+        tuple[
+            Annotated[
+                float, bounded("training.learningRate.multiStep.milestones[]", 0, 1, "0.8 means after 80% of the steps")
+            ],
+            ...,
+        ],
+        Field(min_length=1, max_length=16),
+    ] = (0.8, 0.9)
+    """The fractions of all steps after which the learning rate drops."""
+    factor: Annotated[float, bounded("training.learningRate.multiStep.factor", 0, 1, "0.316 is common")] = 0.316
+    """The factor by which the learning rate is multiplied at each milestone. The rate does not fall below minRatio."""
+
+
+class Decay(Schema):
+    """Configures the final phase of the WarmupStableDecay schedule."""
+
+    fraction: Annotated[float, bounded("training.learningRate.decay.fraction", 0, 1, "0.1 to 0.2 is common")] = 0.1
+    """The fraction of all steps during which the learning rate decays."""
+    shape: DecayShape = DecayShape.LINEAR
+    """The curve from the peak to minRatio."""
+
+
 class LearningRate(Schema):
     """The learning rate rises linearly to `peak` during warmup, then follows `schedule` until the last step. After
     warmup, the scheduled rate is at least `peak * minRatio`."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            cel(
+                "!has(self.multiStep) || self.schedule == 'MultiStep'",
+                "training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove multiStep",
+            ),
+            cel(
+                "!has(self.decay) || self.schedule == 'WarmupStableDecay'",
+                "training.learningRate.decay has no effect without schedule WarmupStableDecay; set it, or remove decay",
+            ),
+        )
+    )
 
     peak: Annotated[float, bounded("training.learningRate.peak", 0, 10, "6e-3 suits the tiny model")] = 6e-3
     """The learning rate at the end of warmup."""
@@ -60,7 +110,10 @@ class LearningRate(Schema):
     """The learning rate after warmup as a fraction of peak, where p goes from 0 at the end of warmup to 1 at the last
     step. `Cosine` is (1 + cos(pi p)) / 2. `QuarterCosine` is cos(pi p / 2), which stays high for longer. `RisingCosine`
     is cos(pi (1 - p) / 2), the annealing formula as it is often printed: it stays at minRatio during warmup, then rises
-    to the peak at the last step."""
+    to the peak at the last step. `Constant` stays at the peak. `Linear` falls evenly to minRatio. `MultiStep` drops at the
+    milestones in `multiStep`. `WarmupStableDecay` stays at the peak, then falls to minRatio as set in `decay`."""
+    multi_step: MultiStep | None = None
+    decay: Decay | None = None
     min_ratio: Annotated[float, bounded("training.learningRate.minRatio", 0, 1, "0.1 is common")] = 0.1
     """The minimum scheduled learning rate, as a fraction of peak."""
     reduce_on_plateau: ReduceOnPlateau | None = None
@@ -98,4 +151,22 @@ def compute_learning_rate(config: LearningRate, step: int, steps: int, warmup: f
             fraction = math.cos(math.pi / 2 * progress)
         case Schedule.RISING_COSINE:
             fraction = math.cos(math.pi * (1 - progress) / 2)
+        case Schedule.CONSTANT:
+            fraction = 1.0
+        case Schedule.LINEAR:
+            fraction = _interpolate(DecayShape.LINEAR, progress, config.min_ratio)
+        case Schedule.MULTI_STEP:
+            drops = config.multi_step or MultiStep()
+            fraction = drops.factor ** sum(step > round(milestone * steps) for milestone in drops.milestones)
+        case Schedule.WARMUP_STABLE_DECAY:
+            decay = config.decay or Decay()
+            start = max(warmup, steps - round(decay.fraction * steps))
+            fraction = _interpolate(decay.shape, (step - start) / max(1.0, steps - start), config.min_ratio)
     return config.peak * max(config.min_ratio, fraction)
+
+
+def _interpolate(shape: DecayShape, progress: float, final: float) -> float:
+    """Return a value that falls from 1 to `final` as `progress` goes from 0 to 1."""
+    progress = min(1.0, max(0.0, progress))
+    remaining = 1 - progress if shape is DecayShape.LINEAR else (1 + math.cos(math.pi * progress)) / 2
+    return final + (1 - final) * remaining

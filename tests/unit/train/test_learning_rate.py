@@ -136,3 +136,23 @@ def test_loss_history_is_reset_after_a_data_change() -> None:
 
 def test_disabled_reduce_on_plateau_keeps_no_state() -> None:
     assert observe_loss(None, PlateauState(), 4.0) == PlateauState()
+
+
+@pytest.mark.parametrize(
+    ("fields", "rates"),
+    [
+        ({"schedule": "Constant"}, {5: 0.5, 10: 1, 100: 1}),
+        ({"schedule": "Linear"}, {10: 1, 55: 0.55, 100: 0.1}),
+        ({"schedule": "MultiStep"}, {5: 0.5, 80: 1, 81: 0.316, 90: 0.316, 91: 0.1}),
+        ({"schedule": "MultiStep", "multiStep": {"milestones": [0.29], "factor": 0.5}}, {29: 1, 30: 0.5, 100: 0.5}),
+        ({"schedule": "WarmupStableDecay"}, {5: 0.5, 90: 1, 95: 0.55, 100: 0.1}),
+        (
+            {"schedule": "WarmupStableDecay", "minRatio": 0, "decay": {"fraction": 0.3, "shape": "Cosine"}},
+            {70: 1, 80: 0.75, 100: 0},
+        ),
+        ({"schedule": "WarmupStableDecay", "decay": {"fraction": 1}}, {10: 1, 55: 0.55, 100: 0.1}),
+    ],
+)
+def test_recipe_schedules(fields: dict[str, object], rates: dict[int, float]) -> None:
+    schedule = LearningRate.model_validate({"peak": 1, **fields})
+    assert {step: compute_learning_rate(schedule, step, 100, warmup=10) for step in rates} == pytest.approx(rates)
