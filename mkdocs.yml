@@ -48,6 +48,7 @@ nav:
       - pre-training.md
       - data.md
       - Trainer settings: training.md
+      - deepspeed.md
       - managing-checkpoints.md
       - trainer-image.md
   - Operate:

@@ -8,6 +8,7 @@ from typing import Any
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.pod.rdma import find_rdma_errors
 from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
+from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 
@@ -94,6 +95,8 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
             f"training.export.path is {spec.training.export.path}, which is not on a persistent volume, so the model would be"
             " lost with the pod; mount a volume there with podTemplate, or use an S3 URI"
         )
+    if spec.training is not None and (problems := find_deepspeed_error(spec.training, spec.world_size)):
+        errors.append(f"training.deepspeed: {problems}")
     return errors
 
 

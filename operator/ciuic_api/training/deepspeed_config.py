@@ -1,62 +1,37 @@
-"""Models for `training.deepspeed`, which accepts a standard DeepSpeed configuration.
+"""Parses `training.deepspeed`, which accepts a standard DeepSpeed configuration.
 
-Each key is mapped to a trainer setting, passed through to DeepSpeed, or rejected. The API server rejects undeclared keys.
+The API server accepts any object. Each key becomes a typed setting, is ignored with a note, or is reported as an error.
 """
 
+import difflib
 import enum
+import json
+import math
+from collections import defaultdict
 from collections.abc import Mapping
-from typing import Annotated, Any, Self
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Annotated, Any, Literal
 
-from pydantic import ConfigDict, Field, model_validator
+from pydantic import ConfigDict, Field, ValidationError, field_validator
 
-from ciuic_api.schema import Name, Schema, bounded, cel, find_range_errors, rules
+from ciuic_api.schema import Name, Schema
+
+from .deepspeed_keys import AUTO_KEYS, IGNORED_KEYS, REPLACED_FIELDS, UNSUPPORTED_KEYS
 
 ZERO = "training.deepspeed.zero_optimization"
-UNSUPPORTED_KEYS = {
-    "train_batch_size": "it is derived from the micro-batch size, gradient accumulation and world size; remove it",
-    "optimizer": "the trainer always uses AdamW; remove it and set training.learningRate.peak and training.weightDecay",
-    "scheduler": "remove it and set training.learningRate",
-    "activation_checkpointing": "activation checkpointing is always enabled for every layer; remove it",
-    "communication_data_type": "gradients are reduced in fp32; remove it",
-    "data_types": "gradients are accumulated in fp32; remove it",
-    "checkpoint": "checkpoints are configured in spec.checkpoint; remove it",
-    "elasticity": "the world size is fixed by spec.nodes and spec.ranksPerNode; remove it",
-    "amp": "remove it and enable bf16 or fp16",
-}
-"""The DeepSpeed keys that the built-in trainer rejects, each with an explanation for the user."""
-_NOT_IN_STAGE_3 = "all stages run on the ZeRO-3 engine, which does not have this option; remove it"
-UNSUPPORTED_ZERO_KEYS = {
-    "stage3_gather_16bit_weights_on_model_save": "ciuic-export converts checkpoints to model weights; remove it",
-    "allgather_partitions": _NOT_IN_STAGE_3,
-    "allgather_bucket_size": _NOT_IN_STAGE_3,
-    "reduce_scatter": "each rank always receives only its own gradient partition; remove it",
-    "round_robin_gradients": _NOT_IN_STAGE_3,
-}
-"""The `zero_optimization` keys that the built-in trainer rejects, each with an explanation for the user."""
-OFFLOAD_NEEDS_STAGE_3 = (
-    f"{ZERO}.offload_param needs stage 3: lower stages keep weights on the device; set stage to 3 or remove the offload"
-)
-NVME_NEEDS_PATH = (
-    f"{ZERO}: nvme_path must be set if and only if the offload device is nvme;"
-    " set it, for example to /cache, or remove it"
-)
-CONFLICTING_PRECISIONS = (
-    "training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the two"
-)
-FP8_NEEDS_BF16 = "training.deepspeed.fp8.enabled needs bf16.enabled for the layers that do not use FP8; enable bf16"
+DEEPSPEED_CONFIG_PATH = "/etc/ciuic/deepspeed/ds_config.json"
+"""The path at which `training.deepspeedConfigMap` is mounted in the pod."""
+MAX_KEYS_PER_BLOCK = 64
+"""Real configurations have far fewer keys. The limit bounds the operator's work for a hostile one."""
+_MAX_QUOTED_CHARACTERS = 60
 
-_ANY_OBJECT: Any = Field(json_schema_extra={"type": "object", "x-kubernetes-preserve-unknown-fields": True})
-
-
-def _size_field(key: str, remedy: str) -> Any:
-    """Declare a ZeRO size field. Like DeepSpeed, it accepts floats such as 5e8 for integers."""
-    return bounded(f"{ZERO}.{key}", 0, 1e12, remedy)
-
-
-def _reject_keys(block: Schema, path: str, keys: Mapping[str, str]) -> None:
-    for key, reason in keys.items():
-        if getattr(block, key) is not None:
-            raise ValueError(f"{path}.{key} is not supported: {reason}")
+Size = Annotated[float, Field(ge=0, le=1e18)]
+"""A number of tensor elements. Like DeepSpeed, it accepts floats such as 5e8."""
+Count = Annotated[int, Field(ge=1, le=10**9)]
+Rate = Annotated[float, Field(ge=0, le=10)]
+Ratio = Annotated[float, Field(ge=0, le=1)]
+Beta = Annotated[float, Field(ge=0, lt=1)]
 
 
 class Precision(enum.StrEnum):
@@ -67,7 +42,9 @@ class Precision(enum.StrEnum):
     FP8 = "fp8"
 
 
-class DeepSpeedSchema(Schema):
+class Block(Schema):
+    """A block of a DeepSpeed configuration. None stands for a key that is omitted or "auto"."""
+
     model_config = ConfigDict(alias_generator=None)
 
 
@@ -77,127 +54,145 @@ class OffloadDevice(enum.StrEnum):
     NVME = "nvme"
 
 
-class Offload(DeepSpeedSchema):
-    """Configures where ZeRO offloads tensors while they are not in use."""
-
-    model_config = ConfigDict(
-        json_schema_extra=rules(cel("has(self.nvme_path) == (self.device == 'nvme')", NVME_NEEDS_PATH))
-    )
-
+class Offload(Block):
     device: OffloadDevice = OffloadDevice.NONE
-    """The offload target. `cpu` uses host memory. `nvme` uses a local disk, through the kernel's page cache."""
-    nvme_path: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
-    """The directory in the pod for NVMe offload, for example /cache, where spec.cache is mounted."""
+    nvme_path: Annotated[str, Field(min_length=1, max_length=1024)] | None = None
     pin_memory: bool = False
-    """If true, offloading uses pinned (page-locked) host memory, which makes transfers faster but cannot be swapped."""
 
 
-class ZeroOptimization(DeepSpeedSchema):
-    """ZeRO settings that are passed to DeepSpeed and override the trainer's defaults."""
-
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "self.stage == 3 || !has(self.offload_param) || self.offload_param.device == 'none'",
-                OFFLOAD_NEEDS_STAGE_3,
-            ),
-            *(
-                cel(f"!has(self.{key})", f"{ZERO}.{key} is not supported: {reason}")
-                for key, reason in UNSUPPORTED_ZERO_KEYS.items()
-            ),
-        )
-    )
-
-    stage: Annotated[int, bounded(f"{ZERO}.stage", 1, 3, "3 needs the least memory")] = 3
-    """The ZeRO stage. `3` partitions the weights and gathers each layer on demand. `2` keeps all weights on every rank
-    and gathers them once per update. Both partition the gradients and optimizer state. `1` is treated as `2`."""
-    offload_param: Offload | None = None
-    """Offloads the model parameters to host memory or disk."""
-    offload_optimizer: Offload | None = None
-    """Offloads the fp32 master weights and optimizer moments. The optimizer step then runs on the CPU."""
+class ZeroOptimization(Block):
+    stage: Annotated[int, Field(ge=0, le=3)] = 3
+    offload_param: Offload = Offload()
+    offload_optimizer: Offload = Offload()
     overlap_comm: bool | None = None
-    """If true, gradient reduction overlaps with the backward pass."""
     contiguous_gradients: bool | None = None
-    """If true, gradients are copied into a contiguous buffer as they are computed."""
-    reduce_bucket_size: Annotated[float | None, _size_field("reduce_bucket_size", "5e8 is common")] = None
-    """The number of gradient elements that are reduced in one operation."""
-    stage3_prefetch_bucket_size: Annotated[
-        float | None, _size_field("stage3_prefetch_bucket_size", "5e8 is common")
-    ] = None
-    """The number of parameter elements that are prefetched."""
-    stage3_param_persistence_threshold: Annotated[
-        float | None, _size_field("stage3_param_persistence_threshold", "1e4 is common")
-    ] = None
-    """Parameters with fewer elements than this stay gathered on every rank."""
-    stage3_max_live_parameters: Annotated[float | None, _size_field("stage3_max_live_parameters", "1e9 is common")] = (
-        None
-    )
-    """The maximum number of parameter elements that are gathered at the same time."""
-    stage3_max_reuse_distance: Annotated[float | None, _size_field("stage3_max_reuse_distance", "1e9 is common")] = None
-    """A parameter stays gathered if it is used again within this many parameter elements."""
-    sub_group_size: Annotated[float | None, _size_field("sub_group_size", "1e9 is common")] = None
-    """The number of parameter elements that the optimizer updates at a time."""
-    stage3_gather_16bit_weights_on_model_save: bool | None = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    allgather_partitions: bool | None = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    allgather_bucket_size: float | None = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    reduce_scatter: bool | None = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    round_robin_gradients: bool | None = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-
-    @model_validator(mode="after")
-    def _reject_unsupported_keys(self) -> Self:
-        _reject_keys(self, ZERO, UNSUPPORTED_ZERO_KEYS)
-        return self
+    reduce_bucket_size: Annotated[Size, Field(ge=1)] | None = None
+    stage3_prefetch_bucket_size: Size | None = None
+    stage3_param_persistence_threshold: Size | None = None
+    stage3_max_live_parameters: Size | None = None
+    stage3_max_reuse_distance: Size | None = None
+    stage3_allgather_sequential: bool | None = None
+    sub_group_size: Size | None = None
+    zero_hpz_partition_size: Annotated[int, Field(ge=0, le=2**20)] = 1
 
 
-class Fp16(DeepSpeedSchema):
-    """DeepSpeed's fp16 settings. A step whose gradients overflow is skipped and lowers the loss scale. It counts as a bad
-    step only if the scale is fixed or already at its minimum."""
+class Fp16(Block):
+    enabled: bool | None = None
+    loss_scale: Annotated[float, Field(ge=0, le=1e9)] = 0
+    initial_scale_power: Annotated[int, Field(ge=0, le=32)] = 16
+    loss_scale_window: Count = 1000
+    hysteresis: Count = 2
+    consecutive_hysteresis: bool = False
+    min_loss_scale: Count = 1
+
+
+class Bf16(Block):
+    enabled: bool | None = None
+
+
+class Fp8(Block):
+    """The trainer implements this block. DeepSpeed itself ignores it."""
 
     enabled: bool = False
-    """If true, overrides training.precision with fp16."""
-    loss_scale: Annotated[float, bounded("training.deepspeed.fp16.loss_scale", 0, 1e9, "0 means dynamic")] = 0
-    """A fixed loss scale, or 0 for dynamic loss scaling."""
-    initial_scale_power: Annotated[
-        int, bounded("training.deepspeed.fp16.initial_scale_power", 0, 32, "16 is common")
-    ] = 16
-    """The initial dynamic loss scale is 2 to this power."""
-    loss_scale_window: Annotated[
-        int, bounded("training.deepspeed.fp16.loss_scale_window", 1, 10**9, "1000 is common")
-    ] = 1000
-    """The number of steps without overflow after which the loss scale doubles."""
-    hysteresis: Annotated[int, bounded("training.deepspeed.fp16.hysteresis", 1, 1000, "2 is common")] = 2
-    """The number of overflows after which the loss scale is halved."""
-    min_loss_scale: Annotated[int, bounded("training.deepspeed.fp16.min_loss_scale", 1, 10**9, "1 is common")] = 1
-    """The minimum dynamic loss scale."""
+    format: Literal["HYBRID"] = "HYBRID"
 
 
-class Bf16(DeepSpeedSchema):
-    """DeepSpeed's bf16 settings."""
-
-    enabled: bool = False
-    """If true, overrides training.precision with bf16."""
-
-
-class Fp8Format(enum.StrEnum):
-    HYBRID = "HYBRID"
+class OptimizerParams(Block):
+    lr: Rate | None = None
+    betas: tuple[Beta, Beta] | None = None
+    eps: Annotated[float, Field(gt=0, le=1)] | None = None
+    weight_decay: Ratio | None = None
+    adam_w_mode: bool = True
 
 
-class Fp8(DeepSpeedSchema):
-    """FP8 settings. The trainer implements them, because DeepSpeed itself ignores this block."""
+class Optimizer(Block):
+    type: Literal["AdamW", "Adam"] = "AdamW"
+    params: OptimizerParams = OptimizerParams()
 
-    enabled: bool = False
-    """If true, overrides training.precision with fp8."""
-    format: Fp8Format = Fp8Format.HYBRID
-    """The FP8 format. `HYBRID` uses e5m2 for gradients and e4m3 for everything else."""
+    @field_validator("type", mode="before")
+    @classmethod
+    def _ignore_case(cls, value: Any) -> Any:
+        return {"adamw": "AdamW", "adam": "Adam"}.get(str(value).lower(), value)
 
 
-DEEPSPEED_CONFIG_PATH = "/etc/ciuic/deepspeed/ds_config.json"
-"""The path at which `training.deepspeedConfigMap` is mounted in the pod."""
+class SchedulerType(enum.StrEnum):
+    WARMUP = "WarmupLR"
+    WARMUP_DECAY = "WarmupDecayLR"
+    WARMUP_COSINE = "WarmupCosineLR"
+
+
+class SchedulerParams(Block):
+    warmup_min_lr: Rate = 0.0
+    warmup_max_lr: Rate | None = None
+    warmup_num_steps: Annotated[int, Field(ge=0, le=10**9)] | None = None
+    warmup_type: Literal["log", "linear"] = "log"
+    total_num_steps: Count | None = None
+    warmup_min_ratio: Ratio = 0.0
+    cos_min_ratio: Ratio = 0.0001
+
+
+class Scheduler(Block):
+    type: SchedulerType | None = None
+    params: SchedulerParams = SchedulerParams()
+
+    def compute_learning_rate(self, peak: float, step: int, steps: int, warmup: float) -> float:
+        """Return the rate that DeepSpeed's scheduler uses for `step`, which counts from 1. `peak` is the rate after warmup."""
+        params, is_cosine = self.params, self.type is SchedulerType.WARMUP_COSINE
+        iteration = step - 2  # DeepSpeed starts at -1, and advances the scheduler after each update.
+        warmup = max(2.0, warmup)
+        decay_steps = max(1.0, (params.total_num_steps or steps) - warmup)
+        lowest = peak * params.warmup_min_ratio if is_cosine else params.warmup_min_lr
+        if iteration < 0:
+            return 0.0 if is_cosine else lowest
+        if iteration < warmup:
+            fraction = math.log(iteration + 1, warmup) if params.warmup_type == "log" else iteration / warmup
+        elif is_cosine:
+            lowest = peak * params.cos_min_ratio
+            fraction = (1 + math.cos(math.pi * min(1.0, (iteration - warmup + 1) / decay_steps))) / 2
+        elif self.type is SchedulerType.WARMUP_DECAY:
+            fraction = max(0.0, ((params.total_num_steps or steps) - iteration) / decay_steps)
+        else:
+            fraction = 1.0
+        return lowest + (peak - lowest) * min(1.0, fraction)
+
+
+class Settings(Block):
+    """The keys of a DeepSpeed configuration that the trainer applies."""
+
+    train_batch_size: Count | None = None
+    train_micro_batch_size_per_gpu: Annotated[int, Field(ge=1, le=65536)] | None = None
+    gradient_accumulation_steps: Annotated[int, Field(ge=1, le=65536)] | None = None
+    gradient_clipping: Annotated[float, Field(ge=0, le=1e6)] | None = None
+    fp16: Fp16 = Fp16()
+    bf16: Bf16 = Bf16()
+    fp8: Fp8 = Fp8()
+    optimizer: Optimizer = Optimizer()
+    scheduler: Scheduler = Scheduler()
+    zero_optimization: ZeroOptimization = ZeroOptimization()
+    communication_data_type: Literal["fp32", "bf16", "bfp16", "fp16"] = "fp32"
+    steps_per_print: Annotated[int, Field(ge=1, le=10**18)] | None = None
+    wall_clock_breakdown: bool | None = None
+
+
+@dataclass(frozen=True)
+class ParsedConfig:
+    settings: Settings
+    """The valid settings. A key with an error keeps its default."""
+    auto_keys: frozenset[str] = frozenset()
+    """The dotted paths of the keys whose value is "auto"."""
+    errors: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    """Sentences that name the keys which have no effect or which replace a field of the job."""
+
+    def resolve_zero(self, hidden_size: int) -> ZeroOptimization:
+        """Return the ZeRO settings, with the sizes that transformers derives from the model's hidden size for "auto"."""
+        sizes = {
+            "reduce_bucket_size": hidden_size**2,
+            "stage3_prefetch_bucket_size": int(0.9 * hidden_size**2),
+            "stage3_param_persistence_threshold": 10 * hidden_size,
+        }
+        resolved = {key: float(size) for key, size in sizes.items() if f"zero_optimization.{key}" in self.auto_keys}
+        return self.settings.zero_optimization.model_copy(update=resolved)
 
 
 class ConfigMapKey(Schema):
@@ -210,106 +205,135 @@ class ConfigMapKey(Schema):
     """The ConfigMap key that contains the DeepSpeed configuration."""
 
 
-class DeepSpeed(DeepSpeedSchema):
-    """An inline DeepSpeed configuration. Its keys override the equivalent fields of `training`."""
+class DeepSpeed(Schema):
+    """A DeepSpeed configuration, as in ds_config.json. Explicit values replace the equivalent fields of `training`, and
+    "auto" takes the value from those fields. If it needs a feature that the trainer lacks, the job stays Pending and
+    lists the keys. See docs/deepspeed.md."""
 
     model_config = ConfigDict(
-        json_schema_extra=rules(
-            *(
-                cel(f"!has(self.{key})", f"training.deepspeed.{key} is not supported: {reason}")
-                for key, reason in UNSUPPORTED_KEYS.items()
-            ),
-            cel(
-                "!has(self.fp16) || !self.fp16.enabled || !has(self.bf16) || !self.bf16.enabled",
-                CONFLICTING_PRECISIONS,
-            ),
-            cel(
-                "!has(self.fp8) || !self.fp8.enabled || (has(self.bf16) && self.bf16.enabled)",
-                FP8_NEEDS_BF16,
-            ),
-        )
+        alias_generator=None, extra="allow", json_schema_extra={"x-kubernetes-preserve-unknown-fields": True}
     )
 
-    train_micro_batch_size_per_gpu: Annotated[
-        int | None,
-        bounded("training.deepspeed.train_micro_batch_size_per_gpu", 1, 65536, "4 is a good starting point"),
-    ] = None
-    """Replaces training.microBatchSize."""
-    gradient_accumulation_steps: Annotated[
-        int | None,
-        bounded("training.deepspeed.gradient_accumulation_steps", 1, 65536, "1 is a good starting point"),
-    ] = None
-    """Replaces training.gradientAccumulation."""
-    gradient_clipping: Annotated[
-        float | None,
-        bounded("training.deepspeed.gradient_clipping", 0, 1e6, "1.0 is common"),
-    ] = None
-    """Replaces training.gradientClipping."""
-    fp16: Fp16 | None = None
-    bf16: Bf16 | None = None
-    fp8: Fp8 | None = None
-    zero_optimization: ZeroOptimization | None = None
-    steps_per_print: Annotated[
-        int | None, bounded("training.deepspeed.steps_per_print", 1, 10**9, "2000 keeps the log short")
-    ] = None
-    """The number of steps between DeepSpeed's own log lines. The trainer logs every step regardless."""
-    wall_clock_breakdown: bool | None = None
-    """If true, enables DeepSpeed's timers, which synchronize the device at every step."""
-    train_batch_size: float | None = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    optimizer: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    scheduler: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    activation_checkpointing: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    communication_data_type: Annotated[str | None, Field(max_length=64)] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    data_types: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    checkpoint: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    elasticity: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    amp: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
-    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
+    @cached_property
+    def parsed(self) -> ParsedConfig:
+        return _Parser().parse(self.model_extra or {})
 
-    @model_validator(mode="after")
-    def _reject_unsupported_keys(self) -> Self:
-        _reject_keys(self, "training.deepspeed", UNSUPPORTED_KEYS)
-        return self
 
-    def find_errors(self) -> list[str]:
-        """Return the errors that the CRD rules would report, for a DeepSpeed configuration that the API server has not
-        validated."""
-        errors = list(find_range_errors(self))
-        zero = self.zero_optimization
-        if zero and zero.stage != 3 and zero.offload_param and zero.offload_param.device is not OffloadDevice.NONE:
-            errors.append(OFFLOAD_NEEDS_STAGE_3)
-        offloads = (zero.offload_param, zero.offload_optimizer) if zero else ()
-        if any(offload and (offload.device is OffloadDevice.NVME) != bool(offload.nvme_path) for offload in offloads):
-            errors.append(NVME_NEEDS_PATH)
-        if self.fp16 and self.fp16.enabled and self.bf16 and self.bf16.enabled:
-            errors.append(CONFLICTING_PRECISIONS)
-        if self.fp8 and self.fp8.enabled and not (self.bf16 and self.bf16.enabled):
-            errors.append(FP8_NEEDS_BF16)
-        return errors
+class _Parser:
+    def __init__(self) -> None:
+        self._auto_keys: set[str] = set()
+        self._errors: list[str] = []
+        self._notes: list[str] = []
+        self._ignored: defaultdict[str, list[str]] = defaultdict(list)
 
-    def precision(self) -> Precision | None:
-        """Return the precision that the fp8, fp16 or bf16 block enables, or None if none is enabled."""
-        if self.fp8 is not None and self.fp8.enabled:
-            return Precision.FP8
-        if self.fp16 is not None and self.fp16.enabled:
-            return Precision.FP16
-        return Precision.BF16 if self.bf16 is not None and self.bf16.enabled else None
+    def parse(self, config: Mapping[str, Any]) -> ParsedConfig:
+        config = _rename_legacy_keys(config)
+        for path, feature in UNSUPPORTED_KEYS.items():
+            value = _look_up(config, path)
+            if value is not None and value not in feature.disabled:
+                self._errors.append(f"{path} is {_quote(value)}, which is not supported ({feature.remedy})")
+        values = self._read_block(config, Settings, "")
+        self._drop_ineffective_zero_keys(values.get("zero_optimization", {}))
+        settings = Settings.model_validate(values)
+        self._check_scheduler(settings.scheduler, config)
+        ignored = (f"Ignoring {', '.join(paths)}: {reason}." for reason, paths in self._ignored.items())
+        return ParsedConfig(settings, frozenset(self._auto_keys), tuple(self._errors), (*self._notes, *ignored))
 
-    def passthrough_config(self) -> dict[str, Any]:
-        """Return the settings that are passed to DeepSpeed unchanged."""
-        config: dict[str, Any] = self.model_dump(
-            mode="json", exclude_none=True, include={"zero_optimization", "steps_per_print", "wall_clock_breakdown"}
-        )
-        zero = config.get("zero_optimization", {})
-        for key, value in zero.items():
-            if isinstance(value, float):
-                zero[key] = int(value)
-        return config
+    def _read_block(self, block: Any, model: type[Block], prefix: str) -> dict[str, Any]:
+        """Return the valid keys of a block, and record what happens to the others."""
+        if not isinstance(block, Mapping) or len(block) > MAX_KEYS_PER_BLOCK:
+            name = prefix.rstrip(".") or "the configuration"
+            self._errors.append(f"{name} is {_quote(block)} (write an object with at most {MAX_KEYS_PER_BLOCK} keys)")
+            return {}
+        values = {}
+        for key, value in block.items():
+            path = f"{prefix}{key}"
+            if value is None or str(key).startswith(("_", "//", "#")):  # JSON has no comments, so people use such keys.
+                continue
+            if key not in model.model_fields:
+                self._record_unused_key(path, model, prefix)
+            elif isinstance(default := model.model_fields[key].default, Block):
+                values[key] = self._read_block(value, type(default), f"{path}.")
+            elif value == "auto" and path in AUTO_KEYS:
+                self._auto_keys.add(path)
+            elif self._check_value(model, key, value, path):
+                values[key] = value
+        return values
+
+    def _check_value(self, model: type[Block], key: str, value: Any, path: str) -> bool:
+        try:
+            model.model_validate({key: value})
+        except ValidationError as error:
+            expected = error.errors()[0]["msg"].replace("Input should", "it must", 1)
+            self._errors.append(f"{path} is {_quote(value)} ({expected})")
+            return False
+        if path in REPLACED_FIELDS:
+            self._notes.append(f"{path} is {_quote(value)} and replaces training.{REPLACED_FIELDS[path]}.")
+        return True
+
+    def _record_unused_key(self, path: str, model: type[Block], prefix: str) -> None:
+        if path in IGNORED_KEYS:
+            self._ignored[IGNORED_KEYS[path]].append(path)
+            return
+        if any(f"{known}.".startswith(f"{path}.") for known in UNSUPPORTED_KEYS):
+            return  # The feature is either disabled or already reported.
+        path = path[: 2 * _MAX_QUOTED_CHARACTERS]
+        if similar := difflib.get_close_matches(path.removeprefix(prefix), model.model_fields, n=1, cutoff=0.85):
+            self._errors.append(f"{path} is unknown (did you mean {similar[0]}?)")
+        elif prefix:
+            self._errors.append(f"{path} is unknown (correct or remove it)")
+        else:
+            self._ignored["DeepSpeed also ignores unknown top-level keys"].append(path)
+
+    def _drop_ineffective_zero_keys(self, zero: dict[str, Any]) -> None:
+        """Remove the keys that DeepSpeed accepts but does not use, so that no other code has to check for them."""
+        parsed = ZeroOptimization.model_validate(zero)
+        if parsed.stage == 0:
+            self._notes.append("Stage 0 runs as stage 1, which gives the same result with less memory.")
+        if parsed.stage < 3:
+            for key in [key for key in zero if key.startswith(("stage3_", "offload_param", "zero_hpz_"))]:
+                del zero[key]
+                self._ignored["only stage 3 partitions the weights"].append(f"zero_optimization.{key}")
+        for key in ("offload_param", "offload_optimizer"):
+            offload, path = zero.get(key, {}), f"zero_optimization.{key}.nvme_path"
+            if offload.get("device") == OffloadDevice.NVME and "nvme_path" not in offload:
+                self._errors.append(f"{path} is missing (set it, for example to /cache, where spec.cache is mounted)")
+            elif offload.get("device") != OffloadDevice.NVME and offload.pop("nvme_path", None):
+                self._ignored["the offload device is not nvme"].append(path)
+
+    def _check_scheduler(self, scheduler: Scheduler, config: Mapping[str, Any]) -> None:
+        if config.get("scheduler") and _look_up(config, "scheduler.type") is None:
+            self._errors.append(f"scheduler.type is missing (set it to one of {', '.join(SchedulerType)})")
+        inapplicable = {
+            None: set(),
+            SchedulerType.WARMUP: {"total_num_steps", "warmup_min_ratio", "cos_min_ratio"},
+            SchedulerType.WARMUP_DECAY: {"warmup_min_ratio", "cos_min_ratio"},
+            SchedulerType.WARMUP_COSINE: {"warmup_min_lr", "warmup_max_lr"},
+        }[scheduler.type]
+        for key in sorted(inapplicable & scheduler.params.model_fields_set):
+            self._errors.append(f"scheduler.params.{key} is not a parameter of {scheduler.type} (remove it)")
+
+
+def _rename_legacy_keys(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Translate the deprecated spellings that DeepSpeed still accepts."""
+    renamed = dict(config)
+    if "bfloat16" in renamed:
+        renamed.setdefault("bf16", renamed.pop("bfloat16"))
+    if isinstance(renamed.get("zero_optimization"), Mapping):
+        zero = renamed["zero_optimization"] = dict(renamed["zero_optimization"])
+        offload = {"device": "cpu", "pin_memory": zero.pop("cpu_offload_use_pin_memory", False)}
+        if zero.pop("cpu_offload", False):
+            zero.setdefault("offload_optimizer", offload)
+        if any([zero.pop("cpu_offload_param", False), zero.pop("cpu_offload_params", False)]):
+            zero.setdefault("offload_param", offload)
+    return renamed
+
+
+def _look_up(config: Any, path: str) -> Any:
+    for key in path.split("."):
+        config = config.get(key) if isinstance(config, Mapping) else None
+    return config
+
+
+def _quote(value: Any) -> str:
+    return json.dumps(value, default=str, skipkeys=True)[:_MAX_QUOTED_CHARACTERS]

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING
 
-from .deepspeed_config import OffloadDevice, Precision
+from .accumulation import AccumulationMode
+from .deepspeed_config import DeepSpeed, OffloadDevice, Precision
 
 if TYPE_CHECKING:
     from .spec import Training
@@ -21,6 +22,8 @@ computing it."""
 MASTER_BYTES = 12
 """The optimizer state per parameter in bytes: an fp32 master weight and two moments."""
 GRADIENT_BYTES = 4
+MAX_LOGITS_PER_CHUNK = 2**28
+"""A micro-batch with more logits than this computes its loss in chunks. A chunk takes 3.5 GiB at its peak in bf16."""
 AUTO_MEMORY_FRACTION = 0.8
 """The fraction of device memory that `auto` sizes can use. The rest is reserved for library buffers and fragmentation."""
 MIN_AUTO_SEQUENCE_LENGTH = 512
@@ -41,11 +44,12 @@ class Estimate:
     """The estimated peak memory of one rank, in bytes."""
 
     weights: int
-    """The bytes for this rank's weight partition, plus a full copy of the weights below ZeRO stage 3."""
+    """The bytes for this rank's weight partition, plus a full copy below ZeRO stage 3 or the second partition of hpZ."""
     gradients: int
+    """The bytes for this rank's gradient partition, plus a full copy if stage 1 accumulates gradients."""
     optimizer: int
     buckets: int
-    """The bytes for the two fp32 buffers in which gradients are collected and reduced."""
+    """The bytes for the two buffers in which gradients are collected and reduced."""
     gathered: int
     """The bytes for the unreduced gradients of the largest layer or the embedding, plus its gathered weights in stage 3."""
     activations: int
@@ -60,10 +64,10 @@ class Estimate:
         return sum(self._parts().values())
 
     def __str__(self) -> str:
-        parts = (f"{name} {_format_bytes(size)}" for name, size in self._parts().items())
-        host = f"; on the host {_format_bytes(self.on_host)}" if self.on_host else ""
-        disk = f"; on disk {_format_bytes(self.on_disk)}" if self.on_disk else ""
-        return f"{_format_bytes(self.device)} per rank ({', '.join(parts)}){host}{disk}"
+        parts = (f"{name} {format_bytes(size)}" for name, size in self._parts().items())
+        host = f"; on the host {format_bytes(self.on_host)}" if self.on_host else ""
+        disk = f"; on disk {format_bytes(self.on_disk)}" if self.on_disk else ""
+        return f"{format_bytes(self.device)} per rank ({', '.join(parts)}){host}{disk}"
 
     def _parts(self) -> dict[str, int]:
         return {field.name: getattr(self, field.name) for field in fields(self) if not field.name.startswith("on_")}
@@ -77,6 +81,12 @@ class MemoryBudget:
     """The rank's share of the container's memory in bytes, excluding the memory reserved for snapshots."""
     device: int | None = None
     """The accelerator memory in bytes, or None if the rank trains on the CPU."""
+    dense_mask: bool = False
+    """Whether the accelerator lacks variable-length attention."""
+
+    def estimate(self, training: "Training", world_size: int) -> Estimate:
+        """Estimate the peak memory of one rank on this kind of device."""
+        return estimate_memory(training, world_size, cpu=self.cpu, dense_mask=self.dense_mask)
 
     @property
     def cpu(self) -> bool:
@@ -85,54 +95,77 @@ class MemoryBudget:
     def describe_exceeded_limits(self, needed: Estimate) -> str:
         """Describe the memory limits that an estimate exceeds. Return an empty string if it fits."""
         if self.device is None:
-            return _format_bytes(self.host) if needed.device + needed.on_host > self.host else ""
+            return format_bytes(self.host) if needed.device + needed.on_host > self.host else ""
         exceeded = []
         if needed.device > self.device:
-            exceeded.append(f"{_format_bytes(self.device)} of device memory")
+            exceeded.append(f"{format_bytes(self.device)} of device memory")
         if needed.on_host > self.host:
-            exceeded.append(f"{_format_bytes(self.host)} of host memory")
+            exceeded.append(f"{format_bytes(self.host)} of host memory")
         return " and ".join(exceeded)
 
 
-def estimate_memory(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
-    """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`."""
+def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_mask: bool = False) -> Estimate:
+    """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`.
+
+    Set `dense_mask` for an accelerator without variable-length attention.
+    """
     model = training.model.dimensions(training.expert_parallel)
     is_fp32 = training.precision is Precision.FP32 or (cpu and training.precision is Precision.AUTO)
     element_bytes = 4 if is_fp32 else 2
-    zero = training.deepspeed.zero_optimization if training.deepspeed else None
-    weights_at = zero.offload_param.device if zero and zero.offload_param else OffloadDevice.NONE
-    optimizer_at = zero.offload_optimizer.device if zero and zero.offload_optimizer else OffloadDevice.NONE
+    config = training.deepspeed_config()
+    zero = config.resolve_zero(model.hidden_size)
+    weights_at, optimizer_at = zero.offload_param.device, zero.offload_optimizer.device
     gathers = _partitions_weights(training)
     share = -(-model.parameters // world_size)
     weights = (share if gathers else share + model.parameters) * element_bytes
+    if zero.zero_hpz_partition_size > 1:
+        weights += model.parameters // zero.zero_hpz_partition_size * element_bytes
     gradients, optimizer = share * GRADIENT_BYTES, share * MASTER_BYTES
-    bucket = min(
-        int(zero.reduce_bucket_size) if zero and zero.reduce_bucket_size else BUCKET_ELEMENTS, model.parameters
-    )
-    ranks = training.rank_weights or (1,)
-    tokens = max(split_samples(training.get_micro_batch_size() * len(ranks), ranks)) * training.get_sequence_length()
+    accumulates = training.get_micro_steps() > 1 or training.accumulation.mode is not AccumulationMode.FIXED
+    local_gradients = model.parameters * GRADIENT_BYTES * (zero.stage < 2 and accumulates)
+    bucket = min(int(zero.reduce_bucket_size or BUCKET_ELEMENTS), model.parameters)
+    reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
+
+    tokens = count_micro_batch_tokens(training)
+    has_mask = training.document_masking and (cpu or dense_mask or is_fp32 or training.deterministic)
+    mask = has_mask * estimate_mask_bytes(training, element_bytes)
     embedding = model.vocabulary_size * model.hidden_size
-    mask = tokens * training.get_sequence_length() * (1 + element_bytes)  # The document attention mask.
-    layer = 2 * element_bytes * (model.layer_parameters + tokens * model.layer_activations)
-    loss = 2 * element_bytes * embedding + tokens * model.vocabulary_size * (
-        element_bytes + 3 * 4
-    )  # Logits and 3 fp32 copies.
-    peak_activations = (
-        tokens * model.layer_activations * 2 * element_bytes if layer > loss else loss - 2 * element_bytes * embedding
-    )
+    layer = 2 * element_bytes * tokens * model.layer_activations
+    loss = estimate_logits_bytes(min(tokens * model.vocabulary_size, MAX_LOGITS_PER_CHUNK), element_bytes)
+    if tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
+        loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
+    peaks_in_layer = layer + 2 * element_bytes * model.layer_parameters > loss + 2 * element_bytes * embedding
     return Estimate(
         weights=weights * (weights_at is OffloadDevice.NONE),
-        gradients=gradients * (optimizer_at is OffloadDevice.NONE),
+        gradients=gradients * (optimizer_at is OffloadDevice.NONE) + local_gradients,
         optimizer=optimizer * (optimizer_at is OffloadDevice.NONE),
-        buckets=(bucket + max(bucket, model.largest_weight)) * GRADIENT_BYTES,
-        gathered=(1 + gathers) * element_bytes * (model.layer_parameters if layer > loss else embedding),
-        activations=tokens * model.layers * model.hidden_size * element_bytes + peak_activations + mask,
+        buckets=(bucket + max(bucket, model.largest_weight)) * reduction_bytes,
+        gathered=(1 + gathers) * element_bytes * (model.layer_parameters if peaks_in_layer else embedding),
+        activations=tokens * model.layers * model.hidden_size * element_bytes
+        + (layer if peaks_in_layer else loss)
+        + mask,
         on_host=weights * (weights_at is not OffloadDevice.NONE)  # NVMe offload also stages weights on the host.
         + (optimizer + gradients) * (optimizer_at is OffloadDevice.CPU)
         + gradients * (optimizer_at is not OffloadDevice.NONE),
         on_disk=weights * (weights_at is OffloadDevice.NVME)
         + (optimizer + gradients) * (optimizer_at is OffloadDevice.NVME),
     )
+
+
+def count_micro_batch_tokens(training: "Training") -> int:
+    """Return the number of tokens in the largest micro-batch of any rank."""
+    ranks = training.rank_weights or (1,)
+    return max(split_samples(training.get_micro_batch_size() * len(ranks), ranks)) * training.get_sequence_length()
+
+
+def estimate_logits_bytes(logits: int, element_bytes: int) -> int:
+    """Return the peak memory of a cross-entropy loss, which holds the logits and 3 fp32 copies."""
+    return logits * (element_bytes + 3 * 4)
+
+
+def estimate_mask_bytes(training: "Training", element_bytes: int) -> int:
+    """Return the size of a micro-batch's dense document mask, which exists as booleans and as floats."""
+    return count_micro_batch_tokens(training) * training.get_sequence_length() * (1 + element_bytes)
 
 
 def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
@@ -160,7 +193,8 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
     `longest` is the longest sequence, in tokens, that the data can provide.
     """
     capacity_bytes = budget.host if budget.device is None else budget.device
-    usable = replace(budget, **{"host" if budget.cpu else "device": int(AUTO_MEMORY_FRACTION * capacity_bytes)})
+    usable_bytes = int(AUTO_MEMORY_FRACTION * capacity_bytes)
+    usable = replace(budget, host=usable_bytes) if budget.cpu else replace(budget, device=usable_bytes)
     if training.sequence_length == "auto":
         lengths = _candidate_lengths(min(longest, training.model.max_sequence_length()))
         training = _select_first_fit(
@@ -228,7 +262,7 @@ def find_model_size_error(training: "Training", world_size: int) -> str | None:
         f"training.model has {model.parameters / 1e9:.0f} billion parameters: above"
         f" {MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} billion, it needs expert parallelism."
         " Every rank would gather"
-        f" {_format_bytes(2 * model.layer_parameters)} for one layer and need about"
+        f" {format_bytes(2 * model.layer_parameters)} for one layer and need about"
         f" {estimate_memory(training, world_size, cpu=False)}; set"
         " training.expertParallel, for example to 8, or choose fewer layers or experts"
     )
@@ -238,7 +272,7 @@ def find_memory_error(training: "Training", world_size: int, budget: MemoryBudge
     """Return an error message with suggested fixes if training does not fit in memory, otherwise None."""
     if message := find_model_size_error(training, world_size):
         return message
-    needed = estimate_memory(training, world_size, cpu=budget.cpu)
+    needed = budget.estimate(training, world_size)
     if not (exceeded := budget.describe_exceeded_limits(needed)):
         return None
     suggestions = " or ".join(suggest_remedies(training, world_size, budget))
@@ -257,21 +291,20 @@ def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
 
 
 def _fits(training: "Training", world_size: int, budget: MemoryBudget) -> bool:
-    return not budget.describe_exceeded_limits(estimate_memory(training, world_size, cpu=budget.cpu))
+    return not budget.describe_exceeded_limits(budget.estimate(training, world_size))
 
 
 def _partitions_weights(training: "Training") -> bool:
     """Return whether the weights are partitioned across ranks and gathered on demand (ZeRO stage 3)."""
-    zero = training.deepspeed.zero_optimization if training.deepspeed else None
-    return zero is None or zero.stage == 3
+    return training.zero().stage == 3
 
 
 def _with_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "Training":
     """Return a copy of the training settings that uses ZeRO stage 3 with exactly the given offloads."""
     config = training.deepspeed.model_dump(exclude_none=True) if training.deepspeed else {}
-    zero = {key: value for key, value in config.get("zero_optimization", {}).items() if not key.startswith("offload_")}
+    zero = {key: value for key, value in config.get("zero_optimization", {}).items() if "offload" not in key}
     deepspeed = {**config, "zero_optimization": {**zero, **offloads, "stage": 3}}
-    return type(training).model_validate({**training.model_dump(exclude_none=True), "deepspeed": deepspeed})
+    return training.model_copy(update={"deepspeed": DeepSpeed.model_validate(deepspeed)})
 
 
 def _format_zero_settings(training: "Training", offloads: dict[str, dict[str, str]]) -> str:
@@ -283,7 +316,7 @@ def _format_zero_settings(training: "Training", offloads: dict[str, dict[str, st
     return ", ".join([*stage, f"{' and '.join(offloads)}: {{{target}}}"])
 
 
-def _format_bytes(size: int) -> str:
+def format_bytes(size: int) -> str:
     if size < GIB / 10:
         return f"{size / 2**20:.0f} MiB"
     return f"{size / GIB:.2f} GiB" if size < 100 * GIB else f"{size / GIB:,.0f} GiB"

@@ -194,6 +194,8 @@ AUX_LOSS_COEFFICIENTS = {
     Preset.DEEPSEEK_V3: 0.0001,
 }
 """The load-balancing loss coefficient that each preset was trained with."""
+INITIALIZER_RANGES = dict.fromkeys(Preset, 0.006) | {Preset.TINY: 0.02}
+"""The standard deviation of each preset's initial weights. The DeepSeek-V2 and V3 papers both use 0.006."""
 SIZES = tuple(asdict(_V3))
 """The names of the model fields for which a preset provides defaults."""
 

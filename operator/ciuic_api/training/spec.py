@@ -11,10 +11,11 @@ from pydantic import BeforeValidator, ConfigDict, Field
 from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
 
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
-from .deepspeed_config import ConfigMapKey, DeepSpeed, Precision
+from .deepspeed_config import ConfigMapKey, DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
+from .deepspeed_overrides import compute_overrides
 from .export import Export
 from .guards import Guards
-from .learning_rate import LearningRate
+from .learning_rate import LearningRate, compute_learning_rate
 from .linear_precision import LinearPrecision
 from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH
 from .model import AUX_LOSS_COEFFICIENTS, Model, Preset, size_in_cel
@@ -128,6 +129,17 @@ class Evaluation(Schema):
     if microBatchSize is `auto`."""
 
 
+class Adam(Schema):
+    """The hyperparameters of the AdamW optimizer. The defaults are those of the DeepSeek papers."""
+
+    beta1: Annotated[float, bounded("training.adam.beta1", 0, 0.999999, "0.9 is common")] = 0.9
+    """The decay rate of the gradient's moving average."""
+    beta2: Annotated[float, bounded("training.adam.beta2", 0, 0.999999, "0.95 and 0.999 are common")] = 0.95
+    """The decay rate of the squared gradient's moving average. The default in transformers is 0.999."""
+    epsilon: Annotated[float, bounded("training.adam.epsilon", 1e-30, 1, "1e-8 is common")] = 1e-8
+    """The term that is added to the denominator of the update."""
+
+
 class Profile(Schema):
     """Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use is logged, and a Chrome
     trace is uploaded to `diagnostics/profiles/` under the run's S3 prefix. Profiled steps are slower."""
@@ -155,10 +167,7 @@ def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
 
 
 LENGTH_REQUIRED = "training needs exactly one of steps and epochs; for example, set steps: 1000 or epochs: 3"
-EXPERTS_NEED_STAGE_3 = (
-    "training.expertParallel needs ZeRO stage 3: lower stages keep all weights on every rank; set"
-    " training.deepspeed.zero_optimization.stage to 3, or expertParallel to 1"
-)
+_EMPTY_DEEPSPEED_CONFIG = ParsedConfig(Settings())
 
 
 class Training(Schema):
@@ -178,8 +187,7 @@ class Training(Schema):
             ),
             cel(
                 "!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int"
-                " && self.microBatchSize > 1) || has(self.deepspeedConfigMap) || (has(self.deepspeed)"
-                " && has(self.deepspeed.train_micro_batch_size_per_gpu) && self.deepspeed.train_micro_batch_size_per_gpu > 1)",
+                " && self.microBatchSize > 1) || has(self.deepspeedConfigMap) || has(self.deepspeed)",
                 "training.rankWeights and autoRankWeights require a microBatchSize above 1, because each rank gets at least"
                 " one sample; raise microBatchSize, or remove these fields",
             ),
@@ -190,8 +198,7 @@ class Training(Schema):
             ),
             cel(
                 "type(self.microBatchSize) == int || (has(self.gradientAccumulation) && self.gradientAccumulation > 1)"
-                " || has(self.deepspeedConfigMap) || (has(self.deepspeed)"
-                " && has(self.deepspeed.gradient_accumulation_steps) && self.deepspeed.gradient_accumulation_steps > 1)",
+                " || has(self.deepspeedConfigMap) || has(self.deepspeed)",
                 "training.microBatchSize auto requires gradientAccumulation above 1; set it to the number of samples per rank"
                 " and optimizer step, for example 16",
             ),
@@ -216,7 +223,7 @@ class Training(Schema):
             ),
             cel(
                 "size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap)"
-                " || (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)",
+                " || has(self.deepspeed)",
                 "training.linearPrecision.bf16 requires precision fp8; set that, or remove the list",
             ),
             cel(
@@ -230,11 +237,6 @@ class Training(Schema):
                 f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
                 "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;"
                 " lower it",
-            ),
-            cel(
-                "self.expertParallel <= 1 || !has(self.deepspeed) || !has(self.deepspeed.zero_optimization)"
-                " || self.deepspeed.zero_optimization.stage == 3",
-                EXPERTS_NEED_STAGE_3,
             ),
             cel(
                 "!has(self.deepspeed) || !has(self.deepspeedConfigMap)",
@@ -267,6 +269,9 @@ class Training(Schema):
     ] = 4
     """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
     gradientAccumulation samples per optimizer step, in the largest micro-batches that fit in memory."""
+    document_masking: bool = True
+    """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each sample
+    is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data."""
     rank_weights: Annotated[
         tuple[
             Annotated[
@@ -297,6 +302,7 @@ class Training(Schema):
     learning_rate: LearningRate = LearningRate()
     weight_decay: Annotated[float, bounded("training.weightDecay", 0, 1, "0.1 is common")] = 0.1
     """The weight decay of the AdamW optimizer."""
+    adam: Adam = Adam()
     gradient_clipping: Annotated[float, bounded("training.gradientClipping", 0, 1e6, "0 turns clipping off")] = 1.0
     """The maximum global gradient norm. 0 disables clipping."""
     aux_loss_coefficient: Annotated[
@@ -352,17 +358,26 @@ class Training(Schema):
         default = DEFAULT_BY_STEP_ACCUMULATION if self.accumulation.mode is AccumulationMode.BY_STEP else 1
         return self.gradient_accumulation or default
 
-    def with_deepspeed_overrides(self) -> Self:
-        """Return the training settings with the overrides from the DeepSpeed configuration applied."""
+    def deepspeed_config(self) -> ParsedConfig:
+        """Return the parsed inline DeepSpeed configuration, which is empty if the job has none."""
+        return self.deepspeed.parsed if self.deepspeed else _EMPTY_DEEPSPEED_CONFIG
+
+    def zero(self) -> ZeroOptimization:
+        """Return the job's ZeRO settings. Sizes that are "auto" are not resolved."""
+        return self.deepspeed_config().settings.zero_optimization
+
+    def with_deepspeed_overrides(self, world_size: int) -> Self:
+        """Return the training settings with the valid values from the DeepSpeed configuration applied."""
         if self.deepspeed is None:
             return self
-        overrides = {
-            "micro_batch_size": self.deepspeed.train_micro_batch_size_per_gpu,
-            "gradient_accumulation": self.deepspeed.gradient_accumulation_steps,
-            "gradient_clipping": self.deepspeed.gradient_clipping,
-            "precision": self.deepspeed.precision(),
-        }
-        return self.model_copy(update={name: value for name, value in overrides.items() if value is not None})
+        return self.model_copy(update=compute_overrides(self, world_size))
+
+    def compute_learning_rate(self, step: int, warmup: float) -> float:
+        """Return the scheduled rate at `step` (from 1) for parameters that warm up for `warmup` steps."""
+        scheduler = self.deepspeed_config().settings.scheduler
+        if scheduler.type is not None:
+            return scheduler.compute_learning_rate(self.learning_rate.peak, step, self.get_steps(), warmup)
+        return compute_learning_rate(self.learning_rate, step, self.get_steps(), warmup)
 
     def lacks_data(self) -> bool:
         """Return whether a real model would train on the bundled sample text by default."""

@@ -21,6 +21,7 @@ from ciuic_api.spec.loader import load_documents as documents_of
 from ciuic_api.spec.scheduling import find_scheduling_errors, parse_queue_request
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
 from ciuic_api.status.job import State
+from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
 from ciuic_api.training.spec import Training
 from ciuic_cli.client import kube
@@ -69,6 +70,8 @@ def submit_file(
         name = job["metadata"]["name"]
         if needed := estimates.get(name):
             print_hint(f"Job {name} needs {needed}.")
+        for note in list_deepspeed_notes(job):
+            print_hint(f"training.deepspeed: {note}")
         if not has_watchdog(job):
             print_hint(
                 f'Job {name} is not restarted when it fails. To enable restarts, add the label {LABEL_WATCHDOG}: "true".'
@@ -205,7 +208,7 @@ def describe_memory(job: Json) -> str | None:
         return None
     if not spec.training.model.is_described():
         return "enough memory for the pretrained model, which is checked when the job starts"
-    resolved = spec.training.with_deepspeed_overrides()
+    resolved = spec.training.with_deepspeed_overrides(spec.world_size)
     if detail := find_model_size_error(resolved, spec.world_size):
         raise CliError(detail)
     needed = str(estimate_memory(resolved, spec.world_size, cpu=spec.accelerator is Accelerator.CPU))
@@ -214,14 +217,21 @@ def describe_memory(job: Json) -> str | None:
     return f"at least {needed}; settings that are auto will grow to use the available memory"
 
 
+def list_deepspeed_notes(job: Json) -> tuple[str, ...]:
+    """Return the notes about keys of an inline DeepSpeed configuration that have no effect or replace a field."""
+    config = (job["spec"].get("training") or {}).get("deepspeed")
+    return DeepSpeed.model_validate(config).parsed.notes if config else ()
+
+
 def resolve_training(job: Json) -> Training | None:
     """Return the resolved `spec.training`, or None for a custom script. Raises CliError for out-of-range values."""
-    settings = _parse_spec(job).training
+    spec = _parse_spec(job)
+    settings = spec.training
     if settings is None:
         return None
     if errors := list(find_range_errors(settings)):
         raise CliError("\n".join(errors))
-    return settings.with_deepspeed_overrides()
+    return settings.with_deepspeed_overrides(spec.world_size)
 
 
 def _format_error(problem: Mapping[str, Any]) -> str:

@@ -3,13 +3,7 @@
 from dataclasses import dataclass
 
 from ciuic_api.training.accumulation import compute_micro_steps, compute_rate_factor
-from ciuic_api.training.learning_rate import (
-    LayerGroup,
-    Warmup,
-    compute_learning_rate,
-    compute_warmup_steps,
-    group_layers,
-)
+from ciuic_api.training.learning_rate import LayerGroup, Warmup, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 from ciuic_cli.common.errors import CliError
 
@@ -83,7 +77,7 @@ def _build_series(training: Training, band: LayerGroup, steps: list[int]) -> Ser
     warmup = compute_warmup_steps(training.learning_rate, band, _count_layers(training))
     base, accumulation = training.get_micro_steps(), training.accumulation
     values = tuple(
-        compute_learning_rate(training.learning_rate, step, training.get_steps(), warmup)
+        training.compute_learning_rate(step, warmup)
         * compute_rate_factor(base, accumulation, compute_micro_steps(base, accumulation, step - 1))
         for step in steps
     )

@@ -25,7 +25,6 @@ from ciuic_trainer.train.data.dataset import Split, TokenSplit, read_batch
 from ciuic_trainer.train.data.mixture import Mixture
 from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import LocalFiles
-from ciuic_trainer.train.engine_builder import BETAS, EPSILON
 from ciuic_trainer.train.engine_builder import build_deepspeed_config as engine_settings
 from ciuic_trainer.train.model.build import build_transformers_config
 from ciuic_trainer.train.model.document_mask import compute_position_ids
@@ -190,9 +189,9 @@ def trainer(training: Training, file: Path, barrier: StepBarrier) -> None:
         per_device_train_batch_size=SAMPLES,
         learning_rate=RATE,
         weight_decay=training.weight_decay,
-        adam_beta1=BETAS[0],
-        adam_beta2=BETAS[1],
-        adam_epsilon=EPSILON,
+        adam_beta1=training.adam.beta1,
+        adam_beta2=training.adam.beta2,
+        adam_epsilon=training.adam.epsilon,
         gradient_checkpointing=True,
         deepspeed={**_settings(training), "train_micro_batch_size_per_gpu": "auto"},
         accelerator_config={"use_configured_state": True},
@@ -223,8 +222,10 @@ def _model(training: Training) -> Any:
 
 
 def _optimizer(model: Any, training: Training, fused: bool = False) -> torch.optim.Optimizer:
-    decay = training.weight_decay
-    return torch.optim.AdamW(model.parameters(), RATE, BETAS, EPSILON, decay, fused=fused or None)
+    adam, decay = training.adam, training.weight_decay
+    return torch.optim.AdamW(
+        model.parameters(), RATE, (adam.beta1, adam.beta2), adam.epsilon, decay, fused=fused or None
+    )
 
 
 def run(loop_name: str, environ: Mapping[str, str], log: Path, training: Path, driver: Connection) -> None:

@@ -6,12 +6,10 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.deepspeed_config import UNSUPPORTED_KEYS
 from ciuic_api.training.spec import Training
-from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
+from tests.support.deepspeed_configs import AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK
 from tests.support.processes.api_server import ApiServer
 
-REFUSED_OBJECTS = UNSUPPORTED_KEYS.keys() - {"train_batch_size", "communication_data_type"}
 Json = dict[str, Any]
 LLAMA = {
     "model_type": "llama",
@@ -65,10 +63,8 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3",
         ),
         ({"expertParallel": 3}, "training.expertParallel must divide the routed experts of a DeepSeek preset"),
-        (
-            {"expertParallel": 2, "deepspeed": {"zero_optimization": {"stage": 2}}},
-            "training.expertParallel needs ZeRO stage 3",
-        ),
+        ({"learningRate": {"multiStep": {}}}, "multiStep has no effect without schedule MultiStep"),
+        ({"learningRate": {"decay": {}}}, "decay has no effect without schedule WarmupStableDecay"),
         ({"expertParallel": 2}, "training.expertParallel must divide nodes x ranksPerNode"),
         ({"learningRate": {"peak": 11}}, "training.learningRate.peak must be from 0 to 10"),
         ({"model": {"pretrained": "/models/mine"}}, "training.data is required for this model"),
@@ -97,35 +93,6 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             {"accumulation": {"stages": [{"fromStep": 0, "factor": 2}]}},
             "training.accumulation.stages[].fromStep must be from 1",
         ),
-        *(
-            ({"deepspeed": {key: {"type": "x"}}}, f"training.deepspeed.{key} is not supported: ")
-            for key in sorted(REFUSED_OBJECTS)
-        ),
-        (
-            {"deepspeed": {"train_batch_size": 32}},
-            "training.deepspeed.train_batch_size is not supported: it is derived from",
-        ),
-        ({"deepspeed": {"prescale_gradients": True}}, 'unknown field "spec.training.deepspeed.prescale_gradients"'),
-        # DeepSpeed's sequence parallelism fails because it assumes that MLA heads have only the rotary dimension.
-        (
-            {"deepspeed": {"sequence_parallel_size": 2}},
-            'unknown field "spec.training.deepspeed.sequence_parallel_size"',
-        ),
-        ({"deepspeed": {"zero_optimization": {"stage": 0}}}, "zero_optimization.stage must be from 1 to 3"),
-        (
-            {"deepspeed": {"zero_optimization": {"stage": 2, "offload_param": {"device": "cpu"}}}},
-            "training.deepspeed.zero_optimization.offload_param needs stage 3: lower stages",
-        ),
-        ({"deepspeed": {"zero_optimization": {"offload_param": {"device": "disk"}}}}, 'values: "none", "cpu"'),
-        (
-            {"deepspeed": {"zero_optimization": {"offload_param": {"device": "cpu", "nvme_path": "/cache"}}}},
-            "training.deepspeed.zero_optimization: nvme_path must be set if and only if the offload device is nvme",
-        ),
-        (
-            {"deepspeed": {"fp16": {"enabled": True}, "bf16": {"enabled": True}}},
-            "training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the two",
-        ),
-        ({"deepspeed": {"fp8": {"enabled": True}}}, "training.deepspeed.fp8.enabled needs bf16.enabled"),
         (
             {
                 "accumulation": {
@@ -162,14 +129,6 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"sequenceLength": 4}, "training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common"),
         ({"sequenceLength": "long"}, "training.sequenceLength must be from 8 to 1048576, or auto"),
         ({"microBatchSize": "auto"}, "requires gradientAccumulation above 1; set it to the number of samples"),
-        (
-            {"microBatchSize": "auto", "deepspeed": {"zero_optimization": {"stage": 2}}},
-            "requires gradientAccumulation above 1",
-        ),
-        (
-            {"microBatchSize": 1, "autoRankWeights": True, "deepspeed": {"gradient_accumulation_steps": 4}},
-            "rankWeights and autoRankWeights require a microBatchSize above 1",
-        ),
         ({"microBatchSize": "all"}, "training.microBatchSize must be from 1 to 65536, or auto"),
         ({"microBatchSize": 0}, "training.microBatchSize must be from 1 to 65536, or auto"),
         (
@@ -265,7 +224,9 @@ def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: 
         {"learningRate": {"reduceOnPlateau": {}}},
         {"accumulation": {"mode": "ByStep"}},
         {"deepspeed": FP8_BLOCK},
-        {"deepspeed": FP16_BLOCK},
+        {"deepspeed": AUTO_STAGE_2},
+        {"deepspeed": AUTO_STAGE_3},
+        {"learningRate": {"schedule": "MultiStep", "multiStep": {}}},
         {"microBatchSize": "auto", "gradientAccumulation": 16, "sequenceLength": "auto"},
         {"deepspeed": {"zero_optimization": {"stage": 1}}},
         {"deepspeedConfigMap": {"name": "mine"}},

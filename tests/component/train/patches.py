@@ -25,6 +25,48 @@ def with_fp8(*patches: Any) -> None:
         patch()
 
 
+def with_logits_limit(logits: int, *patches: Any) -> None:
+    """Compute the loss in chunks of this many logits, and apply further patches."""
+    estimate: Any = importlib.import_module("ciuic_api.training.memory_estimate")
+    estimate.MAX_LOGITS_PER_CHUNK = logits
+    for patch in patches:
+        patch()
+
+
+def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> None:
+    """Emulate the GPU's variable-length attention kernel with one call per document, and apply further patches."""
+    import torch
+
+    def varlen_attn(query: Any, key: Any, value: Any, boundaries: Any, *_: Any, **options: Any) -> Any:
+        assert boundaries.dtype == torch.int32 and query.shape[2] == value.shape[2]
+        left, right = options["window_size"]
+        lengths = [len(query)] if ignore_boundaries else boundaries.diff().tolist()
+        outputs = []
+        for inputs in zip(
+            *(tensor.transpose(0, 1).split(lengths, dim=1) for tensor in (query, key, value)), strict=True
+        ):
+            length = inputs[0].shape[1]
+            mask = torch.ones(length, length, dtype=torch.bool).tril(right).triu(-left if left >= 0 else -length)
+            outputs.append(
+                torch.nn.functional.scaled_dot_product_attention(
+                    inputs[0],
+                    inputs[1],
+                    inputs[2],
+                    attn_mask=mask,
+                    scale=options["scale"],
+                    enable_gqa=options["enable_gqa"],
+                )
+            )
+        return torch.cat(outputs, dim=1).transpose(0, 1)
+
+    kernels: Any = importlib.import_module("torch.nn.attention.varlen")
+    kernels.varlen_attn = varlen_attn
+    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
+    device.Device.has_varlen_attention = property(lambda _: True)
+    for patch in patches:
+        patch()
+
+
 def after_build(inspect_engine: Any) -> None:
     """Call `inspect_engine(engine)` as soon as the engine is built."""
     trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")

@@ -17,7 +17,7 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.patches import with_fp8, with_fp16
 from tests.component.train.test_training import training
-from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
+from tests.support.deepspeed_configs import AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK
 from tests.support.processes.ranks import Attempt, call, job
 from tests.support.workloads.injections import POISONED_PARAMETER, inject_at_steps, print_clipped_norms
 
@@ -67,6 +67,7 @@ def print_engine() -> None:
                     "prefetch_bucket_size": zero.prefetch_bucket_size,
                     "kept_gathered": len(optimizer.persistent_parameters),
                     "gathered_as_one": [n for n, module in engine.module.named_modules() if z3_leaf_module(module)],
+                    "communication": str(optimizer.communication_data_type),
                     "steps_per_print": engine.steps_per_print(),
                     "bytes_on_disk": sum(int(end, 16) - int(start, 16) for start, end in files),
                 }
@@ -128,6 +129,13 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             with_fp16,
             id="offload to a disk",
         ),
+        pytest.param(
+            AUTO_STAGE_3 | {"communication_data_type": "bf16", "bf16": {"enabled": True}},
+            {"reduce_bucket_size": 64 * 64, "prefetch_bucket_size": 3686, "communication": "torch.bfloat16"},
+            "",
+            with_fp16,
+            id="auto values with bf16 reduction",
+        ),
     ],
 )
 def test_configuration_trains_and_resumes_exactly(
@@ -150,14 +158,106 @@ def test_configuration_trains_and_resumes_exactly(
     config = read_engine_config(attempt)
     assert config == config | facts
     assert config["gathered_as_one"] == [f"model.layers.{number}" for number in range(3)]
-    assert (config["kept_gathered"] > 0) == (block is FP16_BLOCK)
+    assert (config["kept_gathered"] > 0) == ("stage3_param_persistence_threshold" in block["zero_optimization"])
     assert [record["message"].startswith(warning) for record in attempt.records("warning")] == [True] * bool(warning)
-    needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
+    needed = estimate_memory(running.training.with_deepspeed_overrides(2), 2, cpu=True)
     assert config["bytes_on_disk"] == pytest.approx(needed.on_disk, rel=0.05)
     losses = attempt.losses()
     assert losses[1] - losses[STEPS] > 0.1
     assert resumed.losses() == {step: loss for step, loss in losses.items() if step > MIDDLE}
     assert attempt.records("guard") == []
+
+
+def print_collectives() -> None:
+    """Print a line for each reduce-scatter and all-gather, with the size of its group."""
+    comm: Any = importlib.import_module("deepspeed.comm")
+
+    def wrap(name: str, original: Any) -> Any:
+        def collective(*arguments: Any, group: Any = None, **options: Any) -> Any:
+            print(f"\n{name} {comm.get_world_size(group)}", flush=True)
+            return original(*arguments, group=group, **options)
+
+        return collective
+
+    comm.reduce_scatter_fn, comm.allgather_fn = (
+        wrap("REDUCE", comm.reduce_scatter_fn),
+        wrap("GATHER", comm.allgather_fn),
+    )
+
+
+def test_communication_settings_do_not_change_the_result(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
+    """Stage 1 reduces once per step. hpZ gathers within its groups, and must not reuse weights from before a restore."""
+    attempts = {}
+    for name, zero in {"plain": {}, "stage 1": {"stage": 1}, "hpZ": {"zero_hpz_partition_size": 2}}.items():
+        zero = zero | {"stage3_max_reuse_distance": 0} if name == "hpZ" else zero
+        ranks, samples = (4, 1) if name == "hpZ" else (2, 2)
+        changes = {"steps": 3, "gradientAccumulation": 3, "microBatchSize": samples, "sequenceLength": 16}
+        fields = training(data, deepspeed={"zero_optimization": zero}, **SHORT_RUN | changes)
+        with job(context, tmp_path / name, fields, world_size=ranks, memory_every=2) as running:
+            attempt = attempts[name] = running.start(1, patch=print_collectives)
+            assert attempt.wait() == (0,) * ranks, attempt.outputs()
+            if zero:
+                resumed = running.start(2, restore=CheckpointId(2, 1))
+                assert resumed.wait() == (0,) * ranks, resumed.outputs()
+                assert resumed.losses() == {3: attempt.losses()[3]}
+    norms = {
+        name: [record["gradient_norm"] for record in attempt.records("step")] for name, attempt in attempts.items()
+    }
+    for name in ("stage 1", "hpZ"):
+        assert attempts[name].losses() == pytest.approx(attempts["plain"].losses(), rel=1e-5)
+        assert norms[name] == pytest.approx(norms["plain"], rel=1e-4)
+    assert attempts["plain"].output(0).count("REDUCE") == 3 * attempts["stage 1"].output(0).count("REDUCE") > 0
+    assert attempts["hpZ"].output(0).count("GATHER 2") > 4 * attempts["hpZ"].output(0).count("GATHER 4") > 0
+
+
+def run_deepspeed_scheduler(kind: str, params: dict[str, Any], steps: int) -> list[float]:
+    """Return the learning rate of each step, as DeepSpeed's engine would apply it."""
+    import torch
+    from deepspeed.runtime import lr_schedules
+
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.5)
+    scheduler = getattr(lr_schedules, kind)(optimizer, **params)
+    rates = []
+    for _ in range(steps):
+        rates.append(optimizer.param_groups[0]["lr"])
+        scheduler.step()
+    return rates
+
+
+@pytest.mark.parametrize(
+    ("kind", "params"),
+    [
+        ("WarmupLR", {"warmup_num_steps": 7}),
+        ("WarmupLR", {"warmup_num_steps": 1, "warmup_min_lr": 0.1, "warmup_max_lr": 0.3}),
+        ("WarmupDecayLR", {"warmup_num_steps": 5, "total_num_steps": 25, "warmup_max_lr": 0.3, "warmup_min_lr": 0.1}),
+        (
+            "WarmupCosineLR",
+            {"warmup_num_steps": 5, "total_num_steps": 25, "warmup_type": "linear", "warmup_min_ratio": 0.1},
+        ),
+    ],
+)
+def test_learning_rates_equal_those_of_deepspeed(context: ForkServerContext, kind: str, params: dict[str, Any]) -> None:
+    config = {"optimizer": {"params": {"lr": 0.5}}, "scheduler": {"type": kind, "params": params}}
+    fields = Training.model_validate({"steps": 30, "deepspeed": config}).with_deepspeed_overrides(1)
+    rates = [fields.compute_learning_rate(step, fields.learning_rate.warmup_steps) for step in range(1, 31)]
+    assert rates == pytest.approx(call(context, run_deepspeed_scheduler, kind, params, 30), rel=1e-12)
+
+
+def build_default_blocks() -> dict[str, Any]:
+    """Return a configuration that spells out every key of DeepSpeed's ZeRO and precision blocks."""
+    from deepspeed.runtime.precision_config import DeepSpeedBF16Config, DeepSpeedFP16Config
+    from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
+
+    zero = DeepSpeedZeroConfig(stage=3, offload_param={}, offload_optimizer={}, stage3_model_persistence_threshold=1)
+    blocks = {"zero_optimization": zero, "fp16": DeepSpeedFP16Config(), "bf16": DeepSpeedBF16Config()}
+    return {name: block.model_dump(mode="json", by_alias=True) for name, block in blocks.items()}
+
+
+def test_every_key_of_the_installed_deepspeed_is_known(context: ForkServerContext) -> None:
+    fields = Training.model_validate({"steps": 1, "deepspeed": call(context, build_default_blocks)})
+    assert fields.deepspeed_config().errors == ()
 
 
 def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
@@ -171,7 +271,7 @@ def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
 
     fields = Training.model_validate(
         {"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}
-    ).with_deepspeed_overrides()
+    ).with_deepspeed_overrides(2)
     deepspeed_config = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
     assert not deepspeed_config["bf16"]["enabled"]
     config = DeepSpeedFP16Config(**deepspeed_config["fp16"])

@@ -79,7 +79,9 @@ MASKS_WITHOUT_POSITIONS: dict[str, Any] = {
 }
 
 
-def test_model_without_document_isolation_is_rejected(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_model_without_document_isolation_needs_masking_off(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
     model = {"config": MASKS_WITHOUT_POSITIONS, "parameters": 250_000}
     with job(context, tmp_path, training(data, model=model, **SHORT_RUN | {"steps": 1})) as running:
         attempt = running.start(1)
@@ -89,3 +91,7 @@ def test_model_without_document_isolation_is_rejected(context: ForkServerContext
             f"rank {rank}: training.model.config.model_type is 'opt', a model that cannot isolate "
             in attempt.output(rank)
         )
+    fields = training(data, model=model, documentMasking=False, **SHORT_RUN | {"steps": 1})
+    with job(context, tmp_path / "unmasked", fields) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (0, 0), attempt.outputs()

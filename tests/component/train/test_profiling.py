@@ -4,6 +4,7 @@ import gzip
 import json
 import re
 from collections.abc import Iterator
+from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,10 @@ import pytest
 
 from ciuic_api.accelerators import serialize_vendor
 from ciuic_api.spec.job import CustomAccelerator
+from ciuic_api.training import memory_estimate
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
-from tests.component.train.patches import print_state_bytes
+from tests.component.train.patches import print_state_bytes, with_logits_limit
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, Job, job
 
@@ -22,9 +24,14 @@ pytestmark = pytest.mark.component
 
 MODEL = {"hiddenSize": 384, "numHiddenLayers": 1, "intermediateSize": 2048}
 """With 4 million parameters, the estimated tensors dominate the unmodeled overhead."""
+CHUNK_LOGITS = 2**21
 CASES: dict[str, dict[str, Any]] = {
     "stage 3": {"deepspeed": {"zero_optimization": {"stage": 3}}},
     "stage 2": {"deepspeed": {"zero_optimization": {"stage": 2}}},
+    "chunked loss": {
+        "model": {**MODEL, "vocabSize": 8192, "intermediateSize": 256},
+        "sequenceLength": 512,
+    },
     "experts larger than a bucket": {
         "model": {
             "hiddenSize": 384,
@@ -48,7 +55,9 @@ def recorded(
     fields = training(data, steps=2, profile={"fromStep": 2, "steps": 9}, **defaults | CASES[request.param])
     row = serialize_vendor(CustomAccelerator(device="cpu", backend="gloo").vendor())
     with job(context, tmp_path_factory.mktemp("profile"), fields) as running:
-        attempt = running.start(1, patch=print_state_bytes, accelerator=row, job="n/j")
+        attempt = running.start(
+            1, patch=partial(with_logits_limit, CHUNK_LOGITS, print_state_bytes), accelerator=row, job="n/j"
+        )
         assert attempt.wait() == (0, 0), attempt.outputs()
         yield running, attempt
 
@@ -73,14 +82,15 @@ def test_export_is_reported_as_the_profile_phase(recorded: tuple[Job, Attempt]) 
     assert record.read_phase_durations()[Phase.PROFILE][0] == 1
 
 
-def test_memory_estimate_matches_the_profile(recorded: tuple[Job, Attempt]) -> None:
+def test_memory_estimate_matches_the_profile(recorded: tuple[Job, Attempt], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_estimate, "MAX_LOGITS_PER_CHUNK", CHUNK_LOGITS)
     running, attempt = recorded
     (state_bytes,) = re.findall(r"^STATE BYTES (\d+)$", attempt.output(0), re.MULTILINE)
     current_bytes = peak_bytes = 0
     for event in read_trace_events(attempt):
         current_bytes += event["args"]["Bytes"] if event["name"] == "[memory]" else 0
         peak_bytes = max(peak_bytes, current_bytes)
-    needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
+    needed = estimate_memory(running.training.with_deepspeed_overrides(2), 2, cpu=True)
     assert needed.device == pytest.approx(int(state_bytes) + peak_bytes, rel=0.25), (
         needed,
         int(state_bytes),
@@ -92,6 +102,4 @@ def test_weights_stay_gathered_below_stage_3(recorded: tuple[Job, Attempt]) -> N
     running, attempt = recorded
     collectives = [event["name"] for event in read_trace_events(attempt) if event["name"].startswith("c10d::")]
     in_the_passes = collectives[: collectives.index("c10d::_reduce_scatter_base_")]
-    deepspeed = running.training.deepspeed
-    assert deepspeed is not None and deepspeed.zero_optimization is not None
-    assert ("c10d::_allgather_base_" in in_the_passes) == (deepspeed.zero_optimization.stage == 3)
+    assert ("c10d::_allgather_base_" in in_the_passes) == (running.training.zero().stage == 3)

@@ -1,84 +1,178 @@
-"""Tests that each DeepSpeed key is mapped to a training field, passed through or rejected by name."""
+"""Tests that each DeepSpeed key is applied, ignored with a note, or reported as an error."""
 
 from typing import Any
 
-import pydantic
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from ciuic_api.training.deepspeed_config import UNSUPPORTED_KEYS, UNSUPPORTED_ZERO_KEYS, DeepSpeed
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.validation import find_setting_errors
+from ciuic_api.training.deepspeed_config import Settings
+from ciuic_api.training.deepspeed_keys import IGNORED_KEYS, UNSUPPORTED_KEYS
+from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_api.training.spec import Training
-from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
+from tests.support.deepspeed_configs import AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK
+from tests.support.schema_strategies import ANY_JSON
+
+RANKS = 8
 
 
-def resolved(block: dict[str, Any], **fields: Any) -> Training:
-    return Training.model_validate({"steps": 5, "deepspeed": block, **fields}).with_deepspeed_overrides()
+def parse(config: dict[str, Any], **fields: Any) -> Training:
+    return Training.model_validate({"steps": 100, "deepspeed": config, **fields})
 
 
-@pytest.mark.parametrize(
-    ("block", "field", "value"),
-    [
-        ({"train_micro_batch_size_per_gpu": 7}, "micro_batch_size", 7),
-        ({"gradient_accumulation_steps": 3}, "gradient_accumulation", 3),
-        ({"gradient_clipping": 0.0}, "gradient_clipping", 0.0),
-        ({"gradient_clipping": 0.5}, "gradient_clipping", 0.5),
-        ({"bf16": {"enabled": True}}, "precision", "bf16"),
-        ({"fp16": {"enabled": True}}, "precision", "fp16"),
-        ({"fp16": {"enabled": False}, "bf16": {"enabled": False}}, "precision", "fp32"),
-        ({}, "micro_batch_size", 9),
-    ],
-)
-def test_keys_replace_fields(block: dict[str, Any], field: str, value: Any) -> None:
-    assert getattr(resolved(block, microBatchSize=9, precision="fp32"), field) == value
+def resolve(config: dict[str, Any], **fields: Any) -> Training:
+    training = parse(config, **fields)
+    assert find_deepspeed_error(training, RANKS) is None
+    return training.with_deepspeed_overrides(RANKS)
 
 
-def test_without_the_block_nothing_changes() -> None:
-    training = Training.model_validate({"steps": 5})
-    assert training.with_deepspeed_overrides() is training
+@pytest.mark.parametrize("config", [AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK])
+def test_common_configurations_are_accepted_and_stored_unchanged(config: dict[str, Any]) -> None:
+    assert resolve(config).to_json()["deepspeed"] == config
 
 
-def test_passthrough_keys() -> None:
-    assert DeepSpeed.model_validate(FP8_BLOCK).passthrough_config() == {
-        "zero_optimization": {"stage": 3, "offload_param": {"device": "cpu", "pin_memory": False}}
+def test_auto_takes_the_values_of_the_job() -> None:
+    fields = {
+        "microBatchSize": 3,
+        "gradientAccumulation": 5,
+        "gradientClipping": 0.3,
+        "precision": "fp16",
+        "weightDecay": 0.02,
+        "adam": {"beta2": 0.99},
+        "learningRate": {"peak": 1e-5, "warmupSteps": 7, "schedule": "Constant"},
     }
-    zero = FP16_BLOCK["zero_optimization"]
-    passed = DeepSpeed.model_validate(FP16_BLOCK).passthrough_config()
-    assert passed == {"zero_optimization": zero, "steps_per_print": 2000, "wall_clock_breakdown": False}
-    assert isinstance(passed["zero_optimization"]["reduce_bucket_size"], int), "DeepSpeed requires integers"
+    assert resolve(AUTO_STAGE_3, **fields) == parse(AUTO_STAGE_3, **fields)
 
 
-@pytest.mark.parametrize("key", UNSUPPORTED_KEYS)
-def test_unsupported_keys_are_rejected_with_a_remedy(key: str) -> None:
-    value: Any = {"train_batch_size": 32, "communication_data_type": "fp32"}.get(key, {"type": "x"})
-    with pytest.raises(
-        pydantic.ValidationError, match=f"training.deepspeed.{key} is not supported: .*(remove it|enable)"
-    ):
-        DeepSpeed.model_validate({key: value})
+def test_auto_sizes_follow_the_hidden_size() -> None:
+    zero = resolve(AUTO_STAGE_3).deepspeed_config().resolve_zero(3584)
+    sizes = zero.reduce_bucket_size, zero.stage3_prefetch_bucket_size, zero.stage3_param_persistence_threshold
+    assert sizes == (12_845_056, 11_560_550, 35_840)
 
 
-@pytest.mark.parametrize("key", UNSUPPORTED_ZERO_KEYS)
-def test_unsupported_zero_keys_are_rejected_with_a_remedy(key: str) -> None:
-    with pytest.raises(pydantic.ValidationError, match=rf"zero_optimization.{key} is not supported: .*remove it"):
-        DeepSpeed.model_validate({"zero_optimization": {key: True}})
-
-
-def test_min_loss_scale_must_be_an_integer() -> None:
-    """Otherwise DeepSpeed would reject it only after the ranks have started."""
-    assert DeepSpeed.model_validate({"fp16": {"min_loss_scale": 2.0}}).fp16 is not None
-    with pytest.raises(pydantic.ValidationError, match="min_loss_scale"):
-        DeepSpeed.model_validate({"fp16": {"min_loss_scale": 1.5}})
+def test_explicit_values_replace_fields_with_a_note() -> None:
+    params = {"lr": 2e-5, "betas": [0.8, 0.999], "eps": 1e-6, "weight_decay": 0}
+    scheduler = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 20, "warmup_max_lr": "auto"}}
+    training = resolve(
+        {"optimizer": {"type": "adam", "params": params}, "scheduler": scheduler, "gradient_clipping": 0}
+    )
+    assert (training.adam.beta1, training.adam.beta2, training.adam.epsilon) == (0.8, 0.999, 1e-6)
+    assert (training.weight_decay, training.gradient_clipping) == (0, 0)
+    assert (training.learning_rate.peak, training.learning_rate.warmup_steps) == (2e-5, 20)
+    assert training.compute_learning_rate(62, 20) == pytest.approx(1e-5)
+    assert "optimizer.params.lr is 2e-05 and replaces training.learningRate.peak." in training.deepspeed_config().notes
 
 
 @pytest.mark.parametrize(
-    "key",
+    ("config", "fields", "expected"),
     [
-        "prescale_gradients",
-        "sequence_parallel_size",
-        "seq_parallel_communication_data_type",
-        "checkpoint",
-        "datastates_ckpt",
+        ({"train_micro_batch_size_per_gpu": 7, "gradient_accumulation_steps": 3}, {}, (7, 3)),
+        ({"train_batch_size": 64, "train_micro_batch_size_per_gpu": 2}, {}, (2, 4)),
+        ({"train_batch_size": 64, "gradient_accumulation_steps": 8}, {}, (1, 8)),
+        ({"train_batch_size": 64}, {}, (4, 2)),
+        ({"train_batch_size": 48}, {}, (6, 1)),
+        ({"train_batch_size": 64, "gradient_accumulation_steps": "auto"}, {"microBatchSize": "auto"}, ("auto", 8)),
     ],
 )
-def test_incompatible_features_are_rejected(key: str) -> None:
-    """DeepSpeed's sequence parallelism fails on latent attention, and its asynchronous checkpoint engines do not work."""
-    with pytest.raises(pydantic.ValidationError, match=key):
-        DeepSpeed.model_validate({key: 1})
+def test_batch_sizes_are_derived_from_each_other(config: dict[str, Any], fields: dict[str, Any], expected: Any) -> None:
+    training = resolve(config, **fields)
+    assert (training.micro_batch_size, training.gradient_accumulation) == expected
+
+
+@pytest.mark.parametrize(
+    ("config", "requested", "expected"),
+    [
+        ({"bf16": {"enabled": True}}, "fp32", "bf16"),
+        ({"bfloat16": {"enabled": True}}, "auto", "bf16"),
+        ({"bf16": {"enabled": True}}, "fp8", "fp8"),
+        ({"fp16": {"enabled": True}}, "auto", "fp16"),
+        ({"fp16": {"enabled": False}, "bf16": {"enabled": "auto"}}, "auto", "auto"),
+        ({"fp16": {"enabled": False}, "bf16": {"enabled": False}}, "auto", "fp32"),
+        (FP8_BLOCK, "auto", "fp8"),
+    ],
+)
+def test_precision(config: dict[str, Any], requested: str, expected: str) -> None:
+    assert resolve(config, precision=requested).precision == expected
+
+
+def test_keys_without_effect_are_noted() -> None:
+    zero = {"offload_param": {"device": "cpu"}, "offload_optimizer": {"device": "cpu", "nvme_path": "/local"}}
+    training = resolve(AUTO_STAGE_2 | {"my_tool": 1, "zero_optimization": AUTO_STAGE_2["zero_optimization"] | zero})
+    notes = " ".join(training.deepspeed_config().notes)
+    for key in ("my_tool", "monitor_config", "round_robin_gradients", "offload_param", "offload_optimizer.nvme_path"):
+        assert key in notes
+    assert (training.zero().offload_param.device, training.zero().offload_optimizer.nvme_path) == ("none", None)
+    assert resolve(AUTO_STAGE_2).zero().offload_optimizer.device == "cpu", "cpu_offload is the deprecated spelling"
+
+
+@pytest.mark.parametrize(
+    ("config", "fields", "message"),
+    [
+        ({"train_batch_size": 60}, {}, "train_batch_size is 60, but 7 samples x 1 micro-steps x 8 ranks is 56"),
+        (
+            AUTO_STAGE_3 | {"train_batch_size": 64},
+            {"gradientAccumulation": 4},
+            "train_batch_size is 64, but 4 samples x 4",
+        ),
+        ({"gradient_cliping": 1}, {}, "gradient_cliping is unknown (did you mean gradient_clipping?)"),
+        ({"fp16": {"turbo": 1}}, {}, "fp16.turbo is unknown (correct or remove it)"),
+        ({"fp16": True}, {}, "fp16 is true (write an object"),
+        ({"gradient_clipping": -1}, {}, "gradient_clipping is -1 (it must be greater than or equal to 0)"),
+        ({"fp16": {"min_loss_scale": 1.5}}, {}, "fp16.min_loss_scale is 1.5 (it must be a valid integer"),
+        ({"zero_optimization": {"stage": "auto"}}, {}, 'zero_optimization.stage is "auto" (it must be a valid integer'),
+        ({"zero_optimization": {"offload_param": {"device": "nvme"}}}, {}, "offload_param.nvme_path is missing"),
+        ({"zero_optimization": {"stage": 2}}, {"expertParallel": 2}, "training.expertParallel needs stage 3"),
+        (
+            {"zero_optimization": {"zero_hpz_partition_size": 2}},
+            {"expertParallel": 2},
+            "cannot combine with training.expert",
+        ),
+        ({"zero_optimization": {"zero_hpz_partition_size": 3}}, {}, "is 3, which does not divide the 8 ranks"),
+        ({"fp16": {"enabled": True}, "bf16": {"enabled": True}}, {}, "fp16.enabled cannot be combined with bf16"),
+        ({"bf16": {"enabled": False}}, {"precision": "bf16"}, "bf16.enabled is false, but the precision bf16 needs it"),
+        ({"optimizer": {"type": "Adam", "params": {"adam_w_mode": False}}}, {}, "adam_w_mode is false"),
+        ({"scheduler": {"params": {"warmup_num_steps": 5}}}, {}, "scheduler.type is missing"),
+        ({"scheduler": {"type": "WarmupLR", "params": {"cos_min_ratio": 0.1}}}, {}, "is not a parameter of WarmupLR"),
+        ({}, {"microBatchSize": "auto"}, "microBatchSize auto requires gradientAccumulation above 1"),
+        ({"train_micro_batch_size_per_gpu": 1}, {"autoRankWeights": True}, "require a microBatchSize above 1"),
+        ({}, {"linearPrecision": {"bf16": ["*.o_proj"]}}, "linearPrecision.bf16 requires precision fp8"),
+    ],
+)
+def test_errors_name_the_key_and_the_value(config: dict[str, Any], fields: dict[str, Any], message: str) -> None:
+    assert message in (find_deepspeed_error(parse(config, **fields), RANKS) or "")
+
+
+def test_all_unsupported_keys_are_listed_at_once() -> None:
+    config = AUTO_STAGE_2 | {
+        "tensor_parallel": {"autotp_size": 2},
+        "optimizer": {"type": "Lamb"},
+        "scheduler": {"type": "OneCycle"},
+        "zero_optimization": {"zero_quantized_gradients": True, "zero_quantized_weights": False},
+    }
+    spec = JobSpec.model_validate({"nodes": 1, "training": {"steps": 1, "deepspeed": config}})
+    (message,) = find_setting_errors(spec)
+    keys = [problem.split()[0] for problem in message.removeprefix("training.deepspeed: ").split("; ")]
+    assert sorted(keys) == [
+        "optimizer.type",
+        "scheduler.type",
+        "tensor_parallel.autotp_size",
+        "zero_optimization.zero_quantized_gradients",
+    ]
+
+
+def list_paths(model: Any, prefix: str = "") -> list[str]:
+    paths = []
+    for name, field in model.model_fields.items():
+        paths.append(prefix + name)
+        if hasattr(type(field.default), "model_fields"):
+            paths += list_paths(type(field.default), f"{prefix}{name}.")
+    return paths
+
+
+@given(st.sampled_from([*list_paths(Settings), *IGNORED_KEYS, *UNSUPPORTED_KEYS]), ANY_JSON)
+def test_no_value_crashes_the_validation(path: str, value: Any) -> None:
+    for key in reversed(path.split(".")):
+        value = {key: value}
+    find_deepspeed_error(parse(value), RANKS)

@@ -18,7 +18,7 @@ from ciuic_api.training.spec import Training
 
 def training(**fields: Any) -> Training:
     lite = {"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096}
-    return Training.model_validate(lite | fields).with_deepspeed_overrides()
+    return Training.model_validate(lite | fields).with_deepspeed_overrides(2)
 
 
 def make_budget(device: int, host: int = 1000) -> MemoryBudget:
@@ -32,13 +32,50 @@ def test_state_is_divided_by_the_ranks_and_activations_are_not() -> None:
     assert few.activations == many.activations
 
 
-def test_long_samples_need_a_mask_for_their_documents() -> None:
+@pytest.mark.parametrize(
+    ("fields", "dense_mask", "has_mask"),
+    [
+        ({}, True, True),
+        ({}, False, False),
+        ({"deterministic": True}, False, True),
+        ({"documentMasking": False}, True, False),
+    ],
+)
+def test_long_samples_need_a_mask_without_varlen_attention(
+    fields: dict[str, Any], dense_mask: bool, has_mask: bool
+) -> None:
     """Both cases have the same number of tokens, so only the mask differs."""
     short, long = (
-        estimate_memory(training(microBatchSize=samples, sequenceLength=length), 8, cpu=False)
+        estimate_memory(
+            training(microBatchSize=samples, sequenceLength=length, **fields), 8, cpu=False, dense_mask=dense_mask
+        )
         for samples, length in ((4, 8192), (1, 32768))
     )
-    assert long.device - short.device == 3 * (32768**2 - 4 * 8192**2)
+    assert long.device - short.device == has_mask * 3 * (32768**2 - 4 * 8192**2)
+
+
+@pytest.mark.parametrize("ranks", [8, 64])
+def test_7b_model_with_32k_tokens_fits_80_gb(ranks: int) -> None:
+    config = {"model_type": "qwen2", "vocab_size": 152064, "hidden_size": 3584, "num_hidden_layers": 28}
+    fields = training(model={"config": config, "parameters": 7_615_616_512}, sequenceLength=32768, microBatchSize=1)
+    assert find_memory_error(fields, ranks, make_budget(50)) is None
+
+
+@pytest.mark.parametrize(
+    ("base", "config", "extra_bytes"),
+    [
+        ({}, {"zero_optimization": {"zero_hpz_partition_size": 8}}, 2 * 15.7e9 / 8),
+        ({"zero_optimization": {"stage": 2}}, {"zero_optimization": {"stage": 1}}, 4 * 15.7e9),
+        ({}, {"communication_data_type": "bf16"}, -2 * (2e8 + 2 * 64 * 1408 * 2048)),
+    ],
+)
+def test_communication_settings_change_the_estimate(
+    base: dict[str, Any], config: dict[str, Any], extra_bytes: float
+) -> None:
+    before, after = (
+        estimate_memory(training(deepspeed=c, gradientAccumulation=2), 64, cpu=False) for c in (base, config)
+    )
+    assert after.device - before.device == pytest.approx(extra_bytes, rel=0.01)
 
 
 def test_estimate_uses_the_largest_rank_batch() -> None:
@@ -67,7 +104,7 @@ def test_below_stage_3_each_rank_has_all_weights() -> None:
     assert whole.weights - gathered.weights == pytest.approx(2 * 15.7e9, rel=0.01)
     assert (whole.optimizer, whole.gradients) == (gathered.optimizer, gathered.gradients)
     assert " or stage: 3 in training.deepspeed.zero_optimization or " in (
-        find_memory_error(two, 8, make_budget(80)) or ""
+        find_memory_error(two, 8, make_budget(70)) or ""
     )
     both = "with stage: 3, offload_optimizer: {device: cpu} in training.deepspeed.zero_optimization"
     assert both in (find_memory_error(two, 8, make_budget(40)) or "")
@@ -85,7 +122,7 @@ def test_error_suggests_settings_that_fit() -> None:
     assert find_memory_error(training(), 64, make_budget(80)) is None
     error_text = find_memory_error(training(), 8, make_budget(40)) or ""
     assert "but each rank has only 40.00 GiB of device memory; it would fit with " in error_text
-    assert "offload_optimizer: {device: cpu}" in error_text and " or 32 ranks instead of 8" in error_text
+    assert "offload_optimizer: {device: cpu}" in error_text and " or 16 ranks instead of 8" in error_text
     assert "more ranks with more memory" in (find_memory_error(training(), 2, make_budget(1)) or "")
 
 
@@ -100,8 +137,8 @@ def test_offloaded_state_must_fit_in_host_memory() -> None:
         and " or 16 ranks instead of 8" in error_text
     )
     assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, make_budget(80, host=36)) or "")
-    both = find_memory_error(offloads, 8, make_budget(20, host=36)) or ""
-    assert ", but each rank has only 20.00 GiB of device memory and 36.00 GiB of host memory; " in both
+    both = find_memory_error(offloads, 8, make_budget(12, host=36)) or ""
+    assert ", but each rank has only 12.00 GiB of device memory and 36.00 GiB of host memory; " in both
 
 
 def test_offload_is_suggested_only_if_the_host_has_enough_memory() -> None:
@@ -127,10 +164,10 @@ def test_cpu_training_uses_only_host_memory() -> None:
 
 def test_error_suggests_a_shorter_sequence_length() -> None:
     error_text = find_memory_error(training(sequenceLength=131072), 64, make_budget(40)) or ""
-    assert "it would fit with a microBatchSize of 1 and a sequenceLength of 16384" in error_text
+    assert "it would fit with a microBatchSize of 1 and a sequenceLength of 65536" in error_text
 
 
-@pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (36, 1), (40, 2), (80, 6), (141, 12), (288, 24)])
+@pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (30, 1), (40, 6), (50, 12), (80, 24)])
 def test_auto_micro_batch_size_fits_the_memory(gibibytes: int, batch_size: int) -> None:
     requested = training(microBatchSize="auto", gradientAccumulation=24, eval={"batches": 3})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest=10**6)
@@ -150,7 +187,7 @@ LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_h
         ({"preset": "DeepSeek-V2-Lite"}, 10**6, 1, 512),
         ({"preset": "DeepSeek-V2-Lite"}, 3000, 80, 2048),
         ({"preset": "DeepSeek-V2-Lite"}, 300, 80, 256),
-        ({"config": LLAMA | {"max_position_embeddings": 32768}, "parameters": 7 * 10**9}, 10**6, 40, 16384),
+        ({"config": LLAMA | {"max_position_embeddings": 32768}, "parameters": 7 * 10**9}, 10**6, 24, 16384),
         ({"config": LLAMA | {"max_position_embeddings": 1000}, "parameters": 7 * 10**9}, 10**6, 80, 512),
         ({"config": LLAMA, "parameters": 7 * 10**9}, 10**6, 80, 4096),
     ],

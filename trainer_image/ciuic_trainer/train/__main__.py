@@ -26,6 +26,7 @@ import pydantic
 
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.deepspeed_config import DeepSpeed
+from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_api.training.spec import LENGTH_REQUIRED, Training
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_trainer.ipc import fault_injection, flight_recorder, progress, rank_env
@@ -120,10 +121,11 @@ def read_training(
             raise ConfigurationError(
                 f"{config_map.key} of ConfigMap {config_map.name} is not a valid DeepSpeed configuration: {detail}"
             ) from error
-        if problems := config.find_errors():
-            raise ConfigurationError(f"{config_map.key} of ConfigMap {config_map.name}: {'; '.join(problems)}")
         training = training.model_copy(update={"deepspeed": config})
-    return training.with_deepspeed_overrides()
+    if problems := find_deepspeed_error(training, env.world_size):
+        source = f"{config_map.key} of ConfigMap {config_map.name}" if config_map else "training.deepspeed"
+        raise ConfigurationError(f"{source}: {problems}")
+    return training.with_deepspeed_overrides(env.world_size)
 
 
 def _format_validation_error(error: Mapping[str, Any]) -> str:

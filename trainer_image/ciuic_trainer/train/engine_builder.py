@@ -1,7 +1,7 @@
 """Builds the DeepSpeed configuration, optimizer and engine for a model.
 
-The engine always runs ZeRO stage 3. Stages 1 and 2 are emulated by keeping the weights gathered between updates. Checkpoints,
-guards and digests are therefore the same for all stages, and a job can resume with a different stage.
+The engine always runs ZeRO stage 3. Lower stages keep the weights gathered between updates, and stage 1 also defers the gradient
+reduction. Checkpoints, guards and digests are therefore the same for all stages, and a job can resume with a different stage.
 """
 
 import sys
@@ -12,9 +12,9 @@ from typing import Any
 import deepspeed
 import torch
 
-from ciuic_api.training.deepspeed_config import Fp16, OffloadDevice
+from ciuic_api.training.deepspeed_config import OffloadDevice
 from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS
-from ciuic_api.training.spec import EXPERTS_NEED_STAGE_3, Training
+from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.engine.adapter import (
@@ -26,6 +26,7 @@ from ciuic_trainer.train.engine.adapter import (
     relocate_optimizer_tensors,
     skip_matrix_initialization,
 )
+from ciuic_trainer.train.kernels.selection import find_optimizer_problem
 from ciuic_trainer.train.model.build import (
     build_model,
     build_transformers_config,
@@ -43,30 +44,21 @@ from ciuic_trainer.train.pretrained.source import Pretrained
 
 from .engine import nvme_offload
 
-BETAS = (0.9, 0.95)
-EPSILON = 1e-8
-
 
 def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
     """Build the DeepSpeed configuration. The trainer, not DeepSpeed, controls gradient accumulation and the learning rate."""
     bucket = min(BUCKET_ELEMENTS, training.model.dimensions().parameters)
-    user_config = training.deepspeed.passthrough_config() if training.deepspeed else {}
-    zero = user_config.get("zero_optimization", {})
-    for offload in (zero.get("offload_param", {}), zero.get("offload_optimizer", {})):
-        if offload.pop("nvme_path", None):
-            offload["device"] = "cpu"  # See engine/nvme_offload.py.
-    if zero.get("stage", 3) < 3:
-        zero |= {"stage": 3, "stage3_param_persistence_threshold": sys.maxsize}
+    settings = training.deepspeed_config().settings
     return {
-        **user_config,
+        **settings.model_dump(include={"steps_per_print", "wall_clock_breakdown"}, exclude_none=True),
         "train_micro_batch_size_per_gpu": training.get_micro_batch_size(),
         "managed_gradient_accumulation": False,
         "gradient_clipping": training.gradient_clipping,
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,  # It needs JIT compilation, unlike PyTorch's fused AdamW.
         "bf16": {"enabled": dtype == torch.bfloat16},
-        "fp16": _build_fp16_config(training) | {"enabled": dtype == torch.float16},
-        "communication_data_type": "fp32",  # Otherwise 16-bit gradients are reduced in 16 bits.
+        "fp16": settings.fp16.model_dump() | {"enabled": dtype == torch.float16},
+        "communication_data_type": settings.communication_data_type,
         "data_types": {"grad_accum_dtype": "fp32"},
         "timers": {"throughput": {"enabled": False}},  # The timer synchronizes before every forward pass.
         "zero_optimization": {
@@ -77,15 +69,22 @@ def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Devic
             "stage3_param_persistence_threshold": 0,  # Shard all parameters, including small ones.
             "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # The default keeps up to 1e9 elements gathered.
             "memory_efficient_linear": False,  # Activation checkpointing already frees the gathered weights.
-            **zero,
+            **_build_zero_overrides(training),
         },
     }
 
 
-def _build_fp16_config(training: Training) -> dict[str, Any]:
-    """Return the job's fp16 loss scaling settings, or DeepSpeed's defaults."""
-    user_config = training.deepspeed.fp16 if training.deepspeed else None
-    return (user_config or Fp16()).model_dump(mode="json")
+def _build_zero_overrides(training: Training) -> dict[str, Any]:
+    """Return the job's ZeRO settings, translated for the stage 3 engine."""
+    zero = training.deepspeed_config().resolve_zero(training.model.dimensions().hidden_size)
+    given = zero.model_dump(exclude_none=True, exclude={"stage", "offload_param", "offload_optimizer"})
+    overrides = {key: int(value) if isinstance(value, float) else value for key, value in given.items()}
+    for key, offload in (("offload_param", zero.offload_param), ("offload_optimizer", zero.offload_optimizer)):
+        if offload.device is not OffloadDevice.NONE:  # For NVMe, see engine/nvme_offload.py.
+            overrides[key] = {"device": "cpu", "pin_memory": offload.pin_memory}
+    if zero.stage < 3:
+        overrides["stage3_param_persistence_threshold"] = sys.maxsize
+    return overrides
 
 
 def build_engine(
@@ -113,10 +112,7 @@ def build_engine(
             raise ConfigurationError(
                 f"training.model: {name} is not trained, so checkpoints would not include it; choose another model_type"
             )
-    zero = training.deepspeed.zero_optimization if training.deepspeed else None
     if training.expert_parallel > 1:
-        if zero is not None and zero.stage != 3:  # The API server does not validate settings from a ConfigMap.
-            raise ConfigurationError(EXPERTS_NEED_STAGE_3)
         with skip_matrix_initialization():
             distribute_experts(model, training.expert_parallel)
     deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
@@ -141,10 +137,10 @@ def build_engine(
 
 def _initialize_engine(model: torch.nn.Module, training: Training, device: Device, config: dict[str, Any]) -> Engine:
     """Create the engine and its optimizer state. Tensors that are offloaded to NVMe move to memory-mapped files."""
-    zero = training.deepspeed.zero_optimization if training.deepspeed else None
+    zero = training.zero()
     zeros_like: TensorFunction = torch.zeros_like
     with ExitStack() as stack:
-        if zero and zero.offload_optimizer and zero.offload_optimizer.nvme_path:
+        if zero.offload_optimizer.nvme_path:
             directory = zero.offload_optimizer.nvme_path
             stack.enter_context(relocate_optimizer_tensors(partial(nvme_offload.copy_to_disk, directory=directory)))
             zeros_like = partial(nvme_offload.zeros_like, directory=directory)
@@ -152,15 +148,19 @@ def _initialize_engine(model: torch.nn.Module, training: Training, device: Devic
             model=model, optimizer=_build_optimizer(model, training, device), config=config
         )
     engine = Engine(wrapped)
-    if zero and zero.offload_param and zero.offload_param.nvme_path:
+    if zero.offload_param.nvme_path:
         engine.relocate_weights(partial(nvme_offload.copy_to_disk, directory=zero.offload_param.nvme_path))
     engine.create_adam_state(zeros_like)
+    if zero.stage < 2:
+        engine.reduce_once_per_step()
     return engine
 
 
 def _build_optimizer(model: Any, training: Training, device: Device) -> torch.optim.Optimizer:
-    """Create the AdamW optimizer. Updates on the CPU use the fused implementation, because the others are slow there."""
-    zero = training.deepspeed.zero_optimization if training.deepspeed else None
-    offloads = bool(zero and zero.offload_optimizer and zero.offload_optimizer.device is not OffloadDevice.NONE)
-    groups = build_parameter_groups(model, training)
-    return torch.optim.AdamW(groups, lr=0.0, betas=BETAS, eps=EPSILON, fused=offloads or device.is_cpu or None)
+    return torch.optim.AdamW(
+        build_parameter_groups(model, training),
+        lr=0.0,
+        betas=(training.adam.beta1, training.adam.beta2),
+        eps=training.adam.epsilon,
+        fused=find_optimizer_problem(training, device) is None or None,
+    )

@@ -116,7 +116,7 @@ class Stepper:
                 loss = compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
             # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
             objective = (loss + balance_weight * self.balance.take_loss()) * (self.env.world_size / labels)
-            self.engine.backward(objective)
+            self.engine.backward(objective, last=micro_step == micro_steps - 1)
             micro_losses[micro_step] = loss.detach()
             self.progress.micro_step(micro_step + 1)
         sums = torch.stack((micro_losses.sum(), torch.tensor(float(self.stop_requested()), device=self.device.torch)))

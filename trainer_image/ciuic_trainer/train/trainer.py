@@ -66,6 +66,7 @@ from .anomaly_monitor import AnomalyMonitor
 from .auto_size import fit_to_memory
 from .device_speed import measure_rank_speeds
 from .engine_builder import build_engine
+from .kernels.selection import enable_kernels
 from .model import document_mask
 from .step import Stepper, StepResult
 
@@ -248,8 +249,12 @@ class Trainer:
                 f" {self.parameter_count}"
             )
         end_token = self.sources[0].manifest.end_token
-        document_mask.isolate_documents(module, end_token)
-        document_mask.require_isolation(self.engine, model, end_token)
+        if self.training.document_masking:
+            document_mask.isolate_documents(module, end_token)
+            document_mask.require_isolation(self.engine, model, end_token)
+        else:
+            document_mask.join_documents(module)
+        self.kernels = enable_kernels(self.engine, self.training, self.device, self.precision.dtype)
 
     def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
         balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
@@ -391,7 +396,9 @@ class Trainer:
 
     def _log_memory_estimate(self) -> None:
         training = self.training
-        memory = estimate_memory(training, self.env.world_size, cpu=self.device.is_cpu)
+        memory = estimate_memory(
+            training, self.env.world_size, cpu=self.device.is_cpu, dense_mask=not self.device.has_varlen_attention
+        )
         self.log.info(
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()} and"
             f" sequence length {training.get_sequence_length()}"
@@ -409,6 +416,7 @@ class Trainer:
             precision=self.precision.name,
             peak_flops=self.usage.peak_flops,
             experts=self.engine.model_config._experts_implementation,
+            kernels=self.kernels.enabled,
             data=self.metadata.data_digest,
             data_order=self.state.get_data().order_version,
             rank_batch_sizes=self.stepper.rank_batch_sizes,
@@ -425,6 +433,10 @@ class Trainer:
             )
         for message in self.precision.warnings:
             self._warn(WarningReason.PRECISION_UNAVAILABLE, message)
+        for message in self.kernels.warnings:
+            self._warn("KernelUnavailable", message)
+        for note in self.training.deepspeed_config().notes:
+            self.log.info(f"DeepSpeed configuration: {note}")
 
     def _report_step(self, result: StepResult, rates: LearningRates, seconds: float) -> None:
         step, count = self.state.step, len(result.micro_losses)

@@ -44,6 +44,11 @@ class Device:
         return self.torch.type == "cuda" and tuple(self.module.get_device_capability(self.torch)) >= FP8_CAPABILITY
 
     @property
+    def has_varlen_attention(self) -> bool:
+        """Whether PyTorch has a variable-length attention kernel for this type of device. It is equal on all ranks."""
+        return self.torch.type == "cuda"
+
+    @property
     def benefits_from_compile(self) -> bool:
         """Whether torch.compile pays off. It saves kernel launches on accelerators, but costs more than it saves on a CPU."""
         return not self.is_cpu

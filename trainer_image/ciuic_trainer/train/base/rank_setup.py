@@ -37,7 +37,9 @@ def measure_available_memory(device: Device, env: RankEnv) -> MemoryBudget:
     )
     torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
     on_host, on_device = minimum_bytes.tolist()
-    return MemoryBudget(host=on_host, device=None if device.is_cpu else on_device)
+    return MemoryBudget(
+        host=on_host, device=None if device.is_cpu else on_device, dense_mask=not device.has_varlen_attention
+    )
 
 
 DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "HCCL_DETERMINISTIC": "true"}

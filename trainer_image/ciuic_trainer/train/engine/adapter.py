@@ -1,4 +1,4 @@
-"""The typed boundary to DeepSpeed ZeRO-3. No other module touches DeepSpeed's private attributes or methods.
+"""The typed boundary to DeepSpeed ZeRO-3. No other package touches DeepSpeed's private attributes or methods.
 
 Review this module when upgrading DeepSpeed. It imports DeepSpeed lazily, because custom scripts that save plain PyTorch objects
 import it too.
@@ -17,6 +17,8 @@ from torch.distributed import ProcessGroup
 from torch.nn import Parameter
 
 from ciuic_trainer.system.warm_imports import IMPORTED_ON_FIRST_USE
+
+from . import collectives
 
 if TYPE_CHECKING:
     from deepspeed import DeepSpeedEngine
@@ -52,6 +54,10 @@ class Engine:
         self.module: torch.nn.Module = wrapped.module
         self.device: torch.device = wrapped.device
         self._zero = wrapped.optimizer
+        self._local_sums: dict[Parameter, torch.Tensor] | None = None
+        """The fp32 gradient sums of the current step that are not yet reduced, or None if every micro-step reduces."""
+        self._is_last_micro_step = True
+        self._zero.invalidate_secondary_tensor()  # hpZ copied the weights before they were initialized.
 
     @property
     def model_config(self) -> PreTrainedConfig:
@@ -80,9 +86,12 @@ class Engine:
 
     # --- Training ---
 
-    def __call__(self, *, input_ids: torch.Tensor, use_cache: bool) -> CausalLMOutput:
-        """Run a forward pass over `input_ids`, of shape (samples, length)."""
-        return self.wrapped(input_ids=input_ids, use_cache=use_cache)
+    def __call__(
+        self, *, input_ids: torch.Tensor, use_cache: bool, position_ids: torch.Tensor | None = None
+    ) -> CausalLMOutput:
+        """Run a forward pass. `input_ids` and `position_ids` have the shape (samples, length)."""
+        positions = {} if position_ids is None else {"position_ids": position_ids}
+        return self.wrapped(input_ids=input_ids, use_cache=use_cache, **positions)
 
     def train(self) -> None:
         self.wrapped.train()
@@ -90,9 +99,37 @@ class Engine:
     def eval(self) -> None:
         self.wrapped.eval()
 
-    def backward(self, loss: torch.Tensor) -> None:
-        """Accumulate the gradient of `loss`, without dividing it by the number of micro-steps."""
+    def backward(self, loss: torch.Tensor, *, last: bool = True) -> None:
+        """Accumulate the gradient of `loss`, without dividing it by the number of micro-steps.
+
+        `last` must be true exactly for the last micro-step of an optimizer step.
+        """
+        self._is_last_micro_step = last
+        if self._local_sums is not None:
+            self._zero.micro_step_id = 0  # The only reduction of this step must overwrite that of the previous step.
         self.wrapped.backward(loss, scale_wrt_gas=False)
+        if last and self._local_sums:
+            raise RuntimeError(
+                f"{len(self._local_sums)} parameters were not used in the last micro-step; use ZeRO stage 2"
+            )
+
+    def reduce_once_per_step(self) -> None:
+        """Sum the gradients on each rank in fp32, and reduce them only during the last backward pass, as ZeRO stage 1 does."""
+        sums = self._local_sums = {}
+        reduce = self._zero.reduce_ready_partitions_and_remove_grads
+
+        @torch.no_grad()
+        def accumulate_or_reduce(parameter: Parameter) -> None:
+            gradient = cast(torch.Tensor, parameter.grad)
+            if self._is_last_micro_step:
+                if parameter in sums:
+                    gradient.copy_(sums.pop(parameter).add_(gradient))
+                reduce(parameter)
+            else:
+                sums[parameter] = sums[parameter].add_(gradient) if parameter in sums else gradient.float()
+                parameter.grad = None
+
+        self._zero.reduce_ready_partitions_and_remove_grads = accumulate_or_reduce
 
     def step(self) -> None:
         self.wrapped.step()
@@ -184,6 +221,7 @@ class Engine:
         yield
         for index in range(len(self._zero.fp32_partitioned_groups_flat)):
             self._zero._reassign_or_swap_out_partitioned_parameters(index)
+        self._zero.invalidate_secondary_tensor()
 
     @contextmanager
     def release_persistent_parameters(self) -> Iterator[None]:
@@ -286,6 +324,7 @@ def init_distributed(backend: str) -> None:
 
     deepspeed.ops.__compatible_ops__ = {}  # Avoids compiling a shared-memory all-reduce that only inference uses.
     deepspeed.init_distributed(backend, dist_init_required=False)
+    collectives.install()
 
 
 @contextmanager

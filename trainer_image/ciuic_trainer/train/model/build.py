@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.nn.functional import cross_entropy
 from transformers import AutoConfig, AutoModelForCausalLM
 from transformers.modeling_layers import GradientCheckpointingLayer
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
@@ -17,9 +16,10 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
 
 from ciuic_api.training.compatibility import encode_sizes
-from ciuic_api.training.model import Architecture, Model, ScoringFunc
+from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Preset, ScoringFunc
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data.batch import Batch
+from ciuic_trainer.train.kernels.chunked_loss import compute_cross_entropy
 
 from .config_overrides import coerce_floats
 from .pretrained_config import load_pretrained_config
@@ -39,7 +39,9 @@ def build_transformers_config(model: Model, sequence_length: int, pretrained: Pa
     if pretrained is not None:
         return _check_sequence_length(load_pretrained_config(model, pretrained), sequence_length)
     if model.config is None:
-        return _deepseek_config(model.architecture(), sequence_length)
+        config = _deepseek_config(model.architecture(), sequence_length)
+        config.initializer_range = INITIALIZER_RANGES[model.preset or Preset.TINY]
+        return config
     values = {"max_position_embeddings": sequence_length} | model.config.model_dump()
     if model.config.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
         raise ConfigurationError(
@@ -150,5 +152,4 @@ def choose_expert_implementation(config: Any, device: torch.device, dtype: torch
 
 def compute_loss_sum(model: Any, batch: Batch) -> torch.Tensor:
     """Return the cross-entropy in nats, summed over the batch's labels, as an fp32 scalar."""
-    logits = model(**batch.model_inputs(), use_cache=False).logits
-    return cross_entropy(logits.float().flatten(0, 1), batch.labels.flatten(), reduction="sum")
+    return compute_cross_entropy(model, batch.labels, **batch.model_inputs(), use_cache=False)

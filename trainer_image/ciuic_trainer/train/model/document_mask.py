@@ -41,6 +41,15 @@ def isolate_documents(model: torch.nn.Module, end_token: int) -> None:
     model.register_forward_pre_hook(add_positions, with_kwargs=True)
 
 
+def join_documents(model: torch.nn.Module) -> None:
+    """Register a hook that removes the position IDs of packed records, so that each sample is one sequence."""
+
+    def remove_positions(_model: torch.nn.Module, arguments: Any, options: dict[str, Any]) -> Any:
+        return arguments, options | {"position_ids": None}
+
+    model.register_forward_pre_hook(remove_positions, with_kwargs=True)
+
+
 @torch.no_grad()
 def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
     """Raise ConfigurationError on all ranks if the model's logits for a document depend on the preceding document.
@@ -69,5 +78,6 @@ def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
     field = "config.model_type is" if model.pretrained is None else "pretrained has the model_type"
     raise ConfigurationError(
         f"training.model.{field} {config.model_type!r}, a model that cannot isolate the documents packed into one"
-        " sample; choose a model that separates them by position IDs, such as llama, qwen3 or deepseek_v3"
+        " sample; choose a model that separates them by position IDs, such as llama, qwen3 or deepseek_v3, or set"
+        " training.documentMasking to false"
     )

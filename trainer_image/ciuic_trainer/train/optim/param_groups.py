@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from ciuic_api.training.learning_rate import LayerGroup, compute_learning_rate, compute_warmup_steps, group_layers
+from ciuic_api.training.learning_rate import LayerGroup, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.engine.adapter import Engine, gathered_shape
 
@@ -64,8 +64,7 @@ def assign_layers(paths: Sequence[str], layers: int) -> dict[str, int]:
 def set_learning_rates(engine: Engine, training: Training, step: int, factor: float) -> LearningRates:
     """Set each parameter group's learning rate to its scheduled value at `step`, multiplied by `factor`."""
     for group in engine.param_groups:
-        planned = compute_learning_rate(training.learning_rate, step, training.get_steps(), group["warmup"])
-        group["lr"] = planned * factor
+        group["lr"] = training.compute_learning_rate(step, group["warmup"]) * factor
     rates = [group["lr"] for group in engine.param_groups]
     return LearningRates(min(rates), max(rates))
 

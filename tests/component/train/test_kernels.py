@@ -1,0 +1,165 @@
+"""Tests that the fast implementations give the results of their references, and fall back when they do not."""
+
+from functools import partial
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from ciuic_api.training.model import Model
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.patches import with_logits_limit, with_varlen_attention
+from tests.component.train.test_deepspeed import SHORT_RUN
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import call, job
+
+pytestmark = pytest.mark.component
+
+VOCABULARY = 1024
+SIZES = {
+    "vocab_size": VOCABULARY,
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 8,
+}
+END = 0
+
+
+def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str:
+    """Return the largest relative difference that a kernel makes to the loss or a gradient, or why it is unavailable."""
+    import torch
+
+    from ciuic_trainer.train.kernels.checks import UnavailableError
+    from ciuic_trainer.train.kernels.chunked_loss import compute_cross_entropy, enable_chunked_loss
+    from ciuic_trainer.train.kernels.varlen_attention import enable_varlen_attention
+    from ciuic_trainer.train.model.build import build_model, build_transformers_config
+    from ciuic_trainer.train.model.document_mask import isolate_documents
+
+    with_varlen_attention()
+    fields = {"config": SIZES | config, "parameters": 1} if config else {}
+    model = build_model(build_transformers_config(Model.model_validate(fields), 64))
+    torch.manual_seed(0)
+    for parameter in model.parameters():
+        torch.nn.init.normal_(parameter, std=0.3)
+    isolate_documents(model, END)
+    tokens, labels = torch.randint(1, VOCABULARY, (2, 3, 21))
+    tokens[0, 4] = tokens[0, 5] = tokens[1, 17] = END
+    labels[:, :7] = -100
+
+    def compute_results() -> list[Any]:
+        loss = compute_cross_entropy(model, labels, input_ids=tokens, use_cache=False)
+        return [loss.detach(), *torch.autograd.grad(loss / 7, list(model.parameters()))]
+
+    class PlainEngine(SimpleNamespace):
+        __call__ = model.__call__
+
+    engine: Any = PlainEngine(module=model, model_config=model.config, device="cpu", eval=model.eval, train=model.train)
+    expected = compute_results()
+    try:
+        enable_chunked_loss(engine, 5 * VOCABULARY) if kernel == "loss" else enable_varlen_attention(engine)
+    except UnavailableError as error:
+        assert all(map(torch.equal, compute_results(), expected)), "a fallback must leave the model unchanged"
+        return str(error)
+    return max(float((a - b).abs().max() / b.abs().max()) for a, b in zip(compute_results(), expected, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("kernel", "config"),
+    [
+        ("loss", None),
+        ("loss", {"model_type": "llama", "tie_word_embeddings": True}),
+        ("loss", {"model_type": "gemma3_text", "final_logit_softcapping": 3.0}),
+        ("loss", {"model_type": "granite", "logits_scaling": 8.0}),
+        ("loss", {"model_type": "cohere"}),
+        ("attention", None),
+        ("attention", {"model_type": "llama"}),
+        ("attention", {"model_type": "mistral", "sliding_window": 6}),
+        ("attention", {"model_type": "gemma3_text", "sliding_window": 6, "query_pre_attn_scalar": 20}),
+    ],
+    ids=lambda value: value["model_type"] if isinstance(value, dict) else value or "deepseek",
+)
+def test_kernel_gives_the_same_gradients(
+    context: ForkServerContext, kernel: str, config: dict[str, Any] | None
+) -> None:
+    assert call(context, compare_gradients, config, kernel) == pytest.approx(0, abs=2e-5)
+
+
+def test_loss_is_not_chunked_if_the_model_treats_its_logits_differently(context: ForkServerContext) -> None:
+    reason = call(context, compare_gradients, {"model_type": "llama", "logit_scale": 0.5}, "loss")
+    assert reason == "the logits differ from the reference by 0.5"
+
+
+@pytest.mark.parametrize(
+    ("config", "reason"),
+    [
+        ({"model_type": "gemma2"}, "the model uses softcap"),
+        ({"model_type": "llama", "attention_dropout": 1e-12}, "the model has attention_dropout 1e-12"),
+    ],
+)
+def test_special_attention_keeps_the_dense_mask(
+    context: ForkServerContext, config: dict[str, Any], reason: str
+) -> None:
+    assert call(context, compare_gradients, config, "attention") == reason
+
+
+def call_real_kernel() -> list[int]:
+    """Call PyTorch's kernel without a GPU, which checks the arguments and computes only the output shape."""
+    import torch
+
+    from ciuic_trainer.train.kernels.varlen_attention import run_kernel
+
+    query, key = (torch.empty(10, heads, 64, dtype=torch.bfloat16, device="meta") for heads in (4, 2))
+    boundaries = torch.empty(3, dtype=torch.int32, device="meta")
+    return list(run_kernel(query, key, key, boundaries, 6, scale=0.1, window=4).shape)
+
+
+def test_arguments_suit_the_installed_kernel(context: ForkServerContext) -> None:
+    assert call(context, call_real_kernel) == [10, 4, 64]
+
+
+def check_fused_adamw(broken: bool) -> str | None:
+    import torch
+
+    from ciuic_trainer.train.kernels import fused_adamw
+
+    if broken:
+        torch._fused_adamw_ = lambda *_, **__: None
+    compute_update = fused_adamw._compute_update
+    module: Any = fused_adamw
+    module._compute_update = lambda _device, fused: compute_update(torch.device("cpu"), fused=fused)
+    return fused_adamw.find_fused_adamw_problem(torch.device("cuda"))
+
+
+def test_fused_adamw_is_checked_on_accelerators(context: ForkServerContext) -> None:
+    assert call(context, check_fused_adamw, False) is None
+    assert call(context, check_fused_adamw, True) == "the updates differ from the reference by 1"
+
+
+def test_kernels_train_under_zero_and_resume_exactly(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    """The baseline has a faulty attention kernel, so it falls back to the reference implementations."""
+    model = {"config": SIZES | {"model_type": "llama", "tie_word_embeddings": True}, "parameters": 60_000}
+    release_weights = {"zero_optimization": {"stage3_max_reuse_distance": 0}}
+    changes = {"steps": 3, "gradientAccumulation": 2, "eval": {"everySteps": 3, "batches": 1}}
+    fields = training(data, model=model, precision="bf16", deepspeed=release_weights, **SHORT_RUN | changes)
+    with job(context, tmp_path / "reference", fields) as running:
+        reference = running.start(1, patch=partial(with_varlen_attention, ignore_boundaries=True))
+        assert reference.wait() == (0, 0), reference.outputs()
+    (warning,) = reference.records("warning")
+    assert "dense document mask" in warning["message"] and "the outputs differ from the reference" in warning["message"]
+
+    patch = partial(with_logits_limit, 50 * VOCABULARY, with_varlen_attention)
+    with job(context, tmp_path / "fast", fields, memory_every=2, patch=patch) as running:
+        fast = running.start(1)
+        assert fast.wait() == (0, 0), fast.outputs()
+        resumed = running.start(2, restore=CheckpointId(2, 1))
+        assert resumed.wait() == (0, 0), resumed.outputs()
+    assert fast.records("start")[0]["kernels"] == ["fused AdamW", "chunked loss", "variable-length attention"]
+    assert resumed.losses() == {3: fast.losses()[3]} and resumed.evaluations() == {3: fast.evaluations()[3]}
+    assert fast.losses() == pytest.approx(reference.losses(), rel=1e-4)
+    for ours, expected in zip(fast.records("step"), reference.records("step"), strict=True):
+        assert ours["gradient_norm"] == pytest.approx(expected["gradient_norm"], rel=5e-3)
