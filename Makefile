@@ -59,6 +59,10 @@ bench: setup ## update docs/benchmarks.md (30 minutes; needs an idle machine)
 step-times: setup ## compare the step time with other training loops (needs an idle machine)
 	$(IN_VENV) python -m tests.benchmarks.step_times
 
+.PHONY: simulated-ranks
+simulated-ranks: setup ## measure the host CPU time and memory of one rank of a large job, without a GPU
+	$(IN_VENV) python -m tests.benchmarks.simulated_ranks
+
 .PHONY: transfers
 transfers: setup ## measure checkpoint transfers and compare them with rclone
 	$(IN_VENV) sh -ec 'for name in throttled unthrottled peer; do python -m tests.benchmarks.transfers $$name; done'

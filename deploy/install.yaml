@@ -198,16 +198,14 @@ spec:
                 - message: training.rankWeights and autoRankWeights require a microBatchSize above 1, because each rank gets
                     at least one sample; raise microBatchSize, or remove these fields
                   rule: '!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int && self.microBatchSize
-                    > 1) || has(self.deepspeedConfigMap) || (has(self.deepspeed) && has(self.deepspeed.train_micro_batch_size_per_gpu)
-                    && self.deepspeed.train_micro_batch_size_per_gpu > 1)'
+                    > 1) || has(self.deepspeedConfigMap) || has(self.deepspeed)'
                 - message: training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to
                     a number, or remove accumulation.mode
                   rule: type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'
                 - message: training.microBatchSize auto requires gradientAccumulation above 1; set it to the number of samples
                     per rank and optimizer step, for example 16
                   rule: type(self.microBatchSize) == int || (has(self.gradientAccumulation) && self.gradientAccumulation >
-                    1) || has(self.deepspeedConfigMap) || (has(self.deepspeed) && has(self.deepspeed.gradient_accumulation_steps)
-                    && self.deepspeed.gradient_accumulation_steps > 1)
+                    1) || has(self.deepspeedConfigMap) || has(self.deepspeed)
                 - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million
                     parameters, and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
                   rule: (!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) || self.model.parameters
@@ -222,7 +220,7 @@ spec:
                   rule: '!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps'
                 - message: training.linearPrecision.bf16 requires precision fp8; set that, or remove the list
                   rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap) ||
-                    (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)
+                    has(self.deepspeed)
                 - message: training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it
                   rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || !has(self.model.config.model_type)
                     || self.model.config.model_type in [''deepseek_v2'', ''deepseek_v3'']'
@@ -232,10 +230,6 @@ spec:
                     && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64,
                     ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset) ? self.model.preset : ''Tiny'')])
                     % self.expertParallel == 0)'
-                - message: 'training.expertParallel needs ZeRO stage 3: lower stages keep all weights on every rank; set training.deepspeed.zero_optimization.stage
-                    to 3, or expertParallel to 1'
-                  rule: self.expertParallel <= 1 || !has(self.deepspeed) || !has(self.deepspeed.zero_optimization) || self.deepspeed.zero_optimization.stage
-                    == 3
                 - message: training.deepspeed and deepspeedConfigMap must not both be given; remove one
                   rule: '!has(self.deepspeed) || !has(self.deepspeedConfigMap)'
                 properties:
@@ -654,6 +648,11 @@ spec:
                     - message: training.microBatchSize must be from 1 to 65536, or auto; smaller values use less memory
                       rule: 'type(self) == int ? self >= 1 && self <= 65536 : self == ''auto'''
                     x-kubernetes-int-or-string: true
+                  documentMasking:
+                    type: boolean
+                    description: If true, tokens attend only to their own document, and position IDs restart at each document.
+                      If false, each sample is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data.
+                    default: true
                   rankWeights:
                     type: array
                     description: The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step
@@ -820,7 +819,19 @@ spec:
                     type: object
                     description: The learning rate rises linearly to `peak` during warmup, then follows `schedule` until the
                       last step. After warmup, the scheduled rate is at least `peak * minRatio`.
-                    default: {}
+                    default:
+                      peak: 0.006
+                      warmupSteps: 10
+                      warmup: Uniform
+                      schedule: Cosine
+                      minRatio: 0.1
+                    x-kubernetes-validations:
+                    - message: training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove
+                        multiStep
+                      rule: '!has(self.multiStep) || self.schedule == ''MultiStep'''
+                    - message: training.learningRate.decay has no effect without schedule WarmupStableDecay; set it, or remove
+                        decay
+                      rule: '!has(self.decay) || self.schedule == ''WarmupStableDecay'''
                     properties:
                       peak:
                         type: number
@@ -850,12 +861,63 @@ spec:
                         description: 'The learning rate after warmup as a fraction of peak, where p goes from 0 at the end
                           of warmup to 1 at the last step. `Cosine` is (1 + cos(pi p)) / 2. `QuarterCosine` is cos(pi p /
                           2), which stays high for longer. `RisingCosine` is cos(pi (1 - p) / 2), the annealing formula as
-                          it is often printed: it stays at minRatio during warmup, then rises to the peak at the last step.'
+                          it is often printed: it stays at minRatio during warmup, then rises to the peak at the last step.
+                          `Constant` stays at the peak. `Linear` falls evenly to minRatio. `MultiStep` drops at the milestones
+                          in `multiStep`. `WarmupStableDecay` stays at the peak, then falls to minRatio as set in `decay`.'
                         default: Cosine
                         enum:
                         - Cosine
                         - QuarterCosine
                         - RisingCosine
+                        - Constant
+                        - Linear
+                        - MultiStep
+                        - WarmupStableDecay
+                      multiStep:
+                        type: object
+                        description: Configures the MultiStep schedule. The defaults are those of DeepSeek LLM. DeepSeek-V2
+                          used milestones [0.6, 0.9].
+                        properties:
+                          milestones:
+                            type: array
+                            description: The fractions of all steps after which the learning rate drops.
+                            default:
+                            - 0.8
+                            - 0.9
+                            minItems: 1
+                            maxItems: 16
+                            items:
+                              type: number
+                              x-kubernetes-validations:
+                              - message: training.learningRate.multiStep.milestones[] must be from 0 to 1; 0.8 means after
+                                  80% of the steps
+                                rule: self >= 0 && self <= 1
+                          factor:
+                            type: number
+                            description: The factor by which the learning rate is multiplied at each milestone. The rate does
+                              not fall below minRatio.
+                            default: 0.316
+                            x-kubernetes-validations:
+                            - message: training.learningRate.multiStep.factor must be from 0 to 1; 0.316 is common
+                              rule: self >= 0 && self <= 1
+                      decay:
+                        type: object
+                        description: Configures the final phase of the WarmupStableDecay schedule.
+                        properties:
+                          fraction:
+                            type: number
+                            description: The fraction of all steps during which the learning rate decays.
+                            default: 0.1
+                            x-kubernetes-validations:
+                            - message: training.learningRate.decay.fraction must be from 0 to 1; 0.1 to 0.2 is common
+                              rule: self >= 0 && self <= 1
+                          shape:
+                            type: string
+                            description: The curve from the peak to minRatio.
+                            default: Linear
+                            enum:
+                            - Linear
+                            - Cosine
                       minRatio:
                         type: number
                         description: The minimum scheduled learning rate, as a fraction of peak.
@@ -908,6 +970,33 @@ spec:
                     x-kubernetes-validations:
                     - message: training.weightDecay must be from 0 to 1; 0.1 is common
                       rule: self >= 0 && self <= 1
+                  adam:
+                    type: object
+                    description: The hyperparameters of the AdamW optimizer. The defaults are those of the DeepSeek papers.
+                    default: {}
+                    properties:
+                      beta1:
+                        type: number
+                        description: The decay rate of the gradient's moving average.
+                        default: 0.9
+                        x-kubernetes-validations:
+                        - message: training.adam.beta1 must be from 0 to 0.999999; 0.9 is common
+                          rule: self >= 0 && self <= 0.999999
+                      beta2:
+                        type: number
+                        description: The decay rate of the squared gradient's moving average. The default in transformers
+                          is 0.999.
+                        default: 0.95
+                        x-kubernetes-validations:
+                        - message: training.adam.beta2 must be from 0 to 0.999999; 0.95 and 0.999 are common
+                          rule: self >= 0 && self <= 0.999999
+                      epsilon:
+                        type: number
+                        description: The term that is added to the denominator of the update.
+                        default: 1.0e-08
+                        x-kubernetes-validations:
+                        - message: training.adam.epsilon must be from 1e-30 to 1; 1e-8 is common
+                          rule: self >= 1e-30 && self <= 1
                   gradientClipping:
                     type: number
                     description: The maximum global gradient norm. 0 disables clipping.
@@ -1052,321 +1141,11 @@ spec:
                       - MLflow
                   deepspeed:
                     type: object
-                    description: An inline DeepSpeed configuration. Its keys override the equivalent fields of `training`.
-                    x-kubernetes-validations:
-                    - message: 'training.deepspeed.train_batch_size is not supported: it is derived from the micro-batch size,
-                        gradient accumulation and world size; remove it'
-                      rule: '!has(self.train_batch_size)'
-                    - message: 'training.deepspeed.optimizer is not supported: the trainer always uses AdamW; remove it and
-                        set training.learningRate.peak and training.weightDecay'
-                      rule: '!has(self.optimizer)'
-                    - message: 'training.deepspeed.scheduler is not supported: remove it and set training.learningRate'
-                      rule: '!has(self.scheduler)'
-                    - message: 'training.deepspeed.activation_checkpointing is not supported: activation checkpointing is
-                        always enabled for every layer; remove it'
-                      rule: '!has(self.activation_checkpointing)'
-                    - message: 'training.deepspeed.communication_data_type is not supported: gradients are reduced in fp32;
-                        remove it'
-                      rule: '!has(self.communication_data_type)'
-                    - message: 'training.deepspeed.data_types is not supported: gradients are accumulated in fp32; remove
-                        it'
-                      rule: '!has(self.data_types)'
-                    - message: 'training.deepspeed.checkpoint is not supported: checkpoints are configured in spec.checkpoint;
-                        remove it'
-                      rule: '!has(self.checkpoint)'
-                    - message: 'training.deepspeed.elasticity is not supported: the world size is fixed by spec.nodes and
-                        spec.ranksPerNode; remove it'
-                      rule: '!has(self.elasticity)'
-                    - message: 'training.deepspeed.amp is not supported: remove it and enable bf16 or fp16'
-                      rule: '!has(self.amp)'
-                    - message: training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the
-                        two
-                      rule: '!has(self.fp16) || !self.fp16.enabled || !has(self.bf16) || !self.bf16.enabled'
-                    - message: training.deepspeed.fp8.enabled needs bf16.enabled for the layers that do not use FP8; enable
-                        bf16
-                      rule: '!has(self.fp8) || !self.fp8.enabled || (has(self.bf16) && self.bf16.enabled)'
-                    properties:
-                      train_micro_batch_size_per_gpu:
-                        type: integer
-                        description: Replaces training.microBatchSize.
-                        x-kubernetes-validations:
-                        - message: training.deepspeed.train_micro_batch_size_per_gpu must be from 1 to 65536; 4 is a good
-                            starting point
-                          rule: self >= 1 && self <= 65536
-                      gradient_accumulation_steps:
-                        type: integer
-                        description: Replaces training.gradientAccumulation.
-                        x-kubernetes-validations:
-                        - message: training.deepspeed.gradient_accumulation_steps must be from 1 to 65536; 1 is a good starting
-                            point
-                          rule: self >= 1 && self <= 65536
-                      gradient_clipping:
-                        type: number
-                        description: Replaces training.gradientClipping.
-                        x-kubernetes-validations:
-                        - message: training.deepspeed.gradient_clipping must be from 0 to 1000000.0; 1.0 is common
-                          rule: self >= 0 && self <= 1000000.0
-                      fp16:
-                        type: object
-                        description: DeepSpeed's fp16 settings. A step whose gradients overflow is skipped and lowers the
-                          loss scale. It counts as a bad step only if the scale is fixed or already at its minimum.
-                        properties:
-                          enabled:
-                            type: boolean
-                            description: If true, overrides training.precision with fp16.
-                            default: false
-                          loss_scale:
-                            type: number
-                            description: A fixed loss scale, or 0 for dynamic loss scaling.
-                            default: 0
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.fp16.loss_scale must be from 0 to 1000000000.0; 0 means dynamic
-                              rule: self >= 0 && self <= 1000000000.0
-                          initial_scale_power:
-                            type: integer
-                            description: The initial dynamic loss scale is 2 to this power.
-                            default: 16
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.fp16.initial_scale_power must be from 0 to 32; 16 is common
-                              rule: self >= 0 && self <= 32
-                          loss_scale_window:
-                            type: integer
-                            description: The number of steps without overflow after which the loss scale doubles.
-                            default: 1000
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.fp16.loss_scale_window must be from 1 to 1000000000; 1000 is common
-                              rule: self >= 1 && self <= 1000000000
-                          hysteresis:
-                            type: integer
-                            description: The number of overflows after which the loss scale is halved.
-                            default: 2
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.fp16.hysteresis must be from 1 to 1000; 2 is common
-                              rule: self >= 1 && self <= 1000
-                          min_loss_scale:
-                            type: integer
-                            description: The minimum dynamic loss scale.
-                            default: 1
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.fp16.min_loss_scale must be from 1 to 1000000000; 1 is common
-                              rule: self >= 1 && self <= 1000000000
-                      bf16:
-                        type: object
-                        description: DeepSpeed's bf16 settings.
-                        properties:
-                          enabled:
-                            type: boolean
-                            description: If true, overrides training.precision with bf16.
-                            default: false
-                      fp8:
-                        type: object
-                        description: FP8 settings. The trainer implements them, because DeepSpeed itself ignores this block.
-                        properties:
-                          enabled:
-                            type: boolean
-                            description: If true, overrides training.precision with fp8.
-                            default: false
-                          format:
-                            type: string
-                            description: The FP8 format. `HYBRID` uses e5m2 for gradients and e4m3 for everything else.
-                            default: HYBRID
-                            enum:
-                            - HYBRID
-                      zero_optimization:
-                        type: object
-                        description: ZeRO settings that are passed to DeepSpeed and override the trainer's defaults.
-                        x-kubernetes-validations:
-                        - message: 'training.deepspeed.zero_optimization.offload_param needs stage 3: lower stages keep weights
-                            on the device; set stage to 3 or remove the offload'
-                          rule: self.stage == 3 || !has(self.offload_param) || self.offload_param.device == 'none'
-                        - message: 'training.deepspeed.zero_optimization.stage3_gather_16bit_weights_on_model_save is not
-                            supported: ciuic-export converts checkpoints to model weights; remove it'
-                          rule: '!has(self.stage3_gather_16bit_weights_on_model_save)'
-                        - message: 'training.deepspeed.zero_optimization.allgather_partitions is not supported: all stages
-                            run on the ZeRO-3 engine, which does not have this option; remove it'
-                          rule: '!has(self.allgather_partitions)'
-                        - message: 'training.deepspeed.zero_optimization.allgather_bucket_size is not supported: all stages
-                            run on the ZeRO-3 engine, which does not have this option; remove it'
-                          rule: '!has(self.allgather_bucket_size)'
-                        - message: 'training.deepspeed.zero_optimization.reduce_scatter is not supported: each rank always
-                            receives only its own gradient partition; remove it'
-                          rule: '!has(self.reduce_scatter)'
-                        - message: 'training.deepspeed.zero_optimization.round_robin_gradients is not supported: all stages
-                            run on the ZeRO-3 engine, which does not have this option; remove it'
-                          rule: '!has(self.round_robin_gradients)'
-                        properties:
-                          stage:
-                            type: integer
-                            description: The ZeRO stage. `3` partitions the weights and gathers each layer on demand. `2`
-                              keeps all weights on every rank and gathers them once per update. Both partition the gradients
-                              and optimizer state. `1` is treated as `2`.
-                            default: 3
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.zero_optimization.stage must be from 1 to 3; 3 needs the least memory
-                              rule: self >= 1 && self <= 3
-                          offload_param:
-                            type: object
-                            description: Offloads the model parameters to host memory or disk.
-                            x-kubernetes-validations: &id001
-                            - message: 'training.deepspeed.zero_optimization: nvme_path must be set if and only if the offload
-                                device is nvme; set it, for example to /cache, or remove it'
-                              rule: has(self.nvme_path) == (self.device == 'nvme')
-                            properties:
-                              device:
-                                type: string
-                                description: The offload target. `cpu` uses host memory. `nvme` uses a local disk, through
-                                  the kernel's page cache.
-                                default: none
-                                enum: &id002
-                                - none
-                                - cpu
-                                - nvme
-                              nvme_path:
-                                type: string
-                                description: The directory in the pod for NVMe offload, for example /cache, where spec.cache
-                                  is mounted.
-                                minLength: 1
-                                maxLength: 1024
-                              pin_memory:
-                                type: boolean
-                                description: If true, offloading uses pinned (page-locked) host memory, which makes transfers
-                                  faster but cannot be swapped.
-                                default: false
-                          offload_optimizer:
-                            type: object
-                            description: Offloads the fp32 master weights and optimizer moments. The optimizer step then runs
-                              on the CPU.
-                            x-kubernetes-validations: *id001
-                            properties:
-                              device:
-                                type: string
-                                description: The offload target. `cpu` uses host memory. `nvme` uses a local disk, through
-                                  the kernel's page cache.
-                                default: none
-                                enum: *id002
-                              nvme_path:
-                                type: string
-                                description: The directory in the pod for NVMe offload, for example /cache, where spec.cache
-                                  is mounted.
-                                minLength: 1
-                                maxLength: 1024
-                              pin_memory:
-                                type: boolean
-                                description: If true, offloading uses pinned (page-locked) host memory, which makes transfers
-                                  faster but cannot be swapped.
-                                default: false
-                          overlap_comm:
-                            type: boolean
-                            description: If true, gradient reduction overlaps with the backward pass.
-                          contiguous_gradients:
-                            type: boolean
-                            description: If true, gradients are copied into a contiguous buffer as they are computed.
-                          reduce_bucket_size:
-                            type: number
-                            description: The number of gradient elements that are reduced in one operation.
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.zero_optimization.reduce_bucket_size must be from 0 to 1000000000000.0;
-                                5e8 is common
-                              rule: self >= 0 && self <= 1000000000000.0
-                          stage3_prefetch_bucket_size:
-                            type: number
-                            description: The number of parameter elements that are prefetched.
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.zero_optimization.stage3_prefetch_bucket_size must be from 0 to
-                                1000000000000.0; 5e8 is common
-                              rule: self >= 0 && self <= 1000000000000.0
-                          stage3_param_persistence_threshold:
-                            type: number
-                            description: Parameters with fewer elements than this stay gathered on every rank.
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.zero_optimization.stage3_param_persistence_threshold must be from
-                                0 to 1000000000000.0; 1e4 is common
-                              rule: self >= 0 && self <= 1000000000000.0
-                          stage3_max_live_parameters:
-                            type: number
-                            description: The maximum number of parameter elements that are gathered at the same time.
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.zero_optimization.stage3_max_live_parameters must be from 0 to 1000000000000.0;
-                                1e9 is common
-                              rule: self >= 0 && self <= 1000000000000.0
-                          stage3_max_reuse_distance:
-                            type: number
-                            description: A parameter stays gathered if it is used again within this many parameter elements.
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.zero_optimization.stage3_max_reuse_distance must be from 0 to 1000000000000.0;
-                                1e9 is common
-                              rule: self >= 0 && self <= 1000000000000.0
-                          sub_group_size:
-                            type: number
-                            description: The number of parameter elements that the optimizer updates at a time.
-                            x-kubernetes-validations:
-                            - message: training.deepspeed.zero_optimization.sub_group_size must be from 0 to 1000000000000.0;
-                                1e9 is common
-                              rule: self >= 0 && self <= 1000000000000.0
-                          stage3_gather_16bit_weights_on_model_save:
-                            type: boolean
-                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
-                              error.
-                          allgather_partitions:
-                            type: boolean
-                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
-                              error.
-                          allgather_bucket_size:
-                            type: number
-                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
-                              error.
-                          reduce_scatter:
-                            type: boolean
-                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
-                              error.
-                          round_robin_gradients:
-                            type: boolean
-                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
-                              error.
-                      steps_per_print:
-                        type: integer
-                        description: The number of steps between DeepSpeed's own log lines. The trainer logs every step regardless.
-                        x-kubernetes-validations:
-                        - message: training.deepspeed.steps_per_print must be from 1 to 1000000000; 2000 keeps the log short
-                          rule: self >= 1 && self <= 1000000000
-                      wall_clock_breakdown:
-                        type: boolean
-                        description: If true, enables DeepSpeed's timers, which synchronize the device at every step.
-                      train_batch_size:
-                        type: number
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                      optimizer:
-                        type: object
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        x-kubernetes-preserve-unknown-fields: true
-                      scheduler:
-                        type: object
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        x-kubernetes-preserve-unknown-fields: true
-                      activation_checkpointing:
-                        type: object
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        x-kubernetes-preserve-unknown-fields: true
-                      communication_data_type:
-                        type: string
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        maxLength: 64
-                      data_types:
-                        type: object
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        x-kubernetes-preserve-unknown-fields: true
-                      checkpoint:
-                        type: object
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        x-kubernetes-preserve-unknown-fields: true
-                      elasticity:
-                        type: object
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        x-kubernetes-preserve-unknown-fields: true
-                      amp:
-                        type: object
-                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
-                        x-kubernetes-preserve-unknown-fields: true
+                    description: A DeepSpeed configuration, as in ds_config.json. Explicit values replace the equivalent fields
+                      of `training`, and "auto" takes the value from those fields. If it needs a feature that the trainer
+                      lacks, the job stays Pending and lists the keys. See docs/deepspeed.md.
+                    x-kubernetes-preserve-unknown-fields: true
+                    properties: {}
                   deepspeedConfigMap:
                     type: object
                     description: Refers to a DeepSpeed JSON configuration in a ConfigMap in the job's namespace. The ranks
@@ -1581,7 +1360,7 @@ spec:
                     description: '`Restart` restarts ranks that hang. `Notify` only reports the hang, with stack traces. Ranks
                       that crash are restarted in both modes.'
                     default: Restart
-                    enum: &id003
+                    enum: &id001
                     - Restart
                     - Notify
                   modes:
@@ -1592,19 +1371,19 @@ spec:
                       hang:
                         type: string
                         description: The watchdog mode for hangs, in which no rank makes progress within its phase timeout.
-                        enum: *id003
+                        enum: *id001
                       lostPod:
                         type: string
                         description: The watchdog mode for a pod that neither the operator nor its peers can reach.
-                        enum: *id003
+                        enum: *id001
                       gpuFault:
                         type: string
                         description: The watchdog mode for ranks that stall while one of their GPUs is unusable.
-                        enum: *id003
+                        enum: *id001
                       nodeTermination:
                         type: string
                         description: The watchdog mode for a pod whose node has a taint that announces its termination.
-                        enum: *id003
+                        enum: *id001
                   timeouts:
                     type: object
                     description: The time that all ranks can spend in one training phase without progress before the job counts
@@ -2362,7 +2141,7 @@ spec:
                       type: object
                       description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
                         restarted at step 0.
-                      required: &id006
+                      required: &id004
                       - step
                       - attempt
                       properties:
@@ -2376,7 +2155,7 @@ spec:
                       type: string
                       description: 'The source of the restored checkpoint: memory, directory, peer (a replica in another pod),
                         s3 or none. Absent until the ranks restart.'
-                      enum: &id004
+                      enum: &id002
                       - memory
                       - directory
                       - peer
@@ -2794,7 +2573,7 @@ spec:
                   lastCheckpoint:
                     type: object
                     description: The latest complete checkpoint, either in the memory of all pods or in S3.
-                    required: &id005
+                    required: &id003
                     - step
                     - attempt
                     - tier
@@ -2809,7 +2588,7 @@ spec:
                       tier:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory or s3.'
-                        enum: *id004
+                        enum: *id002
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
@@ -2817,7 +2596,7 @@ spec:
                     type: object
                     description: The latest checkpoint in S3 that the job can resume from. While it is set, the job never
                       restarts at step 0.
-                    required: *id005
+                    required: *id003
                     properties:
                       step:
                         type: integer
@@ -2828,14 +2607,14 @@ spec:
                       tier:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory or s3.'
-                        enum: *id004
+                        enum: *id002
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                   restored:
                     type: object
                     description: The checkpoint that the current attempt started from. Absent if it started at step 0.
-                    required: *id006
+                    required: *id004
                     properties:
                       step:
                         type: integer
@@ -2895,7 +2674,7 @@ spec:
                           type: integer
                         restored:
                           type: object
-                          required: *id006
+                          required: *id004
                           properties:
                             step:
                               type: integer
@@ -2909,7 +2688,7 @@ spec:
                           maxItems: 8
                           items:
                             type: object
-                            required: &id007
+                            required: &id005
                             - first
                             - end
                             properties:
@@ -2933,7 +2712,7 @@ spec:
                         description: The newest step that may be restored.
                       skip:
                         type: object
-                        required: *id007
+                        required: *id005
                         properties:
                           first:
                             type: integer
@@ -3318,6 +3097,13 @@ spec:
           message: training.microBatchSize cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints)
           fieldPath: .spec
+        - rule: ((has(self.spec.training) && has(self.spec.training.documentMasking)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.documentMasking))
+            && (!(has(self.spec.training) && has(self.spec.training.documentMasking)) || self.spec.training.documentMasking
+            == oldSelf.spec.training.documentMasking)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
+            != 'Complete'
+          message: training.documentMasking cannot be changed after the job has completed; delete the job and apply it again
+            (it resumes from its checkpoints)
+          fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.rankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.rankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.rankWeights)) || self.spec.training.rankWeights == oldSelf.spec.training.rankWeights))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
@@ -3368,6 +3154,12 @@ spec:
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.weightDecay cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.training) && has(self.spec.training.adam)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.adam))
+            && (!(has(self.spec.training) && has(self.spec.training.adam)) || self.spec.training.adam == oldSelf.spec.training.adam))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.adam cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientClipping)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.gradientClipping))
             && (!(has(self.spec.training) && has(self.spec.training.gradientClipping)) || self.spec.training.gradientClipping
