@@ -58,6 +58,7 @@ class ConditionKind(enum.StrEnum):
         "Within the last 128 steps, the trainer skipped a step or lowered the learning rate.",
     )
     PRECISION_UNAVAILABLE = "PrecisionUnavailable", "The job is training in a different precision than requested."
+    RECORDS_TOO_LONG = "RecordsTooLong", "Some conversations are truncated or skipped because of their length."
     TRANSPORT_DEGRADED = "TransportDegraded", "The job requested RDMA, but its pods communicate over TCP sockets."
     PREFLIGHT_WARNING = "PreflightWarning", "A preflight check found a problem that does not prevent training."
     SPEC_IGNORED = "SpecIgnored", "Part of the spec or an annotation is not applied. The message explains why."
@@ -99,6 +100,7 @@ WARNINGS = (
     ConditionKind.LOG_RULE_TRIGGERED,
     ConditionKind.NETWORK_PARTITION,
     ConditionKind.PRECISION_UNAVAILABLE,
+    ConditionKind.RECORDS_TOO_LONG,
     ConditionKind.REPLICATION_LAGGING,
     ConditionKind.PREFLIGHT_WARNING,
     ConditionKind.RESOURCE_PRESSURE,

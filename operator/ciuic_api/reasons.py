@@ -183,6 +183,10 @@ class Reason(enum.StrEnum):
         "PrecisionUnavailable",
         "The devices do not support the requested precision. The message names the precision used instead.",
     )
+    RECORDS_TOO_LONG = (
+        "RecordsTooLong",
+        "Some conversations have more tokens than training.sequenceLength. The message says how many.",
+    )
     TRANSPORT_DEGRADED = (
         "TransportDegraded",
         "The job requested RDMA, but its pods communicate over TCP sockets. With network.rdma.require, it fails.",

@@ -101,6 +101,10 @@ class Data(Schema):
     """What happens to a conversation with more tokens than `sequenceLength`. `Truncate` keeps its beginning, and `Skip`
     leaves it out. The job reports how many are affected."""
 
+    def overrides_tokenizer(self) -> bool:
+        """Return whether the data is not encoded with the pretrained model's own tokenizer and chat template."""
+        return self.tokenizer is not None or self.chat_template is not None
+
     def all_sources(self) -> tuple[Source, ...]:
         return self.sources or (Source(path=self.path),)
 

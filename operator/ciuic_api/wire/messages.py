@@ -231,6 +231,7 @@ class WarningReason(enum.StrEnum):
     STEP_SKIPPED = "StepSkipped"
     LEARNING_RATE_LOWERED = "LearningRateLowered"
     PRECISION_UNAVAILABLE = "PrecisionUnavailable"
+    RECORDS_TOO_LONG = "RecordsTooLong"
 
 
 class RankWarning(Message, frozen=True, kw_only=True, omit_defaults=True):

@@ -144,6 +144,7 @@ CHINESE = Locale(
         Reason.STEPS_SKIPPED: "近期有训练步被跳过或学习率被降低，训练继续",
         Reason.REPLICATION_LAGGING: "快照未能及时复制到相邻 Pod",
         Reason.PRECISION_UNAVAILABLE: "设备不支持所要求的精度，已改用其他精度",
+        Reason.RECORDS_TOO_LONG: "部分对话超过序列长度，已被截断或跳过",
         Reason.CHECKPOINT_UNUSED: "脚本没有保存可用于故障恢复的检查点",
         Reason.TRANSPORT_DEGRADED: "任务申请了 RDMA，但 Pod 之间通过 TCP 通信",
         Reason.CHECKPOINT_IGNORED: "脚本未加载已恢复的检查点，从第 0 步重新开始",

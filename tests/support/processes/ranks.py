@@ -174,6 +174,7 @@ class Job:
                 "messages_socket": directory / "messages",
                 "memory_tier_dir": self.tier_directory(rank),
                 "training_file": configuration,
+                "dataset_dir": self.directory / "datasets",
                 "restore": restore,
                 "checkpoint_every_steps": self.checkpoint_every,
                 "memory_every_steps": self.memory_every,

@@ -86,7 +86,7 @@ def test_evicted_shard_is_awaited_again(directory: Path, tmp_path: Path, monkeyp
         return map_shard(path)
 
     monkeypatch.setattr(sources, "_map_shard", mapped)
-    files = sources.RemoteFiles("s3://tokens", 0, tmp_path, "0")
+    files = sources.RemoteFiles("s3://tokens", read_manifest(directory), 0, tmp_path, "0")
     shard = files.manifest.shards[0]
     assert len(files.tokens(shard)) == shard.tokens and not pending_errors
 

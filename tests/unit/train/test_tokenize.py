@@ -6,13 +6,17 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pyarrow
+import pyarrow.parquet
 import pytest
 from huggingface_hub import hf_hub_download
-from tokenizers import Tokenizer, models
+from tokenizers import Tokenizer, models, processors
 
-from ciuic_trainer.commands.tokenize import END_TOKEN, Options, main, tokenize
+from ciuic_trainer.commands.tokenize import Options, main, tokenize
 from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
+from ciuic_trainer.train.data.dataset import DOCUMENT_START, MANIFEST, NO_LOSS, TOKEN_MASK, TOKENIZER, Manifest, Split
+from ciuic_trainer.train.preparation import builder, readers
+from ciuic_trainer.train.preparation.encoder import END_TOKEN
 
 OPTIONS = Options(vocabulary=300, document_lines=1, held_out_every=4)
 TEXTS = [f"the {n}th of these\nhas two lines" for n in range(12)]
@@ -26,6 +30,7 @@ def lines_file(path: Path, field: str = "text") -> Path:
 def decoded(directory: Path, manifest: Manifest, split: Split) -> list[str]:
     tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
     tokens = np.concatenate([np.fromfile(directory / s.file, "<u4") for s in manifest.shards if s.split is split])
+    tokens &= TOKEN_MASK
     ends = np.flatnonzero(tokens == manifest.end_token) + 1
     return [tokenizer.decode(part[:-1].tolist()) for part in np.split(tokens, ends)[:-1]]
 
@@ -51,25 +56,68 @@ def test_existing_tokenizer_is_used(tmp_path: Path) -> None:
 
 def test_literal_end_token_does_not_split_a_document(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
-    texts = [f"models end with {OPTIONS.end_token}, as number {number} does" for number in range(8)]
+    texts = [f"models end with {END_TOKEN}, as number {number} does" for number in range(8)]
     file.write_text("\n".join(json.dumps({"text": text}) for text in texts))
     manifest = tokenize([file], tmp_path / "out", OPTIONS)
     assert decoded(tmp_path / "out", manifest, Split.HELD_OUT) == texts[3::4]
 
 
-def test_literal_end_token_does_not_split_a_document_with_unigram(tmp_path: Path) -> None:
-    """A Unigram vocabulary also has `</s>` as ordinary text, and HTML uses it as a closing tag."""
-    letters = [(letter, -5.0) for letter in "abc <>/s"]
-    tokenizer = Tokenizer(models.Unigram([("?", -9.0), ("</s>", -1.0), *letters], unk_id=0))
-    tokenizer.add_special_tokens(["</s>"])
+def test_special_tokens_and_bos_of_an_existing_tokenizer_are_kept(tmp_path: Path) -> None:
+    """Rendered conversations contain the end token, so it does not end the document."""
+    tokenizer = Tokenizer(models.BPE({"<s>": 0, "</s>": 1, "a": 2}, []))
+    tokenizer.add_special_tokens(["<s>", "</s>"])
+    tokenizer.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 0)])
     tokenizer.save(str(tmp_path / "given.json"))
-    file = tmp_path / "a.jsonl"
-    texts = [f"a <s>b</s> c </s>{'a' * number}" for number in range(8)]
-    file.write_text("\n".join(json.dumps({"text": text}) for text in texts))
-    options = replace(OPTIONS, tokenizer=tmp_path / "given.json", end_token="</s>")
-    manifest = tokenize([file], tmp_path / "out", options)
-    tokens = np.concatenate([np.fromfile(tmp_path / "out" / shard.file, "<u4") for shard in manifest.shards])
-    assert (tokens == manifest.end_token).sum() == len(texts)
+    (tmp_path / "a.jsonl").write_text('{"text": "a</s>a"}\n{"text": "<s>a</s>"}')
+    tokenize([tmp_path / "a.jsonl"], tmp_path / "out", Options(tokenizer=tmp_path / "given.json", end_token="</s>"))
+    bos = DOCUMENT_START | NO_LOSS
+    assert np.fromfile(tmp_path / "out/train-00000.bin", "<u4").tolist() == [bos, 2, 1, 2, 1, bos, 2, 1]
+
+
+def write_compressed(path: Path, codec: str, content: bytes) -> None:
+    with pyarrow.CompressedOutputStream(str(path), codec) as stream:
+        stream.write(content)
+
+
+def test_all_file_formats_give_the_same_tokens(tmp_path: Path) -> None:
+    plain, records = lines_file(tmp_path / "a.jsonl"), [{"text": text} for text in TEXTS]
+    expected = tokenize([plain], tmp_path / "expected", OPTIONS)
+    write_compressed(tmp_path / "a.jsonl.gz", "gzip", plain.read_bytes())
+    write_compressed(tmp_path / "a.zst", "zstd", plain.read_bytes())
+    (tmp_path / "array.json").write_text(json.dumps(records, indent=1))
+    (tmp_path / "parts").mkdir()
+    (tmp_path / "parts/README.md").write_text("This is not data.")
+    for number in (0, 1):
+        table = pyarrow.Table.from_pylist(records[6 * number : 6 * number + 6])
+        pyarrow.parquet.write_table(table, tmp_path / f"parts/{number}.parquet")
+    for name in ("a.jsonl.gz", "a.zst", "array.json", "parts", "parts/*.parquet"):
+        assert tokenize([tmp_path / name], tmp_path / "out", OPTIONS) == expected, name
+
+
+def test_existing_token_files_are_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(readers, "TOKEN_BLOCK_BYTES", 160)
+    text = lines_file(tmp_path / "a.jsonl")
+    expected = tokenize([text], tmp_path / "expected", OPTIONS)
+    tokenize([text], tmp_path / "whole", replace(OPTIONS, held_out_every=13, tokenizer=tmp_path / "expected"))
+    tokens = np.fromfile(tmp_path / "whole/train-00000.bin", "<u4") & TOKEN_MASK
+    tokens.astype("<u2").tofile(tmp_path / "16.bin")
+    tokens.astype("<u4").tofile(tmp_path / "32.bin")
+    np.save(tmp_path / "64.npy", tokens.astype("<i8"))
+    options = replace(OPTIONS, tokenizer=tmp_path / "expected")
+    for name in ("16.bin", "32.bin", "64.npy"):
+        assert tokenize([tmp_path / name], tmp_path / "out", options) == expected, name
+    np.array([5, 7, 50_000], "<u2").tofile(tmp_path / "other.bin")
+    with pytest.raises(ConfigurationError, match=r"other\.bin token 3 is 50000 when read as uint16"):
+        tokenize([tmp_path / "other.bin"], tmp_path / "out", options)
+
+
+def test_worker_processes_give_the_same_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = lines_file(tmp_path / "a.jsonl")
+    expected = tokenize([text], tmp_path / "serial", OPTIONS)
+    monkeypatch.setattr(builder, "count_usable_cpus", lambda: 2)
+    monkeypatch.setattr(builder, "CHUNK_EXAMPLES", 1)
+    monkeypatch.setattr(builder, "SERIAL_CHUNKS", 1)
+    assert tokenize([text], tmp_path / "parallel", OPTIONS) == expected
 
 
 def test_smallest_vocabulary_is_byte_level(tmp_path: Path) -> None:
@@ -90,7 +138,7 @@ def test_truncation_and_padding_are_disabled(tmp_path: Path) -> None:
     truncating.enable_padding(length=30)
     truncating.save(str(tmp_path / "cutting.json"))
     given = tokenize([text], tmp_path / "given", replace(OPTIONS, tokenizer=tmp_path / "cutting.json"))
-    assert [shard.crc32 for shard in given.shards] == [shard.crc32 for shard in whole.shards]
+    assert decoded(tmp_path / "given", given, Split.TRAIN) == decoded(tmp_path / "whole", whole, Split.TRAIN)
 
 
 @pytest.mark.soak
@@ -103,7 +151,11 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
     manifest = tokenize([file], tmp_path / "out", replace(OPTIONS, tokenizer=given))
     assert (manifest.vocabulary_size, manifest.end_token) == (50257, 50256)
     first = next(shard for shard in manifest.shards if shard.split is Split.TRAIN)
-    assert np.fromfile(tmp_path / "out" / first.file, "<u4")[:3].tolist() == [15496, 995, 50256]
+    assert np.fromfile(tmp_path / "out" / first.file, "<u4")[:3].tolist() == [
+        15496 | DOCUMENT_START | NO_LOSS,
+        995,
+        50256,
+    ]
     assert decoded(tmp_path / "out", manifest, Split.HELD_OUT) == texts[3::4]
     assert decoded(tmp_path / "out", manifest, Split.TRAIN) == [text for n, text in enumerate(texts) if n % 4 != 3]
 
@@ -111,13 +163,22 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "content", "error_text"),
     [
-        ("a.jsonl", '{"text": "x"}\n{"body": "x"}', "a.jsonl line 2 has no field 'text'; specify the text field"),
-        ("a.jsonl", '{"text": 7}', "a.jsonl line 1: 'text' must be a string, not int"),
+        ("a.jsonl", '{"text": "x"}\n{"body": "x"}', "a.jsonl line 2 has no field 'text', only 'body'; use `messages`"),
+        ("a.jsonl", '{"text": 7}', "a.jsonl line 1 has int in 'text'; it must be a string"),
         ("a.jsonl", "{", "a.jsonl line 1 is not valid JSON: "),
-        ("a.json", '[{"text": "x"}]', "a.json is one JSON array; write each of its objects on a line of its own"),
-        ("a.txt", "one line", "the held-out split is empty: there are fewer documents than --held-out-every = 4"),
-        ("a.txt", b"\xff\xfe", "a.txt is not UTF-8 text; convert it first"),
-        ("a.jsonl", '{"text": "\\ud800"}', "a.jsonl line 1: 'text' contains invalid Unicode"),
+        ("a.json", '[\n{"text": "x"},\n\n{}]', "a.json line 4 has no field 'text'"),
+        ("a.json", '[\n{"text": "x"},\n{"text"', "a.json line 3 is not valid JSON"),
+        ("a.json", '[{"text": "x"}]\n[{"text": "y"}]', "a.json has more content after the array"),
+        ("a.jsonl", '{"messages": [{"role": "bot", "content": ""}]}', "line 1 has the role 'bot' in message 1"),
+        ("a.jsonl", '{"messages": [{"role": "user", "content": ""}]}', "line 1 has no assistant message"),
+        ("a.jsonl", '{"messages": [{"role": "user"}]}', "line 1 has no text as the content of message 1"),
+        ("a.jsonl", '{"prompt": "a", "completion": "b"}', "line 1 is a conversation, which needs a model's tokenizer"),
+        ("a.jsonl", '{"text": "a"}\n{"prompt": "a", "completion": "b"}', "a.jsonl line 2 is a conversation; put"),
+        ("a.jsonl.gz", "not compressed", "a.jsonl.gz cannot be read: "),
+        ("a.parquet", "not a table", "a.parquet cannot be read: "),
+        ("a.txt", "", "a.txt has no records for training"),
+        ("a.txt", b"fine\n\xff\xfe", "a.txt line 2 is not UTF-8 text"),
+        ("a.jsonl", '{"text": "\\ud800"}', "a.jsonl line 1 contains invalid Unicode"),
         ("nowhere.txt", None, "nowhere.txt cannot be read: No such file or directory"),
     ],
 )

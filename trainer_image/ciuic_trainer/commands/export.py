@@ -24,8 +24,8 @@ from ciuic_trainer.checkpointing.manifest import Manifest
 from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_trainer.storage.base import StoreError
 from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.data.dataset import MANIFEST, parse_manifest
-from ciuic_trainer.train.export.description import TOKENIZER, Description, describe_model
+from ciuic_trainer.train.data.dataset import MANIFEST, TOKENIZER, parse_manifest
+from ciuic_trainer.train.export.description import Description, describe_model
 from ciuic_trainer.train.export.writer import write_model
 from ciuic_trainer.train.pretrained.folders import LocalFolder
 
@@ -68,8 +68,9 @@ def export(options: argparse.Namespace) -> None:
                 raise ExportError(f"{error}. If the model has moved, pass its location with --pretrained") from error
             if options.no_tokenizer:
                 description.remove_tokenizer()
-            elif options.data or not description.has_tokenizer():
+            elif options.data or metadata.overrides_tokenizer or not description.has_tokenizer():
                 _add_tokenizer(description, options, options.data or metadata.data_paths[0])
+            description.add_stop_token(metadata.stop_token)
             file = Path(scratch) / "parameters"
             download_parameters(run, manifest, file, _create_progress_bar)
             shard = _open_shard(file)
@@ -91,8 +92,10 @@ def export(options: argparse.Namespace) -> None:
 
 def _add_tokenizer(description: Description, options: argparse.Namespace, data: str) -> None:
     try:
-        manifest, tokenizer = open_input(options, data).read([MANIFEST, TOKENIZER])
-        description.set_tokenizer(tokenizer, parse_manifest(manifest, f"{data}/{MANIFEST}").end_token)
+        folder = open_input(options, data)
+        end_token = parse_manifest(folder.read([MANIFEST])[0], f"{data}/{MANIFEST}").end_token
+        if not description.use_data_tokenizer(folder, end_token):
+            raise ConfigurationError(f"{data} has no {TOKENIZER}")
     except (ConfigurationError, StoreError, OSError) as error:
         raise ExportError(
             f"the tokenizer cannot be read: {error}; specify its directory with --data, or pass --no-tokenizer"

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ciuic_api.training.model import Model
+from ciuic_trainer.storage.data_requests import RUN_SCHEME
 from ciuic_trainer.storage.factory import open_store
 from ciuic_trainer.train.pretrained import hub
 from ciuic_trainer.train.pretrained.folders import LocalFolder, ReadableFolder
@@ -26,6 +27,8 @@ class StoreFolder:
 
 
 def open_input(options: argparse.Namespace, path: str) -> ReadableFolder:
+    if path.startswith(RUN_SCHEME):
+        return StoreFolder(options, f"{options.run.rstrip('/')}/{path.removeprefix(RUN_SCHEME)}")
     return StoreFolder(options, path) if path.startswith("s3://") else LocalFolder(Path(path))
 
 

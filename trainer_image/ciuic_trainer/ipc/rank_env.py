@@ -27,6 +27,8 @@ COMPATIBILITY_KEY = "CIUIC_COMPATIBILITY_KEY"
 JOB = "CIUIC_JOB"
 GRACE_SECONDS = "CIUIC_GRACE_SECONDS"
 DATA_DIR = "CIUIC_DATA_DIR"
+DATASET_DIR = "CIUIC_DATASET_DIR"
+HAS_STORE = "CIUIC_HAS_STORE"
 LOG_DIR = "CIUIC_LOG_DIR"
 RENDEZVOUS_FD = "CIUIC_RENDEZVOUS_FD"
 """This variable holds the file descriptor of the rendezvous socket. It is set when the rank process starts."""
@@ -77,6 +79,10 @@ class RankEnv:
     """Rank 0 inherits this listening rendezvous socket, so that other ranks can connect before it is ready."""
     log_dir: Path = Path("logs")
     """The output directory of `training.trackers`. The agent uploads its contents to S3."""
+    dataset_dir: Path = Path("datasets")
+    """The built-in trainer keeps tokenized raw data in this directory, which lives as long as the pod."""
+    has_store: bool = False
+    """Whether the agent has a checkpoint store, which the rank can access with requests in `data_dir`."""
 
     def to_environ(self) -> dict[str, str]:
         env = {
@@ -111,6 +117,8 @@ class RankEnv:
         }
         if self.training_file is not None:
             env[TRAINING_FILE] = str(self.training_file)
+            env[DATASET_DIR] = str(self.dataset_dir)
+            env[HAS_STORE] = str(int(self.has_store))
         if self.data_dir is not None:
             env[DATA_DIR] = str(self.data_dir)
         if self.restore is not None:
@@ -156,6 +164,8 @@ class RankEnv:
             job=text(JOB),
             grace_seconds=number(GRACE_SECONDS),
             log_dir=Path(text(LOG_DIR)),
+            dataset_dir=Path(environ.get(DATASET_DIR, cls.dataset_dir)),
+            has_store=environ.get(HAS_STORE) == "1",
             data_dir=Path(environ[DATA_DIR]) if DATA_DIR in environ else None,
             rendezvous_fd=number(RENDEZVOUS_FD) if RENDEZVOUS_FD in environ else None,
         )

@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 import msgspec
 
+RUN_SCHEME = "run://"
+"""A URL with this scheme is relative to the run's location in the checkpoint store, which may be a volume."""
 _REQUEST_PREFIX, _PROBLEMS = "request-", "problems"
 
 
@@ -29,10 +31,18 @@ class ObjectRange(NamedTuple):
         return self.end - self.start
 
 
+class ObjectSummary(NamedTuple):
+    key: str
+    size_bytes: int
+    etag: str
+
+
 class Operation(enum.Enum):
     DOWNLOAD = "download"
     LIST = "list"
     """The resulting file has one line for each key below `url`, relative to it."""
+    DESCRIBE = "describe"
+    """The resulting file has a JSON list with an ObjectSummary for each object whose URL starts with `url`."""
     UPLOAD = "upload"
     DELETE = "delete"
 
@@ -41,7 +51,7 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     """The name under which the downloaded file appears in the shared directory."""
     url: str
-    """The location to download from, in the form `s3://bucket/key`."""
+    """The location to download from, in the form `s3://bucket/key` or `run://key`."""
     size_bytes: int | None = None
     crc32: int | None = None
     """The expected checksum. Small files of unknown size and checksum are downloaded again for each attempt."""

@@ -35,8 +35,9 @@ from ciuic_trainer.train.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.train.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.train.data.dataset import Split, TokenSplit
 from ciuic_trainer.train.data.epochs import count_total_steps
+from ciuic_trainer.train.data.packing import describe_overlong_records, describe_packing
 from ciuic_trainer.train.data.sampler import build_sample_order
-from ciuic_trainer.train.data.sources import compute_data_digest, open_sources
+from ciuic_trainer.train.data.sources import compute_data_digest
 from ciuic_trainer.train.export.completion import CompletionExport
 from ciuic_trainer.train.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.train.metrics.evaluate import Evaluation, is_better
@@ -59,6 +60,7 @@ from ciuic_trainer.train.optim.guards import advance_past_skips, apply_rollbacks
 from ciuic_trainer.train.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 from ciuic_trainer.train.optim.step_hook import OptimizerStepHook
+from ciuic_trainer.train.preparation.job_data import JobData
 from ciuic_trainer.train.pretrained.architecture import resolve_model
 from ciuic_trainer.train.pretrained.source import open_pretrained
 
@@ -99,11 +101,15 @@ class Trainer:
         join_process_group(env, self.device)
         self.model_spec = training.model
         training = self._setup_pretrained(training)
-        with self.progress.within(Phase.DATA):
-            self.sources = open_sources(training.data, training.model.dimensions().vocabulary_size, env)
+        model_dir = self.pretrained.directory if self.pretrained else None
+        self.data = JobData(training, model_dir, env, self.progress, self.log.info)
+        self.sources = self.data.sources
+        if training.eval.every_steps and not any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources):
+            self.log.info("data: no records are held out, so the model is not evaluated")
+            training = training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
         self.training = fit_to_memory(training, self.sources, env, self.device)
         self._log_memory_estimate()
-        self.export = CompletionExport(self.training, self.pretrained, self.sources[0], env)
+        self.export = CompletionExport(self.training, self.pretrained, self.data, env)
 
         self._setup_data()
         self._setup_model()
@@ -220,6 +226,11 @@ class Trainer:
         )
         self.samples = index_split(Split.TRAIN)
         self.held_out = index_split(Split.HELD_OUT, required=training.eval.every_steps > 0)
+        if packings := self.samples.packings:
+            self.log.info(f"data: {describe_packing(packings, training.get_sequence_length())}")
+            warning = describe_overlong_records(packings, training.get_sequence_length())
+            if warning and self.env.rank == 0:
+                self._warn(WarningReason.RECORDS_TOO_LONG, warning)
 
     def _resolve_steps(self) -> None:
         """Convert `training.epochs` to steps, and report the total to the agent."""
@@ -233,6 +244,8 @@ class Trainer:
         )
         self.training = self.training.model_copy(update={"steps": steps})
         self.progress.set_total_steps(steps)
+        if self.training.epochs is not None:
+            self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
 
     def _setup_model(self) -> None:
         model = self.training.model
@@ -294,7 +307,9 @@ class Trainer:
             compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
             data_digest=compute_data_digest(self.sources),
             sequence_length=self.training.get_sequence_length(),
-            data_paths=tuple(self.training.data.paths()),
+            data_paths=tuple(self.data.locations),
+            overrides_tokenizer=self.training.data.overrides_tokenizer(),
+            stop_token=self.data.stop_token,
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
         )
         self.checkpoints = CheckpointManager(

@@ -29,7 +29,10 @@ from .grace_period import check_grace_period
 from .transport import update_transport
 
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
-PRECISION_WARNINGS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
+STARTUP_WARNINGS = {
+    ConditionKind.PRECISION_UNAVAILABLE: WarningReason.PRECISION_UNAVAILABLE,
+    ConditionKind.RECORDS_TOO_LONG: WarningReason.RECORDS_TOO_LONG,
+}
 REPLICATION_LAG_SECONDS = 60
 RECENT_STEPS = 128
 """A skipped step is reported for this many steps, which matches the window of the trainer's loss guards."""
@@ -54,9 +57,8 @@ def update_warnings(world: World, plan: Plan, deferred_update: str = "") -> Plan
     plan = with_warning(
         world, plan, ConditionKind.STEPS_SKIPPED, Notice(_join_trainer_warnings(world, GUARD_WARNINGS, RECENT_STEPS))
     )
-    plan = with_warning(
-        world, plan, ConditionKind.PRECISION_UNAVAILABLE, Notice(_describe_precision(world, plan.status))
-    )
+    for kind, reason in STARTUP_WARNINGS.items():
+        plan = with_warning(world, plan, kind, Notice(_describe_startup_warning(world, plan.status, kind, reason)))
     plan = with_warning(world, plan, ConditionKind.SLOW_RANK, _check_straggler(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.NETWORK_PARTITION, _check_partition(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.OPERATOR_MISMATCH, Notice(_describe_operator_mismatch(world)))
@@ -202,11 +204,11 @@ def _join_trainer_warnings(world: World, reasons: frozenset[str], steps: int | N
     )
 
 
-def _describe_precision(world: World, status: JobStatus) -> str:
-    """Return the warning that the requested precision is unavailable. It is kept across a restart until training resumes."""
-    before = find_active_condition(status, ConditionKind.PRECISION_UNAVAILABLE)
+def _describe_startup_warning(world: World, status: JobStatus, kind: ConditionKind, reason: WarningReason) -> str:
+    """Return a warning that the trainer sends when it starts. It is kept across a restart until training resumes."""
+    before = find_active_condition(status, kind)
     is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
-    return _join_trainer_warnings(world, PRECISION_WARNINGS) or ("" if before is None or is_known else before.message)
+    return _join_trainer_warnings(world, frozenset({reason})) or ("" if before is None or is_known else before.message)
 
 
 def _check_straggler(world: World, status: JobStatus) -> Notice:

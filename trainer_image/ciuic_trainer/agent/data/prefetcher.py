@@ -18,11 +18,13 @@ from ciuic_trainer.storage import data_requests
 from ciuic_trainer.storage.base import (
     PART_BYTES,
     ObjectNotFoundError,
+    Store,
     StoreAuthenticationError,
     StoreError,
     StoreRejectedError,
 )
-from ciuic_trainer.storage.data_requests import DataFile, DownloadProblem, Operation
+from ciuic_trainer.storage.data_requests import RUN_SCHEME, DataFile, DownloadProblem, ObjectSummary, Operation
+from ciuic_trainer.storage.factory import open_store
 from ciuic_trainer.storage.s3 import S3Store
 
 from .cache import CacheFullError, ShardCache
@@ -50,6 +52,7 @@ class Prefetcher:
         """The download errors last published to the ranks, keyed by file name."""
         self._problems_dir: Path | None = None
         self._stores: dict[str, S3Store] = {}
+        self._run_store: Store | None = None
         self._denied_since: float | None = None
 
     def serve_directory(self, directory: Path) -> None:
@@ -96,7 +99,7 @@ class Prefetcher:
     def _fetch_file(self, directory: Path, file: DataFile) -> bool:
         """Download a file or link it from the cache. Returns False if it is present or another pod is downloading it."""
         path = directory / file.name
-        bucket, _, key = file.url.removeprefix("s3://").partition("/")
+        bucket, key = self._locate(file.url)
         if file.crc32 is None or file.size_bytes is None:
             if path.exists():
                 return False
@@ -119,15 +122,25 @@ class Prefetcher:
             return True
         return False
 
+    def _locate(self, url: str) -> tuple[str, str]:
+        """Return the bucket and key of a URL. The checkpoint store counts as a bucket named RUN_SCHEME."""
+        if url.startswith(RUN_SCHEME):
+            return RUN_SCHEME, f"{self._config.prefix}/{url.removeprefix(RUN_SCHEME)}"
+        bucket, _, key = url.removeprefix("s3://").partition("/")
+        return bucket, key
+
     def _run_operation(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
         """Perform the requested operation and return the content of its result file."""
-        store = self._get_store(bucket)
+        store = self._select_store(bucket)
         match file.operation:
             case Operation.DOWNLOAD:
                 return self._read_content(bucket, key, file)
             case Operation.LIST:
                 prefix = f"{key}/" if key else ""
                 return [f"{entry.key.removeprefix(prefix)}\n".encode() for entry in store.list(prefix)]
+            case Operation.DESCRIBE:
+                summaries = [ObjectSummary(entry.key, entry.size_bytes, entry.etag) for entry in store.list(key)]
+                return [msgspec.json.encode(summaries)]
             case Operation.UPLOAD:
                 with Path(file.source).open("rb") as stream:
                     store.upload(key, stream)
@@ -140,7 +153,7 @@ class Prefetcher:
             parts = [(f"{key}/{piece.file}", range(piece.start, piece.end)) for piece in file.pieces]
             return self._get_store(bucket).read_ranges(parts, lambda: True)
         try:
-            return [self._get_store(bucket).get(key)[0]]
+            return [self._select_store(bucket).get(key)[0]]
         except StoreAuthenticationError:
             raise
         except (
@@ -150,6 +163,13 @@ class Prefetcher:
             if file.optional:
                 return []
             raise
+
+    def _select_store(self, bucket: str) -> Store:
+        if bucket != RUN_SCHEME:
+            return self._get_store(bucket)
+        if self._run_store is None:
+            self._run_store = open_store(msgspec.structs.replace(self._config, concurrency=CONCURRENCY))
+        return self._run_store
 
     def _get_store(self, bucket: str) -> S3Store:
         if bucket not in self._stores:

@@ -217,6 +217,8 @@ class Launcher:
                 job=f"{self._config.namespace}/{self._config.job}",
                 grace_seconds=self._config.grace_seconds,
                 data_dir=self.get_data_dir(directive.attempt),
+                dataset_dir=self._scratch_dir / "datasets",
+                has_store=self._config.store is not None,
                 log_dir=self.log_dir / f"attempt-{directive.attempt}",
             )
             environ = (

@@ -33,7 +33,11 @@ NO_LOSS = 1 << 31
 DOCUMENT_START = 1 << 30
 TOKEN_MASK = DOCUMENT_START - 1
 MANIFEST = "manifest.json"
-TOKENIZER = "tokenizer.json"
+TOKENIZER, TOKENIZER_CONFIG, CHAT_TEMPLATE = "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"
+TOKENIZER_FILES = (
+    *(TOKENIZER, TOKENIZER_CONFIG, CHAT_TEMPLATE, "special_tokens_map.json", "added_tokens.json"),
+    *("vocab.json", "vocab.txt", "merges.txt", "tokenizer.model"),
+)
 DTYPE = "<u4"
 
 Tokens = npt.NDArray[np.uint32]
@@ -66,6 +70,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     shards: tuple[Shard, ...]
     record_index: Shard | None = None
     """If set, the data consists of records that must not be split. This file lists them in the order of `shards`."""
+    stop_token: int | None = None
+    """The ID of the token with which the chat template ends an answer."""
 
     def all_files(self) -> tuple[Shard, ...]:
         return self.shards if self.record_index is None else (*self.shards, self.record_index)

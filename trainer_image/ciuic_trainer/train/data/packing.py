@@ -5,6 +5,7 @@ needs a new data order version.
 """
 
 import bisect
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -56,6 +57,24 @@ def pack_shard(index: npt.NDArray[np.void], capacity: int, overlong: OverlongRec
         bounds=np.concatenate(([0], np.cumsum(np.bincount(samples)))),
         truncated=int((kept & ~fits).sum()),
         skipped=int((~kept).sum()),
+    )
+
+
+def describe_packing(shards: Sequence[PackedShard], capacity: int) -> str:
+    records, samples = sum(len(shard.lengths) for shard in shards), sum(map(len, shards))
+    padding = 1 - sum(int(shard.lengths.sum()) for shard in shards) / (samples * capacity)
+    return f"{records:,} records are packed into {samples:,} samples of {capacity:,} tokens, with {padding:.1%} padding"
+
+
+def describe_overlong_records(shards: Sequence[PackedShard], capacity: int) -> str | None:
+    """Return a warning for the user, or None if all records fit."""
+    truncated, skipped = sum(shard.truncated for shard in shards), sum(shard.skipped for shard in shards)
+    if not truncated and not skipped:
+        return None
+    total = skipped + sum(len(shard.lengths) for shard in shards)
+    return (
+        f"{truncated + skipped:,} of {total:,} records are longer than training.sequenceLength = {capacity}"
+        f" ({truncated:,} truncated, {skipped:,} skipped). To train on them in full, raise it in a new run."
     )
 
 

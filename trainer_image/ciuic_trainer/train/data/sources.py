@@ -1,5 +1,6 @@
 """Opens token datasets from a directory in the pod, or from S3 through the agent's disk cache."""
 
+import os
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -7,7 +8,6 @@ from pathlib import Path
 
 import numpy as np
 
-from ciuic_api.training.spec import Data
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.storage import data_requests
 from ciuic_trainer.storage.data_requests import DataFile
@@ -19,9 +19,8 @@ from .dataset import DTYPE, MANIFEST, Manifest, Shard, Split, TokenFiles, Tokens
 FIELD = "training.data.path"
 
 
-def open_sources(data: Data, vocabulary_size: int, env: RankEnv) -> tuple[TokenFiles, ...]:
-    """Open all data sources. Raises ConfigurationError unless they share a tokenizer that fits `vocabulary_size`."""
-    sources = tuple(_open(source.path, source_index, env) for source_index, source in enumerate(data.all_sources()))
+def require_compatible_sources(sources: Sequence[TokenFiles], vocabulary_size: int) -> None:
+    """Raise ConfigurationError unless all sources share a tokenizer that fits `vocabulary_size`."""
     first = sources[0]
     for files in sources:
         if files.manifest.vocabulary_size > vocabulary_size:
@@ -39,7 +38,6 @@ def open_sources(data: Data, vocabulary_size: int, env: RankEnv) -> tuple[TokenF
                 f"training.data.sources: {files.name} uses a different end-of-document token than {first.name}; recreate it"
                 " with the same `--end-token`"
             )
-    return sources
 
 
 def compute_data_digest(sources: Sequence[TokenFiles]) -> str:
@@ -47,14 +45,17 @@ def compute_data_digest(sources: Sequence[TokenFiles]) -> str:
     return " ".join(files.manifest.digest() for files in sources)
 
 
-def _open(path: str, source_index: int, env: RankEnv) -> TokenFiles:
+def open_dataset(path: str, source_index: int, env: RankEnv) -> TokenFiles | None:
+    """Open a tokenized dataset, or return None if `path` has no manifest. Raises ConfigurationError."""
     if not path.startswith(remote_files.S3):
-        return LocalFiles(Path(path))
-    return RemoteFiles(
-        path.rstrip("/"),
-        source_index,
-        remote_files.require_download_dir(env, FIELD, path),
-        f"{env.local_rank}-{source_index}",
+        return LocalFiles(Path(path)) if os.path.exists(Path(path, MANIFEST)) else None  # noqa: PTH110 - never raises
+    url, directory = path.rstrip("/"), remote_files.require_download_dir(env, FIELD, path)
+    requester = f"{env.local_rank}-{source_index}"
+    request = DataFile(name=f"{source_index}-{MANIFEST}", url=f"{url}/{MANIFEST}", optional=True)
+    data_requests.request_files(directory, requester, [request])
+    content = remote_files.wait_for_download(directory, request.name, f"{FIELD}: {request.url}").read_bytes()
+    return (
+        RemoteFiles(url, parse_manifest(content, request.url), source_index, directory, requester) if content else None
     )
 
 
@@ -64,8 +65,8 @@ class LocalFiles:
     File sizes are checked at startup. Checksums are verified on first use, so that startup does not read the whole dataset.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self.name = str(directory)
+    def __init__(self, directory: Path, name: str | None = None) -> None:
+        self.name = name or str(directory)
         self.manifest = read_manifest(directory)
         self._directory = directory
         self._expected: dict[Split, tuple[str, ...]] = {}
@@ -94,18 +95,15 @@ class LocalFiles:
 class RemoteFiles:
     """Reads token shards that the agent downloads from S3 and verifies."""
 
-    def __init__(self, url: str, source_index: int, directory: Path, requester: str) -> None:
+    def __init__(self, url: str, manifest: Manifest, source_index: int, directory: Path, requester: str) -> None:
         self.name = url
+        self.manifest = manifest
         self._source_index = source_index
         """The source index prefixes local file names, because different sources use the same names."""
         self._directory = directory
         self._requester = requester
         self._expected: dict[Split, tuple[str, ...]] = {}
         self._tokens: dict[str, Tokens] = {}
-        data_requests.request_files(
-            directory, requester, [DataFile(name=self._local_name(MANIFEST), url=f"{url}/{MANIFEST}")]
-        )
-        self.manifest: Manifest = parse_manifest(self._wait_for_file(MANIFEST).read_bytes(), f"{url}/{MANIFEST}")
 
     def tokens(self, shard: Shard) -> Tokens:
         while shard.file not in self._tokens:

@@ -14,14 +14,14 @@ from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.checkpoints.snapshot import get_persistent_buffers
-from ciuic_trainer.train.data.dataset import TokenFiles
 from ciuic_trainer.train.engine.adapter import Engine, partition_size
 from ciuic_trainer.train.metrics.log import Log
 from ciuic_trainer.train.model.zero_partition import full_shape
+from ciuic_trainer.train.preparation.job_data import JobData
 from ciuic_trainer.train.pretrained.folders import Folder, open_folder
 from ciuic_trainer.train.pretrained.source import Pretrained
 
-from .description import TOKENIZER, Description, describe_model, encode_json
+from .description import Description, describe_model, encode_json
 from .weights import Weight
 from .writer import PROVENANCE, read_exporting_job, write_file, write_model
 
@@ -33,7 +33,7 @@ GATHER_ELEMENTS = 2**25
 class CompletionExport:
     """Performs `training.export`, or does nothing if it is not set."""
 
-    def __init__(self, training: Training, pretrained: Pretrained | None, data: TokenFiles, env: RankEnv) -> None:
+    def __init__(self, training: Training, pretrained: Pretrained | None, data: JobData, env: RankEnv) -> None:
         """Check the destination before the first step, so that no training is wasted. Raises ConfigurationError."""
         self._training = training
         self._pretrained = pretrained
@@ -54,8 +54,9 @@ class CompletionExport:
         weights = list(_list_weights(engine, description.dtype, device, progress))
         if self._env.rank == 0:
             log.info(f"exporting the model to {export.path}")
-            if not description.has_tokenizer():
+            if self._training.data.overrides_tokenizer() or not description.has_tokenizer():
                 self._add_data_tokenizer(description, log)
+            description.add_stop_token(self._data.stop_token)
             provenance = {"job": self._env.job, "step": step, "pretrained": model.pretrained}
             provenance["revision"] = pretrained.revision if pretrained else None
             with self._claim_destination(export.path) as folder:
@@ -87,11 +88,9 @@ class CompletionExport:
             ) from error
 
     def _add_data_tokenizer(self, description: Description, log: Log) -> None:
-        folder = open_folder(self._data.name, self._env, "training.data")
-        if TOKENIZER in folder.list_files():
-            description.set_tokenizer(folder.read([TOKENIZER])[0], self._data.manifest.end_token)
-        else:
-            log.info(f"the export has no tokenizer, because {self._data.name} has no {TOKENIZER}")
+        path, end_token = self._data.first_directory, self._data.sources[0].manifest.end_token
+        if not description.use_data_tokenizer(open_folder(path, self._env, "training.data"), end_token):
+            log.info(f"the export has no tokenizer, because {path} has none")
 
 
 def _list_weights(engine: Engine, dtype: torch.dtype, device: Device, progress: ProgressWriter) -> Iterator[Weight]:

@@ -16,6 +16,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 
 from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
+from ciuic_trainer.train.data.dataset import TOKENIZER, TOKENIZER_CONFIG, TOKENIZER_FILES
 from ciuic_trainer.train.model.build import build_transformers_config, model_class
 from ciuic_trainer.train.model.pretrained_config import (
     get_overrides,
@@ -24,14 +25,10 @@ from ciuic_trainer.train.model.pretrained_config import (
     read_stored_config,
 )
 from ciuic_trainer.train.model.weight_files import INDEX
-from ciuic_trainer.train.pretrained.folders import LocalFolder
+from ciuic_trainer.train.pretrained.folders import LocalFolder, ReadableFolder
 from ciuic_trainer.train.pretrained.model_files import read_model_files
 
-TOKENIZER, TOKENIZER_CONFIG = "tokenizer.json", "tokenizer_config.json"
-TOKENIZER_FILES = (
-    *(TOKENIZER, TOKENIZER_CONFIG, "special_tokens_map.json", "added_tokens.json"),
-    *("vocab.json", "vocab.txt", "merges.txt", "tokenizer.model"),
-)
+GENERATION_CONFIG = "generation_config.json"
 DTYPES = {ExportDtype.BF16: "bfloat16", ExportDtype.FP16: "float16", ExportDtype.FP32: "float32"}
 _ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
 _ROPE_FIELDS = (*_ROPE_SCALARS, "rope_scaling", "rope_parameters")
@@ -52,6 +49,29 @@ class Description:
     def remove_tokenizer(self) -> None:
         self.files = {name: content for name, content in self.files.items() if name not in TOKENIZER_FILES}
 
+    def use_data_tokenizer(self, folder: ReadableFolder, end_token: int) -> bool:
+        """Use the tokenizer files and chat template in a dataset's folder. Return False if it has no tokenizer."""
+        names = [name for name in folder.list_files() if name in TOKENIZER_FILES]
+        files = dict(zip(names, folder.read(names), strict=True))
+        if TOKENIZER_CONFIG in files:
+            self.remove_tokenizer()
+            self.files |= files
+            self.add_stop_token(end_token)
+        elif TOKENIZER in files:
+            self.set_tokenizer(files[TOKENIZER], end_token)
+        return TOKENIZER in files
+
+    def add_stop_token(self, token: int | None) -> None:
+        """Make generation stop at a token. A base model's configuration lacks the token that ends a chat turn."""
+        stored = self.files.get(GENERATION_CONFIG)
+        if token is None or (stored is None and self.config.get("eos_token_id") == token):
+            return
+        settings = json.loads(stored) if stored else {}
+        current = settings.get("eos_token_id", self.config.get("eos_token_id"))
+        tokens = [current] if isinstance(current, int) else current or []
+        if token not in tokens:
+            self.files[GENERATION_CONFIG] = encode_json(settings | {"eos_token_id": [*tokens, token]})
+
     def set_tokenizer(self, tokenizer_json: bytes, end_token: int) -> None:
         """Use the tokenizer of the training data, whose documents end with `end_token`."""
         self.remove_tokenizer()
@@ -63,7 +83,7 @@ class Description:
             "model_input_names": ["input_ids", "attention_mask"],
         }
         self.files |= {TOKENIZER: tokenizer_json, TOKENIZER_CONFIG: encode_json(settings)}
-        self.files.pop("generation_config.json", None)  # Its token IDs belong to another tokenizer.
+        self.files.pop(GENERATION_CONFIG, None)  # Its token IDs belong to another tokenizer.
         self.config |= {"bos_token_id": None, "eos_token_id": end_token, "pad_token_id": end_token}
 
 

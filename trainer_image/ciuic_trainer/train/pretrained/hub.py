@@ -21,13 +21,15 @@ def is_model_id(name: str) -> bool:
     return not name.startswith(("/", "s3://"))
 
 
-def download_model_files(model_id: str, revision: str | None, on_progress: Callable[[], object]) -> Path:
+def download_model_files(
+    model_id: str, revision: str | None, on_progress: Callable[[], object], field: str = FIELD
+) -> Path:
     """Download a model's small files and return their directory, whose name is the commit. Raises ConfigurationError.
 
     No request is sent if `revision` is a commit whose files are in the cache.
     """
-    directory = _download(model_id, revision, PATTERNS, IGNORED_PATTERNS, on_progress)
-    return _download(model_id, directory.name, [CHAT_TEMPLATES_PATTERN, "config.json"], (), on_progress)
+    directory = _download(model_id, revision, PATTERNS, IGNORED_PATTERNS, on_progress, field)
+    return _download(model_id, directory.name, [CHAT_TEMPLATES_PATTERN, "config.json"], (), on_progress, field)
 
 
 def download_weights(model_id: str, commit: str, names: Sequence[str], on_progress: Callable[[], object]) -> Path:
@@ -41,6 +43,7 @@ def _download(
     patterns: Sequence[str],
     ignored: Sequence[str],
     on_progress: Callable[[], object],
+    field: str = FIELD,
 ) -> Path:
     lock = threading.Lock()
 
@@ -69,11 +72,11 @@ def _download(
         )
     except GatedRepoError as error:
         raise ConfigurationError(
-            f"{FIELD}: access to {model_id} is restricted; accept its license, and set HF_TOKEN from a Secret in podTemplate"
+            f"{field}: access to {model_id} is restricted; accept its license, and set HF_TOKEN from a Secret in podTemplate"
         ) from error
     except RepositoryNotFoundError as error:
         raise ConfigurationError(
-            f"{FIELD}: {endpoint} has no model {model_id}; correct the name, set HF_TOKEN for a private model, or use an"
+            f"{field}: {endpoint} has no model {model_id}; correct the name, set HF_TOKEN for a private model, or use an"
             " absolute path for a directory"
         ) from error
     except RevisionNotFoundError as error:
@@ -83,7 +86,7 @@ def _download(
     except Exception as error:  # The HTTP and Xet clients raise their own error types.
         cause = " ".join(str(error.__cause__ or error).split())
         raise ConfigurationError(
-            f"{FIELD}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space, set"
+            f"{field}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space, set"
             " HF_ENDPOINT to a mirror, or copy the model to a volume or S3"
         ) from error
 

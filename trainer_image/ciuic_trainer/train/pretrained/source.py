@@ -75,6 +75,17 @@ def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None, prog
     )
 
 
+def open_tokenizer(name: str, env: RankEnv, progress: ProgressWriter) -> Path:
+    """Return a local path with the tokenizer files of a model ID, directory or S3 prefix. Raises ConfigurationError."""
+    field = "training.data.tokenizer"
+    if name.startswith(remote_files.S3):
+        directory = remote_files.require_download_dir(env, field, name) / f".tokenizer-{env.local_rank}"
+        return copy_model_files(open_folder(name, env, field), directory)
+    if not hub.is_model_id(name):
+        return Path(name)
+    return hub.download_model_files(name, None, lambda: progress.enter(progress.current.phase), field)
+
+
 def _open_from_hub(
     model: Model, model_id: str, env: RankEnv, saved_revision: str | None, on_progress: Callable[[], object]
 ) -> Pretrained:

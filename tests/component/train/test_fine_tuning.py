@@ -1,0 +1,206 @@
+"""Fine-tunes a tiny pretrained model on a raw chat file, and compares the losses with a plain transformers loop."""
+
+import gzip
+import json
+import shutil
+from collections.abc import Iterator
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api.training.learning_rate import compute_learning_rate
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.agent.data.prefetcher import Prefetcher
+from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
+from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
+from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
+from tests.support.processes.s3_server import S3Server
+
+pytestmark = pytest.mark.component
+
+# Answers of very different lengths reveal a loss that is normalized per micro-batch or per rank.
+CONVERSATIONS = [
+    make_messages(f"q{n}", "a" * (n % 3) + "xyz" * (n % 7), *["and?", str(n)] * (n % 2)) for n in range(40)
+]
+LINES = "".join(json.dumps({"messages": messages}) + "\n" for messages in CONVERSATIONS)
+TEMPLATE = get_template("llama3")
+STOP_TOKEN = 3
+
+
+def write_model(directory: Path) -> None:
+    """Write a base model, which has no chat template."""
+    import torch
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
+    config = LlamaConfig(vocab_size=VOCABULARY_SIZE, initializer_range=0.2, bos_token_id=0, eos_token_id=1, **sizes)
+    LlamaForCausalLM(config).save_pretrained(directory)
+    write_tokenizer(directory, None)
+
+
+def train_with_plain_loop(
+    training: Training, template: str, dataset: Path, steps: int, total_steps: int
+) -> list[float]:
+    """Return the losses of a loop that runs each conversation separately, with the labels that transformers computes.
+
+    The dataset only determines which conversations belong to a step.
+    """
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    from ciuic_trainer.train.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
+    from ciuic_trainer.train.data.mixture import Mixture
+    from ciuic_trainer.train.data.sampler import build_sample_order
+    from ciuic_trainer.train.data.sources import LocalFiles
+
+    model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    tokenizer = AutoTokenizer.from_pretrained(training.model.pretrained, chat_template=template)
+    encodings = [
+        tokenizer.apply_chat_template(
+            messages, return_dict=True, return_assistant_tokens_mask=True, return_tensors="pt"
+        )
+        for messages in CONVERSATIONS
+    ]
+    split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
+    order = build_sample_order(split.sizes, training.seed, Mixture())
+    batch_size = 2 * training.get_micro_batch_size() * training.get_micro_steps()
+    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0)
+    losses = []
+    for step in range(steps):
+        rows = read_batch(split, order, step * batch_size, batch_size) & TOKEN_MASK
+        batch = [item for row in rows for item in encodings if item["input_ids"].numpy().tobytes() in row.tobytes()]
+        label_count = sum(int(item["assistant_masks"].sum()) for item in batch)
+        losses.append(0.0)
+        for item in batch:
+            labels = item["input_ids"].masked_fill(item["assistant_masks"] == 0, -100)
+            loss = model(input_ids=item["input_ids"], labels=labels, num_items_in_batch=label_count).loss
+            loss.backward()
+            losses[-1] += loss.item()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), training.gradient_clipping)
+        rates = training.learning_rate
+        optimizer.param_groups[0]["lr"] = compute_learning_rate(rates, step + 1, total_steps, rates.warmup_steps)
+        optimizer.step()
+        optimizer.zero_grad()
+    return losses
+
+
+def start(running: Job, number: int, store: StoreConfig, **options: Any) -> Attempt:
+    requests = running.directory / f"requests-{number}"
+    requests.mkdir(parents=True)
+    Prefetcher(store, None).serve_directory(requests)
+    return running.start(number, data_dir=requests, has_store=True, **options)
+
+
+@pytest.fixture(scope="module")
+def finished(
+    context: ForkServerContext, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[Job, Attempt, StoreConfig]]:
+    directory = tmp_path_factory.mktemp("fine-tuning")
+    call(context, write_model, directory / "model")
+    overlong = json.dumps({"messages": make_messages("q" * 200, "lost")})
+    (directory / "chat.jsonl").write_text(LINES + overlong)
+    fields = {
+        "epochs": 1.5,
+        "model": {"pretrained": str(directory / "model")},
+        "data": {"path": str(directory / "chat.jsonl"), "chatTemplate": TEMPLATE, "heldOutEvery": 10},
+        "sequenceLength": 128,
+        "microBatchSize": 2,
+        "gradientAccumulation": 2,
+        "weightDecay": 0,
+        "learningRate": {"peak": 1e-3, "warmupSteps": 1},
+        "eval": {"batches": 1},
+        "export": {"path": str(directory / "export")},
+    }
+    store = StoreConfig(bucket="", prefix="run", directory=str(directory))
+    with job(context, directory / "job", fields, memory_every=1) as running:
+        attempt = start(running, 1, store)
+        assert attempt.wait() == (0, 0), attempt.outputs()
+        yield running, attempt, store
+
+
+def test_losses_match_a_plain_loop(context: ForkServerContext, finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    running, attempt, _ = finished
+    losses = list(attempt.losses().values())
+    assert "36 records are packed into 14 samples" in attempt.output(0)
+    assert len(losses) == 3 == attempt.records("start")[0]["steps"], "1.5 epochs of 14 samples, with 8 per step"
+    reported = ProgressReader(attempt.envs[1].progress_file).read()
+    assert reported is not None and reported.total_steps == 3
+    template, dataset = get_template("llama3", markers=True), running.directory / "datasets/0"
+    assert losses == pytest.approx(
+        call(context, train_with_plain_loop, running.training, template, dataset, 3, 3), abs=1e-5
+    )
+
+
+def test_overlong_records_are_reported(finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    (warning,) = finished[1].records("warning")
+    assert warning["reason"] == "RecordsTooLong" and warning["message"].startswith("1 of 37 records are longer")
+
+
+def test_export_has_the_template_and_stops_after_an_answer(finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    export = finished[0].directory.parent / "export"
+    assert (export / "chat_template.jinja").read_text() == TEMPLATE
+    assert json.loads((export / "generation_config.json").read_text())["eos_token_id"] == [1, STOP_TOKEN]
+
+
+def test_new_pod_resumes_with_the_tokens_in_the_store(finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    running, first, store = finished
+    shutil.rmtree(running.directory / "datasets")
+    resumed = start(running, 2, store, restore=CheckpointId(2, 1))
+    assert resumed.wait() == (0, 0), resumed.outputs()
+    assert "downloaded the cached tokens" in resumed.output(0) and "tokenizing" not in resumed.output(0)
+    assert resumed.losses() == {3: first.losses()[3]}
+
+
+def open_data(directory: Path, data: dict[str, Any]) -> tuple[str, str, int]:
+    """Open a job's data on one rank. Return the log or error, the dataset's digest and the number of heartbeats."""
+    from dataclasses import replace
+
+    import torch.distributed
+
+    from ciuic_trainer.train.base.errors import ConfigurationError
+    from ciuic_trainer.train.preparation.job_data import JobData
+
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+    env = replace(single_rank_env(directory), dataset_dir=directory / "datasets", data_dir=directory / "requests")
+    phases: list[Phase] = []
+    lines: list[str] = []
+
+    class Recorder(ProgressWriter):
+        def enter(self, phase: Phase) -> None:
+            phases.append(phase)
+
+    try:
+        opened = JobData(
+            Training.model_validate({"data": data}), None, env, Recorder(env.progress_file, 1), lines.append
+        )
+    except ConfigurationError as error:
+        return str(error), "", 0
+    return "\n".join(lines), opened.sources[0].manifest.digest(), phases.count(Phase.DATA)
+
+
+def test_raw_data_is_tokenized_again_only_after_a_change(
+    context: ForkServerContext, tmp_path: Path, s3: S3Server
+) -> None:
+    data = {"path": str(tmp_path / "chat.jsonl"), "tokenizer": str(write_tokenizer(tmp_path / "model", TEMPLATE))}
+    (tmp_path / "chat.jsonl").write_text(LINES * 10)
+    log, digest, heartbeats = call(context, open_data, tmp_path, data)
+    assert "tokenizing" in log and heartbeats > 400 / 64, "tokenizing must not look like a hang"
+    assert call(context, open_data, tmp_path, data) == (f"data: using the cached tokens of {data['path']}", digest, 0)
+    assert call(context, open_data, tmp_path, data | {"heldOutEvery": 0})[1] not in ("", digest)
+
+    (s3.bucket_path / "raw").mkdir()
+    for name in ("train-0.jsonl.gz", "train-1.jsonl.gz", "test.jsonl.gz"):
+        (s3.bucket_path / "raw" / name).write_bytes(gzip.compress((LINES * 5).encode()))
+    (tmp_path / "requests").mkdir()
+    Prefetcher(s3.config(), None).serve_directory(tmp_path / "requests")
+    assert call(context, open_data, tmp_path, data | {"path": "s3://checkpoints/raw/train-*"})[1] == digest
+
+    (tmp_path / "chat.jsonl").write_text(LINES + "{")
+    assert call(context, open_data, tmp_path, data)[0].startswith(
+        f"training.data.path: {data['path']} line 41 is not valid"
+    )
