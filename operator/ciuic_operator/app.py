@@ -109,7 +109,7 @@ def build_components(
         admit=authenticator.admit,
         check=authenticator.check,
         is_leader=is_leader,
-        on_change=lambda uid: reconciler.wake(uid),
+        on_change=lambda uid, urgent: reconciler.wake(uid, urgent),
         on_rejection=metrics.record_rejection,
         on_metrics=recorder.add_metrics,
     )

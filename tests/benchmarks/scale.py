@@ -1,13 +1,14 @@
 """Measure the cost of many agents on one operator and update docs/benchmarks.md.
 
 Usage: `python -m tests.benchmarks.scale [AGENTS]` (default 10,000). Fake agents connect over TLS on loopback to the
-real agent server, authenticator and planner. There is no API server.
+real agent server, authenticator, reconcile loops and planner. There is no API server.
 """
 
 import asyncio
 import multiprocessing
 import os
 import random
+import re
 import ssl
 import statistics
 import struct
@@ -18,11 +19,13 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
+from unittest.mock import Mock
 
 import msgspec
 import uvloop
 
+from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
 from ciuic_operator import planner
@@ -30,13 +33,18 @@ from ciuic_operator.__main__ import tune_garbage_collector
 from ciuic_operator.agent_server import certificates
 from ciuic_operator.agent_server.auth import POD_UID, Authenticator, Extra
 from ciuic_operator.agent_server.server import AgentServer
-from ciuic_operator.core.model import World
+from ciuic_operator.controller.execute import Executor
+from ciuic_operator.controller.job_cache import JobCache
+from ciuic_operator.controller.observe import Observation, Observer
+from ciuic_operator.controller.reconcile import Reconciler
+from ciuic_operator.core.model import Plan, World
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
-from ciuic_trainer.agent.operator_client import MAX_REPORT_DELAY_SECONDS, compute_report_interval
+from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_trainer.agent.operator_client import compute_report_interval
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
-from tests.support.kube_objects import pod_token
+from tests.support.kube_objects import job_body, pod_token
 
 T = TypeVar("T")
 PODS = 10
@@ -51,6 +59,7 @@ FAILURES = 100
 """The number of failures injected during the measurement, each in a different job."""
 PING, PONG = b"\x89\x00", b"\x8a\x80\0\0\0\0"
 """Empty WebSocket ping and pong frames."""
+ROUTINE_INTERVAL = re.compile(rb'"routine_interval_seconds":([\d.]+)')
 
 
 def name_of(number: int) -> tuple[str, str]:
@@ -80,6 +89,7 @@ class FakeAgent(asyncio.Protocol):
     sequence: int = 0
     sent_at: float = 0.0
     answer_seconds: float = 0.0
+    routine_interval_seconds: float = messages.REPORT_INTERVAL_SECONDS
     failed_at: float = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -103,6 +113,8 @@ class FakeAgent(asyncio.Protocol):
         now = time.monotonic()
         if PING in data:
             self.transport.write(PONG)
+        if match := ROUTINE_INTERVAL.search(data):
+            self.routine_interval_seconds = float(match[1])
         if not self.upgraded.is_set():
             assert data.startswith(b"HTTP/1.1 101"), data[:200]
             self.upgraded.set()
@@ -117,15 +129,18 @@ class FakeAgent(asyncio.Protocol):
     async def report(self) -> None:
         """Send heartbeats at the same intervals as a real agent."""
         await asyncio.sleep(random.random() * messages.REPORT_INTERVAL_SECONDS)
+        slot = self.number % PODS
+        report = builders.training_report(slot)
         while True:
             if not self.failed_at:
                 self.sequence += 1
-                self.sent_at = time.monotonic()
-                self.transport.write(frame(builders.training_report(self.number % PODS), self.sequence))
-            pause = compute_report_interval(self.answer_seconds)
+                expects_answer = slot == 0 or self.routine_interval_seconds < messages.MAX_REPORT_INTERVAL_SECONDS
+                self.sent_at = time.monotonic() if expects_answer else 0.0
+                self.transport.write(frame(report, self.sequence))
+            pause = compute_report_interval(report, self.routine_interval_seconds, self.answer_seconds)
             await asyncio.sleep(pause)
             if self.sent_at:
-                await asyncio.sleep(messages.REPORT_INTERVAL_SECONDS + MAX_REPORT_DELAY_SECONDS - pause)
+                await asyncio.sleep(messages.MAX_REPORT_INTERVAL_SECONDS - pause)
 
     def fail(self) -> None:
         self.sequence += 1
@@ -152,13 +167,16 @@ async def run_agents(numbers: range, port: int, authority: bytes, pipe: Connecti
     pipe.send("connected")
     await asyncio.to_thread(pipe.recv)
     answers.clear()
+    reports_before = sum(agent.sequence for agent in agents)
     # The last pods of different jobs: each fails once.
     for agent in [agent for agent in agents if agent.number % PODS == PODS - 1][: FAILURES // CLIENTS]:
         agent.fail()
         await asyncio.sleep(MEASURED_SECONDS * CLIENTS / FAILURES)
     for task in reports:
         task.cancel()
-    pipe.send((answers, recoveries))
+    # A failure that was never answered counts with its age, so that it cannot improve the result by being left out.
+    recoveries += [time.monotonic() - agent.failed_at for agent in agents if agent.failed_at]
+    pipe.send((answers, recoveries, sum(agent.sequence for agent in agents) - reports_before))
     pipe.recv()
 
 
@@ -170,31 +188,43 @@ def client(numbers: range, port: int, authority: bytes, pipe: Connection) -> Non
 
 
 class Operator:
-    """The real agent server, authenticator and planner, without an API server."""
+    """The real agent server, authenticator, reconcile loops and planner. Statuses are kept in memory."""
 
     def __init__(self, agents: int) -> None:
         names = [name_of(number) for number in range(agents)]
         self.statuses: dict[str, JobStatus] = {job: builders.status() for job, _ in names}
+        self.jobs = JobCache()
         self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
-        template = builders.job(builders.status(next_incarnation=PODS), nodes=PODS)
-        jobs = {job: replace(template, namespace="team", uid=job, name=job) for job in self.statuses}
         for number, (job, name) in enumerate(names):
             pod = builders.pod(number % PODS, name=name, uid=name)
             self.pods.update_from_response(
                 PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod)
             )
+        self.reconciler = Reconciler(
+            jobs=self.jobs,
+            observe=cast(Observer, self.observe),
+            plan=planner.plan,
+            execute=cast(Executor, self.execute),
+            events=Mock(),
+            metrics=Metrics(),
+            read_job=Mock(),
+            forget=Mock(),
+        )
+        parts = {"spec": builders.spec(PODS).to_json(), "status": builders.status(next_incarnation=PODS).to_json()}
+        for job in self.statuses:
+            body = job_body(job, name=job, meta={"labels": {LABEL_WATCHDOG: "true"}}) | parts
+            self.reconciler.on_job_updated(body, from_stream=True)
         authenticator = Authenticator(
             review=self.review,
             find_pod=self.pods.get,
-            find_job=jobs.get,
+            find_job=self.jobs.find_job,
             slot_pods=lambda job, slot: self.pods.by_index("slot", (job.namespace, job.name, slot)),
         )
-        self.woken: asyncio.Queue[str] = asyncio.Queue()
         self.server = AgentServer(
             admit=authenticator.admit,
             check=authenticator.check,
             is_leader=lambda: True,
-            on_change=self.woken.put_nowait,
+            on_change=self.reconciler.wake,
             on_rejection=lambda code: print(f"refused: {code}"),
         )
 
@@ -202,22 +232,19 @@ class Operator:
         # Simulated agents put their pod UID in place of the signature.
         return {POD_UID: (token.rpartition(".")[2],)}
 
-    def reconcile(self, job: str) -> None:
-        pods = tuple(record.pod for record in self.pods.by_index("job", ("team", job)))
-        current = replace(builders.job(self.statuses[job], nodes=PODS), uid=job, name=job)
-        plan = planner.plan(World(now=datetime.now(UTC), job=current, pods=pods, agents=self.server.agents(job)))
-        self.statuses[job] = plan.status
-        self.server.publish(job, plan.directives)
+    async def observe(self, uid: str) -> Observation:
+        job = self.jobs.find_job(uid)
+        assert job is not None and not job.problems
+        pods = tuple(record.pod for record in self.pods.by_index("job", ("team", uid)))
+        job = replace(job, status=self.statuses[uid])
+        return Observation(
+            world=World(now=datetime.now(UTC), job=job, pods=pods, agents=self.server.agents(uid)), version="1"
+        )
 
-    async def reconcile_on_change(self) -> None:
-        while True:
-            self.reconcile(await self.woken.get())
-
-    async def resync(self) -> None:
-        while True:
-            for job in self.statuses:
-                self.reconcile(job)
-                await asyncio.sleep(RESYNC_SECONDS / len(self.statuses))
+    async def execute(self, world: World, version: str, plan: Plan) -> float:
+        self.statuses[world.job.uid] = plan.status
+        self.server.publish(world.job.uid, plan.directives)
+        return RESYNC_SECONDS
 
 
 def resident_bytes() -> int:
@@ -231,7 +258,6 @@ async def measure(agents: int) -> str:
     authority = certificates.make_authority(datetime.now(UTC))
     server = certificates.issue_server_certificate(authority, "127.0.0.1", datetime.now(UTC))
     port = await operator.server.start(0, certificates.server_context(server), "127.0.0.1")
-    loops = [asyncio.create_task(operator.reconcile_on_change()), asyncio.create_task(operator.resync())]
     context, pipes = multiprocessing.get_context("spawn"), []
     for number in range(CLIENTS):
         parent_end, child_end = context.Pipe()
@@ -254,20 +280,21 @@ async def measure(agents: int) -> str:
     memory = (resident_bytes() - empty) / agents
     for pipe in pipes:
         pipe.send("end")
-    for loop in loops:
-        loop.cancel()
+    await operator.reconciler.stop(0)
     await operator.server.stop()
     answers, recoveries = ([seconds for result in figures for seconds in result[part]] for part in (0, 1))
     print(f"{agents} agents connected in {connecting:.0f} s")
-    return section(agents, share, memory, answers, recoveries)
+    return section(agents, share, memory, sum(result[2] for result in figures), answers, recoveries)
 
 
-def section(agents: int, share: float, memory: float, answers: list[float], recoveries: list[float]) -> str:
+def section(
+    agents: int, share: float, memory: float, reports: int, answers: list[float], recoveries: list[float]
+) -> str:
     load = f"{os.getloadavg()[0]:.0f}"
-    microseconds_per_report = 1e6 * share * MEASURED_SECONDS / len(answers)
+    microseconds_per_report = 1e6 * share * MEASURED_SECONDS / reports
     rows = [
         ("operator CPU", f"{100 * share:.0f} % of a core, {microseconds_per_report:.0f} µs per report"),
-        ("reports answered", f"{len(answers) / MEASURED_SECONDS:.0f} per second"),
+        ("reports received", f"{reports / MEASURED_SECONDS:.0f} per second"),
         ("memory", f"{memory / 1024:.0f} KiB per agent"),
         ("heartbeat round trip", _percentiles(answers)),
         ("failure report to restart directive", _percentiles(recoveries)),
@@ -278,7 +305,9 @@ def section(agents: int, share: float, memory: float, answers: list[float], reco
 Measured with `python -m tests.benchmarks.scale {agents}` on {datetime.now(UTC):%Y-%m-%d},
 commit {get_commit()}, on {describe_machine()}.
 The load average was {load}. On the same machine, {CLIENTS} processes simulate {agents} agents of {agents // PODS} jobs
-that send heartbeats over TLS. The agent server, authenticator and planner are real. There is no API server.
+that send heartbeats over TLS. The agent server, authenticator, reconcile loops and planner are real. There is no API server.
+The measurement begins with the first report of every agent, as after an operator restart. See
+[the design](decisions/0052-operator-headroom.md) for how heartbeats are paced.
 
 | measurement | result |
 | --- | --- |

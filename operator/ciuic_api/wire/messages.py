@@ -28,6 +28,10 @@ invalid tokens, and 503 if it cannot verify the token yet. The agent logs the re
 rereading its token each time.
 """
 REPORT_INTERVAL_SECONDS = 1.0
+MAX_REPORT_INTERVAL_SECONDS = 3.0
+"""An agent reports at least this often, however busy the operator is."""
+ROUTINE_STALL_SECONDS = 5.0
+"""A report is no longer routine once a rank has made no progress for this long."""
 DELETION_CONFIRMATION_SECONDS = 5.0
 """The agent in slot 0 deletes old checkpoints only if the operator confirmed its attempt within this time."""
 MAX_GPUS = 64
@@ -493,6 +497,16 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     uploads_done: bool = False
     """Whether the ranks have exited and every pending upload has either been committed or failed permanently."""
 
+    @property
+    def is_routine(self) -> bool:
+        """Return whether the ranks are training and nothing points to a fault. Only routine reports may be slowed down."""
+        if self.state is not AgentState.RUNNING or self.terminating or self.failure or self.gpu_faults or self.rollback:
+            return False
+        for rank in self.ranks:
+            if rank.exit_code is not None or rank.stalled_seconds >= ROUTINE_STALL_SECONDS:
+                return False
+        return not any(peer.unreachable_seconds for peer in self.peers)
+
 
 class Tier(enum.StrEnum):
     """The storage tier that a checkpoint is restored from."""
@@ -570,6 +584,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The interface of slot 0 that `network.interface: auto` selected. Each pod uses its own on the same network."""
     probes: tuple[ProbeTarget, ...] = ()
     benchmark: BenchmarkRequest | None = None
+    routine_interval_seconds: float = REPORT_INTERVAL_SECONDS
+    """The time between routine reports. It grows with the number of agents. At the maximum, not every one is answered."""
     finish: bool = False
     """Whether the job has finished and the agent must exit with code 0."""
 

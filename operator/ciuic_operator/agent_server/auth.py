@@ -141,10 +141,10 @@ class Authenticator:
             raise _wrong_job(peer)
         if slot == SPARE:
             return
-        newest = max(other.pod.incarnation for other in self._slot_pods(job, slot) if other.belongs_to(job))
-        if newest > incarnation:
-            message = f"pod {peer} was replaced: slot {slot} belongs to incarnation {newest} now"
-            raise Refused(403, "replaced-pod", message, str(peer))
+        for other in self._slot_pods(job, slot):
+            if other.pod.incarnation > incarnation and other.belongs_to(job):
+                message = f"pod {peer} was replaced: slot {slot} belongs to incarnation {other.pod.incarnation} now"
+                raise Refused(403, "replaced-pod", message, str(peer))
 
     async def _authenticate(self, claim: Claim, pod: PodRecord) -> None:
         """Raise Refused unless the API server confirms that the token is for this job and this pod."""

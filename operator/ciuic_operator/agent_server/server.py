@@ -6,6 +6,7 @@ messages are harmless, and agents restore the server's state after an operator r
 
 import asyncio
 import logging
+import math
 import ssl
 import time
 from collections import Counter, OrderedDict
@@ -32,6 +33,10 @@ CLOSE_SECONDS = 2.0
 MAX_LOGGED_REJECTIONS = 4096
 ROUTINE_REJECTIONS = frozenset({"gone-job", "gone-pod", "replaced-pod"})
 """These rejections occur in normal operation, because an agent keeps reconnecting until its pod has terminated."""
+ROUTINE_REPORTS_PER_SECOND = 2000
+"""Agents are asked to slow down their routine reports, as far as they may, to keep the total below this rate."""
+KEEPALIVE_SECONDS = 7.5
+"""At the longest report interval, a routine report is answered only after this long. Agents ping after 10 s of silence."""
 REPORTS_PER_SECOND = 100.0
 """The server reads no faster than this from one connection. An agent normally sends one report per second."""
 REPORT_UNIT_BYTES = 16 * 1024
@@ -104,6 +109,27 @@ class _Connection:
     socket: web.WebSocketResponse
     send_requested: asyncio.Event = field(default_factory=asyncio.Event)
     """Setting this event sends the current directive to the agent."""
+    answer_due_at: float = 0.0
+    """Routine reports that arrive before this time are not answered."""
+
+
+@dataclass(frozen=True)
+class _PublishedDirective:
+    planned: Directive
+    routine_interval_seconds: float
+    encoded: bytes
+
+    @property
+    def keepalive_seconds(self) -> float:
+        """Return how long the agent needs no answers after this directive. Slot 0 needs them to delete old checkpoints."""
+        is_slowest = self.routine_interval_seconds >= messages.MAX_REPORT_INTERVAL_SECONDS
+        return KEEPALIVE_SECONDS if is_slowest and self.planned.slot != 0 else 0.0
+
+
+def compute_routine_interval(agents: int) -> float:
+    """Return the seconds between routine reports. Whole seconds keep directives from changing with every new connection."""
+    seconds = math.ceil(agents / ROUTINE_REPORTS_PER_SECOND)
+    return float(min(max(messages.REPORT_INTERVAL_SECONDS, seconds), messages.MAX_REPORT_INTERVAL_SECONDS))
 
 
 def _estimate_memory_bytes(data: bytes) -> int:
@@ -126,7 +152,7 @@ class AgentServer:
         admit: Callable[[Claim], Awaitable[Peer]],
         check: Callable[[Peer], None],
         is_leader: Callable[[], bool],
-        on_change: Callable[[str], None],
+        on_change: Callable[[str, bool], None],
         on_rejection: Callable[[str], None],
         on_metrics: Callable[[str, Report], None] = lambda job_uid, report: None,
     ) -> None:
@@ -136,14 +162,14 @@ class AgentServer:
         self._is_leader = is_leader
         """This callback returns whether the operator is the leader. Only the leader sends directives."""
         self._on_change = on_change
-        """This callback receives a job's UID when a report or connection change requires a reconcile."""
+        """This callback receives the UID of a job that needs a reconcile, and whether that is urgent."""
         self._on_rejection = on_rejection
         """This callback receives the reason code of each rejected connection or report, for metrics."""
         self._on_metrics = on_metrics
         """This callback receives a job's UID and each report that has training metrics, which only one pod sends."""
         self._reports: dict[str, dict[str, _ReceivedReport]] = {}
         self._namespace_bytes: Counter[str] = Counter()
-        self._directives: dict[str, dict[str, tuple[Directive, bytes]]] = {}
+        self._directives: dict[str, dict[str, _PublishedDirective]] = {}
         self._connections: dict[str, _Connection] = {}
         self._logged_rejections: OrderedDict[tuple[str, str], None] = OrderedDict()
         self._closing: set[asyncio.Task[None]] = set()
@@ -169,13 +195,15 @@ class AgentServer:
     def publish(self, job_uid: str, directives: Mapping[str, Directive]) -> None:
         """Replace all of a job's directives, keyed by pod UID, and send the changed ones to their agents immediately."""
         before = self._directives.get(job_uid, {})
-        after: dict[str, tuple[Directive, bytes]] = {}
+        after: dict[str, _PublishedDirective] = {}
+        interval = compute_routine_interval(self.connected)
         for uid, directive in directives.items():
             previous = before.get(uid)
-            if previous is not None and previous[0] == directive:
+            if previous is not None and previous.planned == directive and previous.routine_interval_seconds == interval:
                 after[uid] = previous
                 continue
-            after[uid] = directive, messages.encode(directive)
+            encoded = messages.encode(msgspec.structs.replace(directive, routine_interval_seconds=interval))
+            after[uid] = _PublishedDirective(directive, interval, encoded)
             if uid in self._connections:
                 self._connections[uid].send_requested.set()
         self._directives[job_uid] = after
@@ -266,7 +294,7 @@ class AgentServer:
             sender.cancel()
             if self._connections.get(peer.pod_uid) is connection:
                 del self._connections[peer.pod_uid]
-                self._on_change(peer.job_uid)
+                self._on_change(peer.job_uid, False)
         return socket
 
     def _register_connection(self, connection: _Connection) -> None:
@@ -276,7 +304,9 @@ class AgentServer:
         self._connections[uid] = connection
         if previous is not None:
             self._close(previous, CLOSE_REPLACED_CONNECTION, "replaced by a newer connection from the same pod")
-        self._on_change(connection.peer.job_uid)
+        # The planner sees an agent only after its first report.
+        if uid in self._reports.get(connection.peer.job_uid, {}):
+            self._on_change(connection.peer.job_uid, False)
 
     async def _receive(self, connection: _Connection) -> None:
         socket, peer = connection.socket, connection.peer
@@ -314,9 +344,10 @@ class AgentServer:
         repeated = (
             previous is not None and previous.report.boot == report.boot and report.sequence <= previous.report.sequence
         )
+        now, is_routine = time.monotonic(), report.is_routine
         if not repeated:
             self._reserve_memory(peer, memory_bytes - (previous.memory_bytes if previous else 0))
-            now, triggers = time.monotonic(), extract_triggers(report)
+            triggers = extract_triggers(report)
             stable_since = (
                 previous.stable_since
                 if previous is not None and now - previous.received_at <= MAX_REPORT_AGE_SECONDS
@@ -327,11 +358,12 @@ class AgentServer:
             if report.metrics is not None:
                 self._on_metrics(peer.job_uid, report)
             if previous is None or previous.triggers != triggers:
-                self._on_change(peer.job_uid)
-        connection.send_requested.set()
+                self._on_change(peer.job_uid, not is_routine)
+        if not is_routine or now >= connection.answer_due_at:
+            connection.send_requested.set()
 
     async def _send(self, connection: _Connection) -> None:
-        """Send the latest directive to an agent after each of its reports and whenever the directive changes."""
+        """Send the latest directive to an agent in answer to its reports and whenever the directive changes."""
         peer = connection.peer
         while True:
             await connection.send_requested.wait()
@@ -339,8 +371,9 @@ class AgentServer:
             current = self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
             if current is None or not self._is_leader():
                 continue
+            connection.answer_due_at = time.monotonic() + current.keepalive_seconds
             try:
-                await connection.socket.send_bytes(current[1])
+                await connection.socket.send_bytes(current.encoded)
             except (ConnectionError, aiohttp.ClientError) as error:
                 log.debug("directive to %s was not sent: %s", peer, error)
                 return

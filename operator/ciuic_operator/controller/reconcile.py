@@ -21,6 +21,7 @@ from ciuic_operator.telemetry.metrics import Metrics
 from .execute import Executor
 from .job_cache import JobCache
 from .observe import Observer
+from .turns import TurnQueue
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +43,8 @@ class _Loop:
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     edited: asyncio.Event = field(default_factory=asyncio.Event)
     """A spec change sets this event and ends the error backoff, because the change may have fixed the error."""
+    urgent: bool = False
+    """Whether the next pass responds to a possible failure, and therefore runs before routine passes."""
     task: asyncio.Task[None] | None = None
     pass_started_at: float | None = None
     """The current reconcile pass started at this time. It is None between passes."""
@@ -79,6 +82,7 @@ class Reconciler:
         self._on_reconciled = on_reconciled
         self._clock = clock
         self._loops: dict[str, _Loop] = {}
+        self._turns = TurnQueue()
         self._retired: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._lease_lost = asyncio.Event()
@@ -95,7 +99,7 @@ class Reconciler:
             loop = self._loops[uid] = _Loop(uid, generation)
             loop.task = asyncio.create_task(self._run(loop), name=f"job {uid}")
         elif loop is not None and updated:
-            loop.woken.set()
+            self.wake(uid)
             if loop.generation != generation:
                 loop.generation = generation
                 loop.edited.set()
@@ -115,10 +119,15 @@ class Reconciler:
             self._retired.add(loop.task)
             loop.task.add_done_callback(self._retired.discard)
 
-    def wake(self, uid: str) -> None:
+    def wake(self, uid: str, urgent: bool = True) -> None:
+        """Request a reconcile of a job. Unless it is urgent, it queues behind the routine passes of other jobs."""
         loop = self._loops.get(uid)
-        if loop is not None:
-            loop.woken.set()
+        if loop is None:
+            return
+        loop.woken.set()
+        if urgent:
+            loop.urgent = True
+            self._turns.grant(uid)
 
     def find_stuck_jobs(self, seconds: float) -> list[str]:
         """Return the UIDs of jobs whose reconcile loop has exited or has spent more than `seconds` in one pass."""
@@ -155,6 +164,9 @@ class Reconciler:
 
     async def _run(self, loop: _Loop) -> None:
         while True:
+            if not loop.urgent:
+                await self._turns.wait(loop.uid)
+            loop.urgent = False
             loop.woken.clear()
             loop.edited.clear()
             loop.pass_started_at = self._clock()
@@ -205,9 +217,9 @@ class Reconciler:
             message = f"The operator cannot manage this job: {observation.unreadable}."
             self._events.emit(job, Reason.INVALID_SPEC, message, warning=True)
             return UNREADABLE_SECONDS
-        started_at = self._clock()
+        started_at = time.thread_time()  # Time during which the process was not scheduled must not delay the job.
         plan = self._plan(observation.world)
-        sleep_seconds = PLANNING_SLEEP_FACTOR * (self._clock() - started_at)
+        sleep_seconds = PLANNING_SLEEP_FACTOR * (time.thread_time() - started_at)
         self._metrics.record_reconcile(str(plan.reason))
         if loop.last_reason != str(plan.reason):
             loop.last_reason = str(plan.reason)

@@ -24,6 +24,7 @@ MAX_REPORT_AGE_SECONDS = 5.0
 """An agent's report is stale after this many seconds and no longer proves that its pod is healthy."""
 RECONNECT_SECONDS = 15.0
 """After the operator starts, agents have this many seconds to reconnect before missing heartbeats count."""
+DEFAULT_WATCHDOG = Watchdog()
 
 
 def get_current_step(status: JobStatus) -> int:
@@ -110,7 +111,7 @@ class Job:
     @property
     def watchdog_config(self) -> Watchdog:
         """Return spec.watchdog, or the default watchdog settings if it is not set."""
-        return self.spec.watchdog or Watchdog()
+        return self.spec.watchdog or DEFAULT_WATCHDOG
 
     @property
     def local_tier(self) -> Tier:

@@ -13,6 +13,8 @@ from ciuic_api.status.job import PhaseDuration
 from ciuic_api.wire.messages import RankState, Report
 from ciuic_api.wire.phases import Phase
 
+from .memoization import cache_per_instance
+
 MIN_TIMEOUT_SECONDS = 30.0
 MIN_DATA_TIMEOUT_SECONDS = 600.0
 """A learned data loading timeout is never shorter than this. Storage outages usually end sooner, and a restart cannot help."""
@@ -109,6 +111,7 @@ def shrink_step_duration(
     )
 
 
+@cache_per_instance
 def hash_timing_fields(spec: JobSpec) -> str:
     """Hash the spec fields that affect step time. Learned phase durations become invalid when this hash changes."""
     fields = {"nodes", "ranks_per_node", "accelerator", "image", "pod_template", "training", "command"}

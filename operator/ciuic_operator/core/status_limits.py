@@ -19,6 +19,8 @@ def fit_to_schema(model: T, persisted: T | None = None) -> T:
     Fields shared with `persisted` are known to fit and are skipped. Raises ValidationError for an unknown field or a value
     of the wrong type, which `model_copy` does not detect.
     """
+    if model is persisted:
+        return model
     limits = _get_max_lengths(type(model))
     known = vars(persisted) if persisted is not None else {}
     fields = dict(vars(model))

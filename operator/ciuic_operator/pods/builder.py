@@ -15,8 +15,10 @@ from ciuic_api.spec.pod.security import build_security_defaults
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.spec import Training
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, SESSION_TOKEN, STORE_KEYS, AgentConfig, StoreConfig
+from ciuic_operator.core.memoization import cache_per_instance
 from ciuic_operator.core.model import Job, PodBody
 
 from .agent_injection import inject_agent
@@ -59,12 +61,17 @@ class Platform:
         return f"{self.server_url}#{hashlib.sha256(self.server_ca_pem.encode()).hexdigest()[:12]}"
 
 
+@cache_per_instance
+def _count_parameters(training: Training) -> int | None:
+    return training.model.count_parameters()
+
+
 def shard_bytes(job: Job) -> int:
     """Estimate the bytes in one rank's checkpoint shard: 12 per parameter (fp32 weight and two moments) over the world size.
 
     Returns 0 if the spec does not reveal the size of the model.
     """
-    parameters = job.spec.training.model.count_parameters() if job.spec.training else None
+    parameters = _count_parameters(job.spec.training) if job.spec.training else None
     return 0 if parameters is None else 12 * parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
 
 

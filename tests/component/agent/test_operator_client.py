@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import Directive, PeerHealth, RankState, Report
 from ciuic_trainer.agent import operator_client
 from ciuic_trainer.agent.operator_client import OperatorClient
-from tests.support.builders import agent_config, training_report
+from tests.support.builders import agent_config, quiesced_report, training_report
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import eventually
@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(operator_client, "MAX_REPORT_DELAY_SECONDS", 3600.0)
+    monkeypatch.setattr(operator_client, "MAX_REPORT_INTERVAL_SECONDS", 3600.0)
     agent_server = FakeAgentServer(free_ports(1)[0])
     await agent_server.start()
 
@@ -33,9 +33,24 @@ async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monke
             await asyncio.sleep(0.3)  # 30 report intervals
             assert count_reports() == expected
             client.request_report()
-        await agent_server.send_directive(0, Directive(attempt=1, run=True, slot=0))
+        await agent_server.send_directive(0, Directive(attempt=1, run=True, slot=0, routine_interval_seconds=0.01))
         await eventually("periodic reports resume", lambda: count_reports() > 20)
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await agent_server.stop()
+
+
+@pytest.mark.parametrize(
+    ("report", "seconds"),
+    [
+        (training_report(0, peers=(PeerHealth(incarnation=1, unreachable_seconds=0.0),)), 3.0),
+        (training_report(0, peers=(PeerHealth(incarnation=1, unreachable_seconds=1.0),)), 1.0),
+        (training_report(0, ranks=(RankState(rank=0, stalled_seconds=6.0),)), 1.0),
+        (training_report(0, ranks=(RankState(rank=0), RankState(rank=1, exit_code=1))), 1.0),
+        (training_report(0, terminating=True), 1.0),
+        (quiesced_report(0, 1), 1.0),
+    ],
+)
+def test_only_routine_reports_are_slowed_down(report: Report, seconds: float) -> None:
+    assert operator_client.compute_report_interval(report, 3.0, response_seconds=0.0) == seconds

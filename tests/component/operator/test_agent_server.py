@@ -17,6 +17,7 @@ from ciuic_api.wire.phases import Phase
 from ciuic_operator.agent_server import certificates, server
 from ciuic_operator.agent_server.auth import Claim, Peer, Refused
 from ciuic_operator.agent_server.server import CLOSE_MALFORMED, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, AgentServer
+from tests.support.builders import exited_report, training_report
 from tests.support.waiting import eventually
 
 JOB = "job-uid"
@@ -34,7 +35,8 @@ class Harness:
     replaced: set[str] = field(default_factory=set)
     """The pods with these UIDs have been replaced."""
     holds_lease: bool = True
-    changes: list[str] = field(default_factory=list)
+    changes: list[bool] = field(default_factory=list)
+    """Whether each requested reconcile was urgent."""
     refusals: list[str] = field(default_factory=list)
     port: int = 0
     authority: certificates.KeyPair = field(default_factory=lambda: certificates.make_authority(datetime.now(UTC)))
@@ -73,7 +75,7 @@ async def harness() -> AsyncIterator[Harness]:
         admit=instance.admit,
         check=instance.check,
         is_leader=lambda: instance.holds_lease,
-        on_change=instance.changes.append,
+        on_change=lambda _, urgent: instance.changes.append(urgent),
         on_rejection=instance.refusals.append,
     )
     server = certificates.issue_server_certificate(instance.authority, "127.0.0.1", datetime.now(UTC))
@@ -126,6 +128,24 @@ async def test_a_directive_is_pushed_when_it_changes_and_not_when_it_does_not(ha
     assert await directive(socket) == second, "an equal directive was pushed again"
 
 
+@pytest.mark.parametrize(("token", "slot", "answered"), [("t0", 0, True), ("t1", 1, False)])
+async def test_busy_server_slows_routine_reports_and_answers_only_slot_0(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, token: str, slot: int, answered: bool
+) -> None:
+    monkeypatch.setattr(server, "ROUTINE_REPORTS_PER_SECOND", 0.1)
+    monkeypatch.setattr(server, "KEEPALIVE_SECONDS", 3600.0)
+    socket, uid = await harness.connect(token), f"pod-{slot}"
+    await eventually("connected", lambda: harness.agent_server.connected)
+    harness.agent_server.publish(JOB, {uid: Directive(attempt=1, run=True, slot=slot)})
+    assert (await directive(socket)).routine_interval_seconds == messages.MAX_REPORT_INTERVAL_SECONDS
+    await socket.send_bytes(messages.encode(training_report(slot)))
+    await eventually("the report is stored", lambda: uid in harness.agent_server.agents(JOB))
+    harness.agent_server.publish(JOB, {uid: Directive(attempt=2, run=True, slot=slot)})
+    assert [(await directive(socket)).attempt for _ in range(1 + answered)] == [1, 2][not answered :]
+    await socket.send_bytes(messages.encode(exited_report(slot, -9, sequence=2)))
+    assert (await directive(socket)).attempt == 2, "a failure is always answered"
+
+
 async def test_no_directive_is_sent_without_the_lease(harness: Harness) -> None:
     harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
     harness.holds_lease = False
@@ -151,7 +171,6 @@ async def test_a_pod_that_the_plan_does_not_name_gets_no_directive(harness: Harn
 
 async def test_only_significant_changes_trigger_a_reconcile(harness: Harness) -> None:
     socket = await harness.connect()
-    await eventually("connected", lambda: len(harness.changes) == 1)
 
     async def wakes(report: Report) -> int:
         before = len(harness.changes)
@@ -162,7 +181,7 @@ async def test_only_significant_changes_trigger_a_reconcile(harness: Harness) ->
         return len(harness.changes) - before
 
     await socket.send_bytes(messages.encode(REPORT))
-    await eventually("the first report wakes", lambda: len(harness.changes) == 2)
+    await eventually("the first report wakes", lambda: len(harness.changes) == 1)
     running = replace_report(sequence=2, state=AgentState.RUNNING, ranks=(RankState(rank=0, phase=Phase.INIT),))
     assert await wakes(running) == 1
     stepping = {"state": AgentState.RUNNING, "metrics": Metrics(step=1)}
@@ -188,7 +207,7 @@ async def test_only_significant_changes_trigger_a_reconcile(harness: Harness) ->
     )
     await socket.close()
     await eventually("the disconnect wakes", lambda: not harness.agent_server.agents(JOB)["pod-0"].connected)
-    assert len(harness.changes) == 8
+    assert harness.changes == [True, False, False, True, True, True, False]
 
 
 async def test_an_old_or_repeated_report_changes_nothing(harness: Harness) -> None:

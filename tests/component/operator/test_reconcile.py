@@ -299,3 +299,16 @@ async def test_slow_pass_is_retried_before_liveness_fails(harness: Harness, monk
     harness.hold = asyncio.Event()
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("the pass is retried", lambda: len(harness.passes) >= 2)
+
+
+async def test_urgent_pass_overtakes_the_routine_passes_of_other_jobs(harness: Harness) -> None:
+    uids = [f"job{number}" for number in range(40)]
+    for uid in uids:
+        harness.reconciler.on_job_updated(job_body(uid, name=uid), from_stream=True)
+    await eventually("a routine pass has run", lambda: harness.passes, pause=0)
+    harness.reconciler.wake("job38", urgent=False)
+    harness.reconciler.wake("job39", urgent=True)
+    harness.reconciler.on_job_deleted("job30")
+    await harness.expect_passes(39)
+    assert harness.passes.index("job39") < 20
+    assert [uid for uid in harness.passes if uid != "job39"] == uids[:30] + uids[31:39]

@@ -24,7 +24,8 @@ RANK_SCRIPT = WORKLOADS / "rank.py"
 JOB_UID = "11111111-2222-3333-4444-555555555555"
 NO_HEARTBEAT_PROGRAM = (
     "import os\nfrom ciuic_trainer.agent import bootstrap, main, operator_client\n"
-    "operator_client.REPORT_INTERVAL_SECONDS = 3600.0\nmain.main(bootstrap.set_up_agent(os.environ))\n"
+    "operator_client.REPORT_INTERVAL_SECONDS = operator_client.MAX_REPORT_INTERVAL_SECONDS = 3600.0\n"
+    "main.main(bootstrap.set_up_agent(os.environ))\n"
 )
 """This program runs an agent without periodic heartbeats, so every report is triggered by a change."""
 

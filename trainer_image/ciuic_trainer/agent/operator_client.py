@@ -21,6 +21,7 @@ from ciuic_api.wire.messages import (
     HEADER_JOB_UID,
     HEADER_NAMESPACE,
     MAX_REPORT_BYTES,
+    MAX_REPORT_INTERVAL_SECONDS,
     REPORT_INTERVAL_SECONDS,
     Directive,
     Report,
@@ -36,21 +37,19 @@ CONNECT_SECONDS = 10.0
 CLOSE_SECONDS = 1.0
 HEARTBEAT_SECONDS = 10.0
 """The WebSocket ping interval. A dead connection is detected within 1.5 times this interval."""
-MAX_REPORT_DELAY_SECONDS = 2.0
-"""A periodic report is delayed by up to this long while the previous one is unanswered.
-
-This keeps failure reports from queuing behind heartbeats at an overloaded operator.
-"""
 REPORT_DELAY_FACTOR = 20
-"""The report interval grows by this multiple of the operator's last response time, to reduce load in large clusters."""
+"""The report interval grows by this multiple of the operator's last response time, to relieve an overloaded operator."""
 MIN_STABLE_CONNECTION_SECONDS = 5.0
 """A connection that closes sooner than this counts as a failure and increases the reconnect backoff."""
 MAX_REJECTION_CHARACTERS = 500
 
 
-def compute_report_interval(response_seconds: float) -> float:
-    """Return the seconds between periodic reports, given the operator's last response time."""
-    return REPORT_INTERVAL_SECONDS + min(MAX_REPORT_DELAY_SECONDS, REPORT_DELAY_FACTOR * response_seconds)
+def compute_report_interval(report: Report, routine_interval_seconds: float, response_seconds: float) -> float:
+    """Return the seconds until the next periodic report, given the operator's requested interval and last response time."""
+    seconds = REPORT_INTERVAL_SECONDS + REPORT_DELAY_FACTOR * response_seconds
+    if report.is_routine:
+        seconds = max(seconds, routine_interval_seconds)
+    return min(seconds, MAX_REPORT_INTERVAL_SECONDS)
 
 
 class ConnectionRejectedError(Exception):
@@ -77,6 +76,7 @@ class OperatorClient:
         self._report_sent = asyncio.Condition()
         self._started_count = self._sent_count = 0
         self._sent_at = self._response_seconds = 0.0
+        self._routine_interval_seconds = REPORT_INTERVAL_SECONDS
         self._last_warning = ""
 
     def request_report(self) -> None:
@@ -164,14 +164,18 @@ class OperatorClient:
             self._may_send.clear()
             self._started_count += 1
             self._sent_at = time.monotonic()
-            await socket.send_bytes(encode(redact_report(self._build_report())))
+            report = self._build_report()
+            if report.is_routine and self._routine_interval_seconds >= MAX_REPORT_INTERVAL_SECONDS:
+                self._may_send.set()  # No answer is expected, so the next directive does not measure a response time.
+            await socket.send_bytes(encode(redact_report(report)))
             async with self._report_sent:
                 self._sent_count = self._started_count
                 self._report_sent.notify_all()
-            interval_seconds = compute_report_interval(self._response_seconds)
+            interval_seconds = compute_report_interval(report, self._routine_interval_seconds, self._response_seconds)
+            # Waiting for an answer keeps failure reports from queuing behind heartbeats at an overloaded operator.
             for event, seconds in (
                 (self._report_requested, interval_seconds),
-                (self._may_send, REPORT_INTERVAL_SECONDS + MAX_REPORT_DELAY_SECONDS - interval_seconds),
+                (self._may_send, MAX_REPORT_INTERVAL_SECONDS - interval_seconds),
             ):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(seconds):
@@ -186,7 +190,9 @@ class OperatorClient:
                 if not self._may_send.is_set():
                     self._response_seconds = time.monotonic() - self._sent_at
                 self._may_send.set()
-                self._on_directive(decode_directive(message.data))
+                directive = decode_directive(message.data)
+                self._routine_interval_seconds = directive.routine_interval_seconds
+                self._on_directive(directive)
             except msgspec.DecodeError as error:
                 self._warn_once(f"cannot decode a message from the operator: {error}")
 
