@@ -33,6 +33,10 @@ test-cgroup-v2: setup ## run a node of the local cluster and a real pod on cgrou
 test-network: setup ## select an interface and find a slow pod on throttled links (needs an idle machine)
 	$(IN_VENV) python -m pytest -m soak tests/component/agent/test_preflight.py
 
+.PHONY: test-monitoring
+test-monitoring: setup ## test the alerting rules and the Grafana queries with a real Prometheus and Alertmanager
+	$(IN_VENV) python -m pytest -m soak tests/component/operator/test_monitoring.py
+
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen
 

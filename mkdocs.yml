@@ -62,6 +62,7 @@ nav:
           - drains.md
           - scheduling.md
       - Monitoring:
+          - monitoring.md
           - alerts.md
           - gpu-metrics.md
       - Storage:

@@ -1,6 +1,7 @@
 """Generate files from the API models and the chart. With `--check`, only verify that they are current.
 
 charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinitions
+charts/deepseekjob/files/*.json         the Grafana dashboard
 operator/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
 docs/api.md, docs/reasons.md            the reference documentation
 docs/learning-rate.svg                  a plot of the learning rate schedules
@@ -27,12 +28,14 @@ from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
 from ciuic_cli.views.lr_plot import render_image
 from ciuic_cli.views.lr_series import Chart, build_chart
+from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_directory
 
 ROOT = Path(__file__).resolve().parent.parent
 CHART = ROOT / "charts/deepseekjob"
 CRD = CHART / "templates/crd.yaml"
+GRAFANA_DASHBOARD = CHART / "files/grafana-dashboard.json"
 INSTALL = ROOT / "deploy/install.yaml"
 POD_FIELDS = ROOT / "operator/ciuic_api/spec/pod/fields.py"
 NAMESPACE = "deepseekjob-system"
@@ -80,6 +83,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
     return {
         CRD: CRD_HEAD + crd + CRD_TAIL,
+        GRAFANA_DASHBOARD: render_dashboard(),
         POD_FIELDS: render_pod_fields(),
         ROOT / "docs/api.md": api_markdown(),
         ROOT / "docs/reasons.md": reasons_markdown(),
@@ -112,7 +116,7 @@ def _rendered_part(path: Path) -> str:
 
 
 def _stamp(rendered: str) -> str:
-    files = sorted(path for path in CHART.rglob("*") if path.is_file() and path != CRD)
+    files = sorted(path for path in CHART.rglob("*") if path.is_file() and path not in (CRD, GRAFANA_DASHBOARD))
     chart = b"".join(f"{path.relative_to(CHART)}\0".encode() + path.read_bytes() + b"\0" for path in files)
     return f"# templates {_digest(chart)} text {_digest(rendered.encode())}\n"
 

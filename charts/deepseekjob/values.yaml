@@ -46,6 +46,31 @@ webhook:
 metrics:
   port: 8080
 
+# Objects for the Prometheus Operator and Grafana. See docs/monitoring.md.
+monitoring:
+  # The labels by which your Prometheus selects PodMonitors and PrometheusRules, such as `release: kube-prometheus-stack`.
+  labels: {}
+  podMonitor:
+    enabled: false
+    # Defaults to the scrape interval of your Prometheus.
+    interval: ""
+  prometheusRule:
+    enabled: false
+    # The URL of your copy of docs/monitoring.md. Each alert links to its section of that page.
+    runbookUrl: ""
+    # Labels for every alert, for routing in Alertmanager.
+    alertLabels: {}
+    # Changes to individual alerts, by name. You can set enabled, expr, for, labels and annotations.
+    overrides: {}
+    #   DeepSeekJobLowEttr: {for: 1h, labels: {severity: info}}
+  grafanaDashboard:
+    enabled: false
+    # Defaults to the release namespace.
+    namespace: ""
+    # The labels by which Grafana's sidecar finds the ConfigMap. Defaults to `grafana_dashboard: "1"`.
+    labels: {}
+    annotations: {}
+
 # Alert receivers. Jobs refer to them by name, for example with spec.alerts: [{receiver: oncall}].
 # docs/alerts.md has an example of each type.
 alerts:

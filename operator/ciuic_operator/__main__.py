@@ -150,6 +150,7 @@ async def run_as_leader(
         probes.set_liveness_checks(components.checks)
         probes.set_ready(True)
         tune_garbage_collector()
+        metrics.leader.set_function(lease.is_held)
         log.info("serving jobs; agents connect to %s", config.agent_server_url)
         await asyncio.wait(tasks.values(), return_when=asyncio.FIRST_COMPLETED)
         return determine_exit_code(tasks)

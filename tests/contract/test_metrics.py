@@ -1,7 +1,9 @@
 """Checks that docs/metrics.md matches the exported metrics, which dashboards and alert rules depend on."""
 
+import re
 from dataclasses import replace
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from ciuic_api.status.goodput import STAGES, Stages
@@ -13,6 +15,7 @@ from ciuic_operator.telemetry.metrics import Metrics
 from tests.support import ROOT, builders
 
 DOCS = ROOT / "docs/metrics.md"
+CHART_FILES = ROOT / "charts/deepseekjob/files"
 
 
 FAILED = FailureRecord(at="", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=9, attempt=1)
@@ -37,6 +40,8 @@ def make_metrics() -> Metrics:
         attempt=3,
         highest_step=40,
         tokens_per_second=9,
+        loss="2.5000",
+        last_committed=builders.committed(30),
         skipped_steps=2,
         ettr="0.973",
         ettr_last_hour="0.9",
@@ -78,6 +83,17 @@ def test_documented_metrics_match_exported_metrics() -> None:
         name = f"{family.name}_total" if family.type == "counter" else family.name
         families[name] = (family.type, frozenset(labels), family.documentation)
     assert families == read_documented_metrics()
+
+
+@pytest.mark.parametrize("file", ["alerts.yaml", "grafana-dashboard.json"])
+def test_alerts_and_panels_use_only_exported_metrics(file: str) -> None:
+    used = set(re.findall(r"deepseekjob_\w+", (CHART_FILES / file).read_text()))
+    assert used and used <= read_documented_metrics().keys()
+
+
+def test_every_alert_has_a_runbook() -> None:
+    alerts = re.findall(r"- alert: (\w+)", (CHART_FILES / "alerts.yaml").read_text())
+    assert alerts == re.findall(r"^### (DeepSeekJob\w+)$", (ROOT / "docs/monitoring.md").read_text(), re.MULTILINE)
 
 
 def test_every_recovery_stage_is_documented() -> None:

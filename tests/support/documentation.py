@@ -17,6 +17,7 @@ SAMPLES = [
     for block in re.findall(r"```yaml\n(.*?)```", text, re.S)
     for sample in yaml.safe_load_all(block)
     if "receivers" not in sample.get("alerts", ())  # test_alerts.py checks the chart values.
+    and "monitoring" not in sample  # test_monitoring.py renders the chart with these values.
     and sample.get("kind", KIND) == KIND
 ]
 BASE: dict[str, Any] = {"nodes": 2, "training": {"steps": 9}, "checkpoint": {"path": "s3://my-bucket/ckpts"}}

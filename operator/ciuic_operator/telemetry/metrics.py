@@ -5,7 +5,8 @@ Per-job series are computed from the job cache at scrape time, so they disappear
 
 import logging
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -15,6 +16,7 @@ from ciuic_api.conditions import WARNINGS
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_operator.core.model import Job, get_current_step
+from ciuic_operator.core.status import parse_time
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +52,16 @@ class _JobSeries(Collector):
         for state in State:
             states.add_metric([state], tally[state])
         yield states
+        job_states = GaugeMetricFamily(
+            "deepseekjob_job_state",
+            "Set to 1 for the job's current state and reason.",
+            labels=(*JOB_LABELS, "state", "reason"),
+        )
+        for job in jobs:
+            job_states.add_metric(
+                [job.namespace, job.name, job.status.state or State.PENDING, job.status.reason or ""], 1
+            )
+        yield job_states
         values: tuple[tuple[str, str, Callable[[JobStatus], float | None]], ...] = (
             (
                 "step",
@@ -61,6 +73,12 @@ class _JobSeries(Collector):
                 "Current attempt number. Increases each time all ranks restart.",
                 lambda status: status.attempt,
             ),
+            ("loss", "Training loss of a recent step.", lambda status: _parse_number(status.loss)),
+            (
+                "checkpoint_timestamp_seconds",
+                "Unix time at which the newest stored checkpoint was first seen. Absent if the job is finished or suspended.",
+                _get_checkpoint_time,
+            ),
             ("tokens_per_second", "Tokens processed per second by all ranks.", lambda status: status.tokens_per_second),
             (
                 "skipped_steps",
@@ -70,12 +88,12 @@ class _JobSeries(Collector):
             (
                 "ettr_ratio",
                 "Effective training time ratio (ETTR): productive training time divided by elapsed time.",
-                lambda status: _ratio(status.ettr),
+                lambda status: _parse_number(status.ettr),
             ),
             (
                 "ettr_last_hour_ratio",
                 "Effective training time ratio (ETTR) over the last hour.",
-                lambda status: _ratio(status.ettr_last_hour),
+                lambda status: _parse_number(status.ettr_last_hour),
             ),
             (
                 "slow_rank_ratio",
@@ -146,8 +164,22 @@ class _JobSeries(Collector):
         return []
 
 
-def _ratio(text: str | None) -> float | None:
+def _parse_number(text: str | None) -> float | None:
     return float(text) if text is not None else None
+
+
+def _get_checkpoint_time(status: JobStatus) -> float | None:
+    if status.last_committed is None or status.state in (*TERMINAL, State.SUSPENDED):
+        return None
+    return parse_time(status.last_committed.at).timestamp()
+
+
+@dataclass
+class _SingleFamily(Collector):
+    family: Metric
+
+    def collect(self) -> Iterable[Metric]:
+        return [self.family]
 
 
 class Metrics:
@@ -188,6 +220,9 @@ class Metrics:
             "Seconds since a Kubernetes watch was last known to be up to date.",
             ["watch"],
             registry=registry,
+        )
+        self.leader = Gauge(
+            "deepseekjob_leader", "Set to 1 while this replica manages jobs, and to 0 on a standby.", registry=registry
         )
         self.loop_lag = Gauge(
             "deepseekjob_event_loop_lag_seconds",
@@ -264,5 +299,9 @@ class Metrics:
         for stage, time in {**seconds, ALL_STAGES: sum(seconds.values())}.items():
             self._recoveries.labels(stage).observe(time)
 
+    def render_families(self) -> Iterator[bytes]:
+        """Yield the metrics in the Prometheus text format, one family at a time."""
+        return (generate_latest(_SingleFamily(family)) for family in self.registry.collect())
+
     def text(self) -> bytes:
-        return generate_latest(self.registry)
+        return b"".join(self.render_families())

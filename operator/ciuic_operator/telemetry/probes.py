@@ -59,7 +59,13 @@ class Probes:
             self._metrics.loop_lag.set(max(0.0, loop.time() - due))
 
     async def _serve_metrics(self, _: web.Request) -> web.Response:
-        return web.Response(body=self._metrics.text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+        chunks = []
+        for chunk in self._metrics.render_families():
+            chunks.append(chunk)
+            await asyncio.sleep(
+                0
+            )  # A thousand jobs have tens of thousands of series, and failures must not wait for them.
+        return web.Response(body=b"".join(chunks), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _serve_health(self, _: web.Request) -> web.Response:
         failures = {name: message for name, check in self._liveness_checks.items() if (message := check())}

@@ -1,7 +1,5 @@
 """Tests that a real Alertmanager forwards firing and resolved alerts."""
 
-import subprocess
-import urllib.request
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -14,19 +12,12 @@ from ciuic_operator.alerts.model import Alert
 from ciuic_operator.alerts.sender import AlertSender
 from ciuic_operator.core.receivers import Receiver, ReceiverType
 from ciuic_operator.telemetry.metrics import Metrics
-from localcluster import packages
-from localcluster.layout import Layout
 from tests.support.fakes.chat_server import ChatServer, chat_server_in_thread
-from tests.support.processes.api_server import free_ports
-from tests.support.waiting import eventually, until
+from tests.support.processes.prometheus import run_alertmanager
+from tests.support.waiting import eventually
 from tests.unit.operator.alerts.samples import COMPLETE, FAILED, RESTARTING
 
 pytestmark = pytest.mark.component
-
-CONFIGURATION = """
-route: {{receiver: oncall, group_by: [alertname], group_wait: 0s, group_interval: 100ms}}
-receivers: [{{name: oncall, webhook_configs: [{{url: "{url}/oncall"}}]}}]
-"""
 
 
 @pytest.fixture
@@ -38,29 +29,8 @@ def oncall() -> Iterator[ChatServer]:
 @pytest.fixture
 def alertmanager(tmp_path: Path, oncall: ChatServer) -> Iterator[str]:
     """Start Alertmanager and yield its URL."""
-    packages.ensure(Layout.from_environment(), {"prometheus-alertmanager": "prometheus-alertmanager"})
-    (port,) = free_ports(1)
-    configuration = tmp_path / "alertmanager.yml"
-    configuration.write_text(CONFIGURATION.format(url=oncall.url))
-    command = ["prometheus-alertmanager", f"--config.file={configuration}", f"--storage.path={tmp_path / 'data'}"]
-    command += [f"--web.listen-address=127.0.0.1:{port}", "--cluster.listen-address="]
-    url = f"http://127.0.0.1:{port}"
-
-    def is_ready() -> bool:
-        try:
-            with urllib.request.urlopen(f"{url}/-/ready", timeout=10) as answer:
-                return bool(answer.status == 200)
-        except OSError:
-            return False
-
-    with (tmp_path / "log").open("w") as log:
-        process = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
-    try:
-        until(is_ready)
+    with run_alertmanager(tmp_path, oncall.url) as url:
         yield url
-    finally:
-        process.terminate()
-        process.wait()
 
 
 async def test_alert_fires_until_it_is_resolved(tmp_path: Path, oncall: ChatServer, alertmanager: str) -> None:
