@@ -118,6 +118,7 @@ class Data(Schema):
 
 class TrackerKind(enum.StrEnum):
     JSON_LINES = "JsonLines"
+    JSON_STDOUT = "JsonStdout"
     TENSORBOARD = "TensorBoard"
     WANDB = "WandB"
     MLFLOW = "MLflow"
@@ -336,10 +337,11 @@ class Training(Schema):
     eval: Evaluation = Evaluation()
     export: Export | None = None
     profile: Profile | None = None
-    trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=4)] = ()
+    trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=5)] = ()
     """The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's S3 prefix. `JsonLines`
-    records every step of every rank. The others record the metrics of rank 0 offline. `WandB` and `MLflow` require the
-    wandb or mlflow Python package in the image."""
+    records every step of every rank. `JsonStdout` prints rank 0's records to the pod log instead, for log collectors.
+    The others record the metrics of rank 0 offline. `WandB` and `MLflow` require the wandb or mlflow Python package in the
+    image."""
     deepspeed: DeepSpeed | None = None
     deepspeed_config_map: ConfigMapKey | None = None
 

@@ -15,6 +15,7 @@ from rich.text import Text
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_api.plurals import format_count
 from ciuic_api.status.job import State
+from ciuic_api.training.spec import TrackerKind
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
     JobSummary,
@@ -39,13 +40,19 @@ def show_logs(
     rank: Annotated[str, typer.Option("--rank", "-r", help="A rank number, 'all' or 'failed'.")] = "0",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines until the job finishes.")] = False,
     tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per pod.")] = None,
-    json: Annotated[bool, typer.Option("--json", help="Print the trainer's structured records as JSON lines.")] = False,
+    json: Annotated[bool, typer.Option("--json", help="Print only the records of the tracker JsonStdout.")] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Print the logs of one rank, all ranks or the rank that failed last."""
     cluster = kube.connect(kubeconfig, context, namespace)
+    if json and TrackerKind.JSON_STDOUT not in (cluster.get_job(name)["spec"].get("training") or {}).get(
+        "trackers", ()
+    ):
+        raise CliError(
+            f"job {name} prints no JSON records; with the built-in trainer, add JsonStdout to spec.training.trackers"
+        )
     poll_job = partial(wait_for_pod_status, partial(cluster.get_summary, name))
     job = poll_job()
     selection = replace(parse_selection(job, rank), records=json)

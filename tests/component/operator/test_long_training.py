@@ -49,6 +49,7 @@ class Run:
             "training": {
                 "steps": STEPS,
                 "seed": seed,
+                "trackers": ["JsonStdout"],
                 "data": {"path": str(data)},
                 "model": {"numHiddenLayers": 2},
                 "sequenceLength": 32,

@@ -287,7 +287,7 @@ def tiny(name: str, run: str, steps: int = STEPS, **changes: Any) -> dict[str, A
     spec: dict[str, Any] = {
         "nodes": 2,
         "accelerator": "cpu",
-        "training": {"steps": steps, "eval": {"everySteps": 20, "batches": 2}},
+        "training": {"steps": steps, "eval": {"everySteps": 20, "batches": 2}, "trackers": ["JsonStdout"]},
         "checkpoint": checkpoint(run),
         "memory": {"shm": "256Mi"},
     }

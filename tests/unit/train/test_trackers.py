@@ -40,6 +40,19 @@ def test_missing_library_is_reported(tmp_path: Path) -> None:
         open_trackers((TrackerKind.WANDB,), tmp_path, "team/tiny", 1)
 
 
+@pytest.mark.parametrize(
+    ("trackers", "lines"), [((), 1), ((TrackerKind.JSON_LINES,), 1), ((TrackerKind.JSON_STDOUT,), 2)]
+)
+def test_json_records_reach_the_pod_log_only_on_request(
+    tmp_path: Path, trackers: tuple[TrackerKind, ...], lines: int
+) -> None:
+    env: Any = SimpleNamespace(attempt=1, rank=0, log_dir=tmp_path, job="team/tiny")
+    log = Log(env, {"CIUIC_ATTEMPT": "1"}, out := io.StringIO(), trackers)
+    log.info("step 1")
+    log.record("step", step=1, loss=2.5)
+    assert len(out.getvalue().splitlines()) == lines
+
+
 def test_write_errors_do_not_stop_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     errors = [ValueError("whatever a library raises")]
 

@@ -73,7 +73,8 @@ class Launcher:
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
         self.diagnostics_dir = scratch_dir / "diagnostics"
-        self.trackers: list[str] = (config.training or {}).get("trackers", [])
+        self.trackers = [kind for kind in (config.training or {}).get("trackers", []) if kind != "JsonStdout"]
+        """The trackers that write files to `log_dir`."""
         self.checkpoint_environ: dict[str, str] = {}
         """The variables that name the checkpoint directory and the checkpoint restored in it."""
         self.preflight_variables: tuple[Variable, ...] = ()

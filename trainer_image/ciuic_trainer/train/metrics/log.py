@@ -1,8 +1,8 @@
 """Writes the training log: readable lines from rank 0, and JSON lines from every rank.
 
-Under an agent, rank 0 also writes its JSON lines to stdout. If CIUIC_JSON_LOG_DIR is set, each rank writes a file there, such as
-`rank-00000.jsonl`, which rotates to `rank-00000.00001.jsonl`. With JsonLines in training.trackers, the same files are written to
-a directory that the agent uploads to S3.
+If CIUIC_JSON_LOG_DIR is set, each rank writes a file there, such as `rank-00000.jsonl`, which rotates to
+`rank-00000.00001.jsonl`. With JsonLines in training.trackers, the same files are written to a directory that the agent uploads to
+S3. With JsonStdout, rank 0 also writes its JSON lines to stdout.
 
 Each record has `kind`, `time` (Unix seconds), `attempt` and `rank`. The kinds are start, warning, restore, step, experts,
 lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile and end. Each step has exactly one `step`
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ciuic_api.training.spec import TrackerKind
-from ciuic_trainer.ipc.rank_env import ATTEMPT, RankEnv
+from ciuic_trainer.ipc.rank_env import RankEnv
 
 from .rotating_file import RotatingFile
 from .trackers import METRIC_PREFIXES, extract_metrics, open_trackers
@@ -32,7 +32,7 @@ class Log:
     ) -> None:
         self._identity = {"attempt": env.attempt, "rank": env.rank}
         self._human = out if env.rank == 0 else None
-        self._out = out if env.rank == 0 and ATTEMPT in environ else None
+        self._out = out if env.rank == 0 and TrackerKind.JSON_STDOUT in trackers else None
         directories = [Path(directory) for directory in (environ.get(JSON_LOG_DIR),) if directory]
         if TrackerKind.JSON_LINES in trackers:
             directories.append(env.log_dir)
