@@ -76,6 +76,7 @@ nav:
   - Troubleshooting: troubleshooting.md
   - Reference:
       - api.md
+      - cli.md
       - reasons.md
       - metrics.md
       - glossary.md

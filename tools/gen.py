@@ -4,6 +4,7 @@ charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinitions
 charts/deepseekjob/files/*.json         the Grafana dashboard
 operator/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
 docs/api.md, docs/reasons.md            the reference documentation
+docs/cli.md                             the reference of the kubectl plugin
 docs/learning-rate.svg                  a plot of the learning rate schedules
 deploy/install.yaml                     the chart rendered with its default values
 
@@ -28,6 +29,7 @@ from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
 from ciuic_cli.views.lr_plot import render_image
 from ciuic_cli.views.lr_series import Chart, build_chart
+from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_directory
@@ -86,6 +88,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
         GRAFANA_DASHBOARD: render_dashboard(),
         POD_FIELDS: render_pod_fields(),
         ROOT / "docs/api.md": api_markdown(),
+        ROOT / "docs/cli.md": render_cli_reference(),
         ROOT / "docs/reasons.md": reasons_markdown(),
         ROOT / "docs/learning-rate.svg": learning_rate_svg(),
         INSTALL: _file(

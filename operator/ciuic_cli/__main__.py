@@ -2,21 +2,40 @@
 
 import sys
 from io import TextIOWrapper
+from typing import Any
 
 import typer
 
-from .commands import chaos, checkpoints, convert, diagnostics, doctor, lifecycle, logs, lr, selftest, status, submit
+from .commands import (
+    chaos,
+    checkpoints,
+    convert,
+    diagnostics,
+    doctor,
+    lifecycle,
+    logs,
+    lr,
+    selftest,
+    status,
+    submit,
+    top,
+)
+from .commands.options import Context, Kubeconfig, Namespace
 from .common.console import print_error
 from .common.errors import CliError
+from .completion import complete
 
 app = typer.Typer(
     name="kubectl-deepseek",
     help="Submit, monitor and manage DeepSeekJobs.",
     no_args_is_help=True,
     add_completion=False,
+    context_settings={"help_option_names": ["-h", "--help"]},
     pretty_exceptions_enable=False,
 )
+app.command("list")(status.list_jobs)
 app.command("status")(status.show_status)
+app.command("top")(top.show_usage)
 app.command("history")(status.show_history)
 app.command("logs")(logs.show_logs)
 app.command("diagnostics")(diagnostics.show_diagnostics)
@@ -31,6 +50,26 @@ app.command("selftest")(selftest.run_selftest)
 app.command("chaos")(chaos.inject_fault)
 app.add_typer(checkpoints.app, name="checkpoints")
 app.command("lr")(lr.plot_learning_rate)
+app.command("version")(doctor.show_version)
+
+
+@app.callback()
+def apply_global_options(
+    invocation: typer.Context, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
+) -> None:
+    """Make the options before the subcommand the defaults of its own options."""
+    values = {"namespace": namespace, "context": context, "kubeconfig": kubeconfig}
+    given = {name: str(value) for name, value in values.items() if value is not None}
+
+    def build_defaults(command: Any) -> dict[str, Any]:
+        return given | {name: build_defaults(child) for name, child in getattr(command, "commands", {}).items()}
+
+    invocation.default_map = build_defaults(invocation.command)
+
+
+def print_completions() -> None:
+    """The entry point of `kubectl_complete-deepseek`."""
+    print(*complete(typer.main.get_command(app), sys.argv[1:]), sep="\n")
 
 
 def main() -> None:
@@ -38,7 +77,7 @@ def main() -> None:
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # The terminal's encoding may lack some characters.
     try:
-        app()
+        app(prog_name="kubectl deepseek")
     except CliError as error:
         print_error(str(error))
         sys.exit(1)

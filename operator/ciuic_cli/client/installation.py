@@ -34,6 +34,19 @@ def check_installation(cluster: Cluster) -> Iterator[tuple[str, Health, str]]:
             yield name, Health.SKIPPED, "you do not have permission to check this"
 
 
+def list_operators(cluster: Cluster) -> list[dict[str, str]]:
+    """Return the namespace, name, version and image of each operator Deployment in the cluster."""
+    return [
+        {
+            "namespace": deployment["metadata"]["namespace"],
+            "name": deployment["metadata"]["name"],
+            "version": deployment["metadata"]["labels"].get("app.kubernetes.io/version", "unknown"),
+            "image": deployment["spec"]["template"]["spec"]["containers"][0]["image"],
+        }
+        for deployment in cluster.list_objects("/apis/apps/v1/deployments", SELECTOR)
+    ]
+
+
 def _check_api(cluster: Cluster) -> tuple[Health, str]:
     return Health.OK, f"{format_count(len(cluster.list_jobs()), 'job')} in namespace {cluster.namespace}"
 

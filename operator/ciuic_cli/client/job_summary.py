@@ -109,6 +109,7 @@ class JobSummary:
     warnings: tuple[WarningCondition, ...]
     since: datetime | None
     """The time at which the job entered its current state."""
+    created: datetime | None
     started: datetime | None
     finished: datetime | None
     pods: tuple[Pod, ...]
@@ -157,6 +158,7 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
         excluded_nodes=tuple(_describe_exclusions(job, status)),
         warnings=tuple(_parse_warnings(status)),
         since=_parse_time(status.get("stateSince")),
+        created=_parse_time(metadata.get("creationTimestamp")),
         started=min(filter(None, start_times), default=None),
         finished=_parse_time(status.get("completionTime")),
         pods=tuple(sorted((_parse_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),

@@ -53,7 +53,7 @@ class Cluster:
             self._require_crd()
             raise NotFoundError(
                 f"there is no DeepSeekJob {name} in namespace {self.namespace};"
-                " `kubectl get deepseekjobs --all-namespaces` lists them"
+                " `kubectl deepseek list -A` lists the jobs of all namespaces"
             ) from error
 
     def get_summary(self, name: str) -> JobSummary:
@@ -61,9 +61,11 @@ class Cluster:
         job = self.get_job(name)
         return summarize_job(job, self.list_pods(job))
 
-    def list_jobs(self) -> list[Json]:
+    def list_jobs(self, all_namespaces: bool = False, selector: str = "") -> list[Json]:
+        """Return the jobs in the cluster's namespace, or in all namespaces, that match a label selector."""
+        scope = "" if all_namespaces else f"/namespaces/{self.namespace}"
         try:
-            return list(self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}")["items"])
+            return self.list_objects(f"{JOBS}{scope}/{PLURAL}", selector)
         except NotFoundError:
             self._require_crd()
             raise
@@ -268,7 +270,7 @@ def connect(kubeconfig: Path | None, context: str | None, namespace: str | None)
     """Connect to a cluster using --kubeconfig, KUBECONFIG, ~/.kube/config or the pod's service account, in that order."""
     configuration = client.Configuration()
     configuration.retries = False
-    paths = str(kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config")
+    paths = _get_kubeconfig_paths(kubeconfig)
     explicit = kubeconfig is not None or context is not None
     try:
         chosen, default_namespace = _resolve_context(paths, context)
@@ -280,6 +282,18 @@ def connect(kubeconfig: Path | None, context: str | None, namespace: str | None)
         raise CliError(f"the kubeconfig cannot be used: {detail}; check --kubeconfig and --context") from error
     options = (f" --context {context}" if context else "") + (f" --kubeconfig {kubeconfig}" if kubeconfig else "")
     return Cluster(client.ApiClient(configuration), namespace or default_namespace or "default", options)
+
+
+def list_contexts(kubeconfig: Path | None) -> list[str]:
+    """Return the names of the kubeconfig's contexts. Raises CliError."""
+    try:
+        return [entry["name"] for entry in config.list_kube_config_contexts(_get_kubeconfig_paths(kubeconfig))[0]]
+    except (config.ConfigException, yaml.YAMLError, OSError) as error:
+        raise CliError(f"the kubeconfig cannot be used: {error}") from error
+
+
+def _get_kubeconfig_paths(kubeconfig: Path | None) -> str:
+    return str(kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config")
 
 
 def _resolve_context(paths: str, requested: str | None) -> tuple[str | None, str | None]:

@@ -1,8 +1,9 @@
 """The `checkpoints` subcommands, which list, verify, export and fork the checkpoints of a job's run."""
 
 import enum
+import json
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated
 
 import typer
@@ -16,8 +17,9 @@ from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.store_pod import build_store_pod, inherit_user, run_pod
 from ciuic_cli.common.console import print_hint
 from ciuic_cli.common.errors import CliError
+from ciuic_cli.common.output import OutputFormat, print_data
 
-from .options import Context, JobName, Kubeconfig, Namespace
+from .options import Context, JobName, Kubeconfig, Namespace, Output
 
 EXPORT_MOUNT_PATH = "/ciuic-export"
 
@@ -32,11 +34,6 @@ Step = Annotated[
 ]
 
 
-class OutputFormat(enum.StrEnum):
-    TABLE = "table"
-    JSON = "json"
-
-
 class Dtype(enum.StrEnum):
     BF16 = "bf16"
     FP16 = "fp16"
@@ -47,14 +44,31 @@ class Dtype(enum.StrEnum):
 def list_checkpoints(
     name: JobName,
     run: Run = None,
-    output: Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")] = OutputFormat.TABLE,
+    output: Output = OutputFormat.TABLE,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """List the committed checkpoints, newest first."""
     cluster = kube.connect(kubeconfig, context, namespace)
-    _run_action(cluster, cluster.get_job(name), "list", run, ["--json"] if output is OutputFormat.JSON else [])
+    job = cluster.get_job(name)
+    if output is OutputFormat.TABLE:
+        _run_action(cluster, job, "list", run, [])
+        return
+    lines: list[str] = []
+    try:
+        _run_action(cluster, job, "list", run, ["--json"], print_line=lines.append)
+        # A pod's log also contains standard error, so warnings can surround the document.
+        start, end = lines.index("{"), lines.index("}") + 1
+        print_data(json.loads("\n".join(lines[start:end])), output)
+        del lines[start:end]
+    except ValueError as error:
+        raise CliError(
+            "the pod that lists the checkpoints printed no valid JSON; run the command without -o"
+        ) from error
+    finally:
+        for line in lines:
+            print_hint(line)
 
 
 @app.command("verify")
@@ -167,6 +181,7 @@ def _run_action(
     run: str | None,
     arguments: Sequence[str],
     claims: dict[str, str] | None = None,
+    print_line: Callable[[str], None] = typer.echo,
 ) -> None:
     uri, claims = _locate_run(job, run), dict(claims or {})
     if uri.startswith(PVC_SCHEME):
@@ -181,5 +196,5 @@ def _run_action(
     pod = build_store_pod(job, command, claims, mount_data=converts_model)
     if claims:
         inherit_user(pod, cluster.list_pods(job))
-    if exit_code := run_pod(cluster, pod, typer.echo):
+    if exit_code := run_pod(cluster, pod, print_line):
         raise typer.Exit(exit_code)

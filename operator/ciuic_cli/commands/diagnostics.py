@@ -24,8 +24,9 @@ from ciuic_cli.client.s3 import download_siblings
 from ciuic_cli.client.volume import read_siblings
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import CliError
+from ciuic_cli.common.output import OutputFormat, print_data
 
-from .options import Context, JobName, Kubeconfig, Namespace, format_options
+from .options import Context, JobName, Kubeconfig, Namespace, Output, format_options
 
 Json = dict[str, Any]
 
@@ -65,6 +66,7 @@ class StackGroup:
 def show_diagnostics(
     name: JobName,
     save: Annotated[Path | None, typer.Option(help="Also save the complete files to this directory.")] = None,
+    output: Output = OutputFormat.TABLE,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -92,7 +94,10 @@ def show_diagnostics(
         save.mkdir(parents=True, exist_ok=True)
         for file, data in files.items():
             (save / file).write_bytes(data)
-    out.print(render_diagnostics(failure, parse_diagnostics(files), location, job["spec"]["nodes"]), crop=False)
+    if output is OutputFormat.TABLE:
+        out.print(render_diagnostics(failure, parse_diagnostics(files), location, job["spec"]["nodes"]), crop=False)
+    else:
+        print_data({"failure": failure, "pods": parse_diagnostics(files)}, output)
     if save is not None:
         print_hint(f"{format_count(len(files), 'file')} written to {save}.")
 

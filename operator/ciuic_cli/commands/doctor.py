@@ -1,20 +1,26 @@
-"""The `doctor` subcommand."""
+"""The `doctor` and `version` subcommands."""
 
+import tomllib
+from importlib import metadata
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from ciuic_api.wire.preflight import Severity
 from ciuic_cli.client import kube
-from ciuic_cli.client.installation import Health, check_installation
-from ciuic_cli.common.console import out
+from ciuic_cli.client.installation import Health, check_installation, list_operators
+from ciuic_cli.common.console import out, print_warning
+from ciuic_cli.common.errors import CliError
+from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.preflight import render_preflight, render_section
 
-from .options import Context, Kubeconfig, Namespace
+from .options import Context, Kubeconfig, Namespace, Output
 
 
 def run_doctor(
     name: Annotated[str | None, typer.Argument(help="Name of the job (default: only check the installation).")] = None,
+    output: Output = OutputFormat.TABLE,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -22,15 +28,48 @@ def run_doctor(
     """Check the installation, and show a job's preflight results and variables. Exits with 1 if there is an error."""
     cluster = kube.connect(kubeconfig, context, namespace)
     checks = list(check_installation(cluster))
-    out.print(render_section("Installation", ("CHECK", "RESULT", "DETAILS"), checks))
+    status = (cluster.get_job(name).get("status") or {}) if name is not None else {}
+    preflight = status.get("preflight", {})
+    if output is OutputFormat.TABLE:
+        out.print(render_section("Installation", ("CHECK", "RESULT", "DETAILS"), checks))
+        if name is not None:
+            summary = [(status.get("state", ""), status.get("message", ""))]
+            for section in (render_section(f"Job {name}", ("STATE", "MESSAGE"), summary), *render_preflight(preflight)):
+                out.print(section)
+    else:
+        rows = [{"check": check, "result": str(health), "details": details} for check, health, details in checks]
+        print_data({"installation": rows} | ({"preflight": preflight} if name is not None else {}), output)
     failed = any(health is Health.ERROR for _, health, _ in checks)
-    if name is not None:
-        status = cluster.get_job(name).get("status") or {}
-        out.print(
-            render_section(f"Job {name}", ("STATE", "MESSAGE"), [(status.get("state", ""), status.get("message", ""))])
-        )
-        preflight = status.get("preflight", {})
-        for section in render_preflight(preflight):
-            out.print(section)
-        failed |= any(finding["severity"] == Severity.ERROR for finding in preflight.get("findings", ()))
+    failed |= any(finding["severity"] == Severity.ERROR for finding in preflight.get("findings", ()))
     raise typer.Exit(int(failed))
+
+
+def show_version(
+    client: Annotated[bool, typer.Option("--client", help="Do not contact the cluster.")] = False,
+    output: Output = OutputFormat.TABLE,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Show the versions of this plugin and of the operator."""
+    version, operators = _get_client_version(), []
+    if not client:
+        try:
+            operators = list_operators(kube.connect(kubeconfig, context, None))
+            if not operators:
+                print_warning("the operator is not installed in this cluster")
+        except CliError as error:  # Many users may not list Deployments, and still need the plugin's version.
+            print_warning(f"the operator's version cannot be read: {error}")
+    if output is not OutputFormat.TABLE:
+        print_data({"client": {"version": version}, "operators": operators}, output)
+        return
+    print(f"Client:   {version}")
+    for operator in operators:
+        print(f"Operator: {operator['version']} ({operator['namespace']}/{operator['name']}, {operator['image']})")
+
+
+def _get_client_version() -> str:
+    try:
+        return metadata.version("deepseekjob")
+    except metadata.PackageNotFoundError:  # The demo runs the plugin from a checkout.
+        project = Path(__file__).parents[3] / "pyproject.toml"
+        return str(tomllib.loads(project.read_text())["project"]["version"]) if project.exists() else "unknown"

@@ -9,11 +9,18 @@ import typer
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.console import print_hint
 from ciuic_cli.common.errors import CliError
+from ciuic_cli.common.output import OutputFormat
 
 JobName = Annotated[str, typer.Argument(help="Name of the job.")]
 Namespace = Annotated[str | None, typer.Option("--namespace", "-n", help="Namespace (default: from the context).")]
 Context = Annotated[str | None, typer.Option(help="Name of the kubeconfig context to use.")]
 Kubeconfig = Annotated[Path | None, typer.Option(help="Path to the kubeconfig file.")]
+AllNamespaces = Annotated[bool, typer.Option("--all-namespaces", "-A", help="Include the jobs of all namespaces.")]
+Output = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")]
+
+
+def describe_scope(cluster: Cluster, all_namespaces: bool) -> str:
+    return "any namespace" if all_namespaces else f"namespace {cluster.namespace}"
 
 
 def format_options(cluster: Cluster) -> str:

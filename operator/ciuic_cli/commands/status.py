@@ -1,4 +1,4 @@
-"""The `status` and `history` subcommands."""
+"""The `list`, `status` and `history` subcommands."""
 
 import time
 from datetime import UTC, datetime
@@ -17,12 +17,32 @@ from ciuic_cli.client.job_summary import (
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import ApiUnreachableError, CliError
+from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history
 from ciuic_cli.views.status import format_job_line, render_job, render_job_list
 
-from .options import Context, JobName, Kubeconfig, Namespace
+from .options import AllNamespaces, Context, JobName, Kubeconfig, Namespace, Output, describe_scope
 
 POLL_SECONDS = 1.0
+
+
+def list_jobs(
+    selector: Annotated[str, typer.Option("--selector", "-l", help="A label selector, such as team=research.")] = "",
+    output: Output = OutputFormat.TABLE,
+    all_namespaces: AllNamespaces = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """List jobs with their state and progress."""
+    cluster = kube.connect(kubeconfig, context, namespace)
+    jobs = cluster.list_jobs(all_namespaces, selector)
+    if output is not OutputFormat.TABLE:
+        print_data({"apiVersion": "v1", "kind": "List", "items": [omit_managed_fields(job) for job in jobs]}, output)
+    elif jobs:
+        out.print(render_job_list([summarize_job(job, []) for job in jobs], datetime.now(UTC), all_namespaces))
+    else:
+        print_hint(f"No jobs found in {describe_scope(cluster, all_namespaces)}.")
 
 
 def show_status(
@@ -30,16 +50,25 @@ def show_status(
         str | None, typer.Argument(help="Name of the job (default: list all jobs in the namespace).")
     ] = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Show changes until the job finishes.")] = False,
+    output: Output = OutputFormat.TABLE,
+    all_namespaces: AllNamespaces = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Show a job's state, progress, pods, checkpoints and last failure."""
-    cluster = kube.connect(kubeconfig, context, namespace)
     if name is None:
         if watch:
             raise CliError("--watch needs a job name; to watch all jobs, run `kubectl get dsj --watch`")
-        _list_jobs(cluster)
+        list_jobs("", output, all_namespaces, namespace, context, kubeconfig)
+        return
+    if all_namespaces:
+        raise CliError("a job name cannot be combined with --all-namespaces; use -n NAMESPACE")
+    if watch and output is not OutputFormat.TABLE:
+        raise CliError(f"--watch cannot be combined with -o {output}; run `kubectl get dsj {name} --watch -o {output}`")
+    cluster = kube.connect(kubeconfig, context, namespace)
+    if output is not OutputFormat.TABLE:
+        print_data(omit_managed_fields(cluster.get_job(name)), output)
         return
     job = cluster.get_summary(name)
     if watch:
@@ -49,19 +78,20 @@ def show_status(
 
 
 def show_history(
-    name: JobName, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
+    name: JobName,
+    output: Output = OutputFormat.TABLE,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
 ) -> None:
     """Show a job's recent failures, recovery times and lost steps."""
     cluster = kube.connect(kubeconfig, context, namespace)
-    out.print(render_history(cluster.get_job(name)), crop=False)
-
-
-def _list_jobs(cluster: Cluster) -> None:
-    jobs = [summarize_job(job, []) for job in cluster.list_jobs()]
-    if not jobs:
-        out.print(f"No jobs found in namespace {cluster.namespace}.")
+    job = cluster.get_job(name)
+    if output is OutputFormat.TABLE:
+        out.print(render_history(job), crop=False)
         return
-    out.print(render_job_list(jobs, datetime.now(UTC)))
+    status = job.get("status") or {}
+    print_data({"restarts": status.get("restarts", {}), "failureHistory": status.get("failureHistory", [])}, output)
 
 
 def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:

@@ -56,19 +56,22 @@ def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bo
     return Group(*parts, *(advice + pods if cropped else pods + advice))
 
 
-def render_job_list(jobs: Iterable[JobSummary], now: datetime) -> RenderableType:
+def render_job_list(jobs: Iterable[JobSummary], now: datetime, all_namespaces: bool = False) -> RenderableType:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    for heading in ("JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS"):
+    if all_namespaces:
+        table.add_column("NAMESPACE", overflow="fold")
+    for heading in ("JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS", "AGE"):
         table.add_column(heading, justify="right" if heading in ("RESTARTS", "LOSS") else "left", overflow="fold")
     for job in jobs:
         table.add_row(
-            job.name,
+            *((job.namespace, job.name) if all_namespaces else (job.name,)),
             _render_state(job.state),
             job.reason,
             job.ready,
             str(job.restarts),
             _format_step(job),
             job.loss or "",
+            format_duration((now - job.created).total_seconds()).split()[0] if job.created else "",
         )
     return table
 

@@ -212,8 +212,8 @@ def test_job_list_has_one_row_per_job() -> None:
     with screen.capture() as capture:
         screen.print(render_job_list([load_summary("complete"), load_summary("crash-loop")], NOW))
     heading, first, second = (line.split() for line in capture.get().splitlines())
-    assert heading == ["JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS"]
-    assert first[:3] == ["tiny", "Complete", "Completed"] and first[-1] == "4.6201"
+    assert heading == ["JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS", "AGE"]
+    assert first[:3] == ["tiny", "Complete", "Completed"] and first[-2:] == ["4.6201", "1m"]
     assert second[:3] == ["crashing", "Failed", "CrashLoop"]
 
 

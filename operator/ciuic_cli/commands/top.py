@@ -1,0 +1,120 @@
+"""The `top` subcommand."""
+
+import enum
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.text import Text
+
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import summarize_job
+from ciuic_cli.client.kube import Cluster, Json
+from ciuic_cli.client.records import read_ranks
+from ciuic_cli.client.usage import JobUsage, RankUsage, list_rank_usage, summarize_usage
+from ciuic_cli.common.console import out, print_hint
+from ciuic_cli.common.errors import ApiUnreachableError, CliError
+from ciuic_cli.common.output import OutputFormat, print_data
+from ciuic_cli.views.status import format_duration
+from ciuic_cli.views.usage import render_job_usage, render_rank_usage
+
+from .options import AllNamespaces, Context, Kubeconfig, Namespace, Output, describe_scope
+
+POLL_SECONDS = 5.0
+WITHOUT_RANKS = (*TERMINAL, State.SUSPENDED)
+
+
+class SortKey(enum.StrEnum):
+    IDLE = "idle"
+    COMPUTE = "compute"
+    GPU = "gpu"
+    MEMORY = "memory"
+    TEMPERATURE = "temperature"
+
+
+SEVERITY: dict[SortKey, Callable[[RankUsage], float]] = {
+    SortKey.IDLE: lambda rank: rank.stalled_seconds,
+    SortKey.COMPUTE: lambda rank: rank.compute_seconds or 0,
+    SortKey.GPU: lambda rank: 0 if rank.gpu_busy_percent is None else 100 - rank.gpu_busy_percent,
+    SortKey.MEMORY: lambda rank: rank.gpu_used_bytes or 0,
+    SortKey.TEMPERATURE: lambda rank: rank.gpu_temperature_celsius or 0,
+}
+
+
+def show_usage(
+    name: Annotated[str | None, typer.Argument(help="Name of the job (default: one row for each active job).")] = None,
+    sort_by: Annotated[SortKey | None, typer.Option(help="Show the ranks with the worst value first.")] = None,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh the table until you press Ctrl-C.")] = False,
+    output: Output = OutputFormat.TABLE,
+    all_namespaces: AllNamespaces = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Show the activity and GPU usage of active jobs, or of each rank of one job.
+
+    IDLE is the time since a rank last made progress. COMPUTE is its time per micro-step, without waiting for other ranks.
+    """
+    if name is not None and all_namespaces:
+        raise CliError("a job name cannot be combined with --all-namespaces; use -n NAMESPACE")
+    if name is None and sort_by is not None:
+        raise CliError("--sort-by sorts the ranks of one job; add the job's name")
+    if watch and output is not OutputFormat.TABLE:
+        raise CliError(f"--watch cannot be combined with -o {output}; remove one of them")
+    cluster = kube.connect(kubeconfig, context, namespace)
+    read = partial(_read_jobs, cluster, all_namespaces) if name is None else partial(_read_job, cluster, name, sort_by)
+    data, view = read()
+    if output is not OutputFormat.TABLE:
+        print_data(msgspec.json.decode(msgspec.json.encode(data)), output)
+    elif watch:
+        _watch(view, lambda: read()[1])
+    else:
+        out.print(view)
+
+
+def _read_jobs(cluster: Cluster, all_namespaces: bool) -> tuple[Any, RenderableType]:
+    def read_usage(job: Json) -> JobUsage:
+        return summarize_usage(summarize_job(job, []), read_ranks(cluster, job))
+
+    active = [job for job in cluster.list_jobs(all_namespaces) if summarize_job(job, []).state not in WITHOUT_RANKS]
+    with ThreadPoolExecutor(4) as threads:
+        jobs = list(threads.map(read_usage, active))
+    if not jobs:
+        return {"jobs": []}, f"No active jobs found in {describe_scope(cluster, all_namespaces)}."
+    return {"jobs": jobs}, render_job_usage(jobs, all_namespaces)
+
+
+def _read_job(cluster: Cluster, name: str, sort_by: SortKey | None) -> tuple[Any, RenderableType]:
+    body = cluster.get_job(name)
+    job = summarize_job(body, [])
+    table = None if job.state in WITHOUT_RANKS else read_ranks(cluster, body)
+    ranks = list_rank_usage(table) if table else []
+    if sort_by is not None:
+        ranks.sort(key=SEVERITY[sort_by], reverse=True)
+    data = {"time": table.time if table else None, "ranks": ranks}
+    if table is None or not ranks:
+        return data, f"Job {name} has no running ranks. It is {job.state}: {job.message}"
+    details = f"  {job.state}  attempt {table.attempt}  measured {format_duration(time.time() - table.time)} ago"
+    silent = [pod.name for pod in table.pods if not pod.ranks]
+    notes = [Text(f"No ranks are reported by: {', '.join(silent)}", "yellow")] if silent else []
+    return data, Group(Text.assemble((name, "bold"), (details, "dim")), *notes, render_rank_usage(ranks))
+
+
+def _watch(first: RenderableType, render: Callable[[], RenderableType]) -> None:
+    """Redraw the view until the user interrupts it. Piped output gets one table after another."""
+    with Live(first if out.is_terminal else None, console=out, auto_refresh=False) as live:
+        show = partial(live.update, refresh=True) if out.is_terminal else out.print
+        show(first)
+        while True:
+            time.sleep(POLL_SECONDS)
+            try:
+                show(render())
+            except ApiUnreachableError as error:
+                print_hint(f"{error}; retrying")

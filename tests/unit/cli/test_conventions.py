@@ -1,0 +1,152 @@
+"""Tests of the kubectl conventions: global options, output formats, `list`, `top`, `version` and completion."""
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer.main
+import yaml
+from typer.testing import CliRunner
+
+from ciuic_api.records import RECORD_PLURAL, Part, PodRow, RankRow, RankTable, build_record
+from ciuic_cli.__main__ import app
+from ciuic_cli.client.kube import Cluster
+from ciuic_cli.common.errors import CliError
+from ciuic_cli.completion import complete
+from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
+
+GIB = 2**30
+DEPLOYMENTS = "GET /apis/apps/v1/deployments"
+
+
+@pytest.fixture
+def api() -> FakeApi:
+    """Return an API server with a running job, whose rank 1 is stalled and hot."""
+    answers = responses("running")
+    job = answers[f"GET {TINY}"][1]
+    job["metadata"] |= {"namespace": "x", "managedFields": []}
+    pods = (
+        PodRow(0, "tiny-0-0", "gpu-01", 1, (RankRow(0, "step", 40, 0, 0.21, None, 98, 60 * GIB, 80 * GIB, 61),)),
+        PodRow(
+            1, "tiny-1-1", "gpu-02", 1, (RankRow(1, "data", 39, 75, 0.5, None, 2, 70 * GIB, 80 * GIB, 91, "thermal"),)
+        ),
+        PodRow(2, "tiny-2-2"),
+    )
+    record = build_record("x", "tiny", job["metadata"]["uid"], Part.RANKS, RankTable(time.time(), 1, pods))
+    answers[f"GET {JOBS}/namespaces/x/{RECORD_PLURAL}/tiny.ranks"] = (200, record)
+    answers[f"GET {JOBS}/deepseekjobs"] = (200, {"items": [job]})
+    return FakeApi(answers)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("-n a --context c --kubeconfig k list", (Path("k"), "c", "a")),
+        ("-n a checkpoints list tiny", (None, None, "a")),
+        ("-n a status tiny -n b", (None, None, "b")),
+        ("list", (None, None, None)),
+    ],
+)
+def test_global_options_work_before_the_subcommand(
+    monkeypatch: pytest.MonkeyPatch, arguments: str, expected: tuple[Any, ...]
+) -> None:
+    connections = []
+
+    def connect(*values: Any) -> None:
+        connections.append(values)
+        raise CliError("stop")
+
+    monkeypatch.setattr("ciuic_cli.client.kube.connect", connect)
+    CliRunner().invoke(app, arguments.split())
+    assert connections == [expected]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_correct"),
+    [
+        ("list -A", lambda data: data["items"][0]["metadata"]["name"] == "tiny"),
+        ("status tiny", lambda data: data["status"]["state"] == "Running" and "managedFields" not in data["metadata"]),
+        ("history tiny", lambda data: set(data) == {"restarts", "failureHistory"}),
+        ("top", lambda data: (data["jobs"][0]["gpuBusyPercent"], data["jobs"][0]["maxStalledSeconds"]) == (50, 75)),
+        ("top tiny --sort-by gpu", lambda data: [rank["node"] for rank in data["ranks"]] == ["gpu-02", "gpu-01"]),
+        ("doctor tiny", lambda data: data["installation"][0]["result"] == "OK"),
+        ("version --client", lambda data: data["client"]["version"][0].isdigit()),
+        ("checkpoints list tiny", lambda data: data == {"checkpoints": []}),
+    ],
+)
+def test_json_and_yaml_contain_the_same_data(
+    monkeypatch: pytest.MonkeyPatch, api: FakeApi, arguments: str, is_correct: Callable[[Any], bool]
+) -> None:
+    def run_action(*_: Any, print_line: Callable[[str], None]) -> None:
+        for line in ("a warning", "{", '  "checkpoints": []', "}"):
+            print_line(line)
+
+    monkeypatch.setattr("ciuic_cli.commands.checkpoints._run_action", run_action)
+    as_json, as_yaml = (run(monkeypatch, api, *arguments.split(), "-o", form).stdout for form in ("json", "yaml"))
+    assert is_correct(json.loads(as_json)) and json.loads(as_json) == yaml.safe_load(as_yaml)
+    assert not as_yaml.startswith("{")
+
+
+def test_list_shows_namespaces_and_passes_the_selector(monkeypatch: pytest.MonkeyPatch, api: FakeApi) -> None:
+    heading, row = run(monkeypatch, api, "list", "-A", "-l", "team=a").stdout.splitlines()
+    assert heading.split()[:2] == ["NAMESPACE", "JOB"] and row.split()[:3] == ["x", "tiny", "Running"]
+    assert api.requests[-1][1] == f"{JOBS}/deepseekjobs"
+    assert api.requests[-1][2]["query_params"] == [("labelSelector", "team=a")]
+
+
+def test_top_shows_the_worst_rank_first(monkeypatch: pytest.MonkeyPatch, api: FakeApi) -> None:
+    output = run(monkeypatch, api, "top", "tiny", "--sort-by", "idle").stdout
+    _, note, _, worst, _ = (" ".join(line.split()) for line in output.splitlines())
+    assert note == "No ranks are reported by: tiny-2-2"
+    assert worst == "1 gpu-02 data 39 1m 15s 0.500s 2% 70.0/80 GiB 91 C throttled: thermal"
+    assert "has no running ranks" in run(monkeypatch, FakeApi(responses("complete")), "top", "tiny").stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("status tiny -A", "use -n NAMESPACE"),
+        ("status tiny -w -o json", "--watch cannot be combined"),
+        ("top --sort-by gpu", "add the job's name"),
+        ("logs tiny --json", "add JsonStdout to spec.training.trackers"),
+    ],
+)
+def test_ineffective_options_are_rejected(
+    monkeypatch: pytest.MonkeyPatch, api: FakeApi, arguments: str, message: str
+) -> None:
+    assert message in str(run(monkeypatch, api, *arguments.split()).exception)
+
+
+def test_version_works_with_and_without_access_to_the_operator(monkeypatch: pytest.MonkeyPatch) -> None:
+    deployment = {
+        "metadata": {"namespace": "system", "name": "dsj", "labels": {"app.kubernetes.io/version": "9.1.0"}},
+        "spec": {"template": {"spec": {"containers": [{"image": "operator:9"}]}}},
+    }
+    allowed = run(monkeypatch, FakeApi({DEPLOYMENTS: (200, {"items": [deployment]})}), "version")
+    assert allowed.stdout.splitlines()[1] == "Operator: 9.1.0 (system/dsj, operator:9)"
+    denied = run(monkeypatch, FakeApi({DEPLOYMENTS: (403, {"message": "forbidden"})}), "version")
+    assert denied.exit_code == 0 and denied.stdout.startswith("Client:") and "forbidden" in denied.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("hi", "history :4"),
+        ("checkpoints v", "verify :4"),
+        ("-n x status ", "tiny :4"),
+        ("logs --namespace=x -f t", "tiny :4"),
+        ("status -n x tiny ", ":4"),
+        ("status -n forbidden ", ":4"),
+        ("list --all", "--all-namespaces :4"),
+        ("list -o ", "table json yaml :4"),
+        ("list --output=y", "yaml :4"),
+        ("submit ", ":0"),
+    ],
+)
+def test_completion(monkeypatch: pytest.MonkeyPatch, api: FakeApi, line: str, expected: str) -> None:
+    monkeypatch.setattr("ciuic_cli.client.kube.connect", lambda _, __, namespace: Cluster(api, namespace))
+    lines = complete(typer.main.get_command(app), line.split(" "))
+    assert [entry.partition("\t")[0] for entry in lines] == expected.split()
