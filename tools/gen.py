@@ -37,7 +37,7 @@ from tools.python_environment import cache_directory
 ROOT = Path(__file__).resolve().parent.parent
 CHART = ROOT / "charts/deepseekjob"
 CRD = CHART / "templates/crd.yaml"
-GRAFANA_DASHBOARD = CHART / "files/grafana-dashboard.json"
+GRAFANA_DASHBOARD = "files/grafana-dashboard.json"
 INSTALL = ROOT / "deploy/install.yaml"
 POD_FIELDS = ROOT / "operator/ciuic_api/spec/pod/fields.py"
 NAMESPACE = "deepseekjob-system"
@@ -85,7 +85,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
     return {
         CRD: CRD_HEAD + crd + CRD_TAIL,
-        GRAFANA_DASHBOARD: render_dashboard(),
+        CHART / GRAFANA_DASHBOARD: render_dashboard(),
         POD_FIELDS: render_pod_fields(),
         ROOT / "docs/api.md": api_markdown(),
         ROOT / "docs/cli.md": render_cli_reference(),
@@ -119,7 +119,7 @@ def _rendered_part(path: Path) -> str:
 
 
 def _stamp(rendered: str) -> str:
-    files = sorted(path for path in CHART.rglob("*") if path.is_file() and path not in (CRD, GRAFANA_DASHBOARD))
+    files = sorted(path for path in CHART.rglob("*") if path.is_file() and path not in (CRD, CHART / GRAFANA_DASHBOARD))
     chart = b"".join(f"{path.relative_to(CHART)}\0".encode() + path.read_bytes() + b"\0" for path in files)
     return f"# templates {_digest(chart)} text {_digest(rendered.encode())}\n"
 
