@@ -1123,14 +1123,16 @@ spec:
                   trackers:
                     type: array
                     description: The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's
-                      S3 prefix. `JsonLines` records every step of every rank. The others record the metrics of rank 0 offline.
-                      `WandB` and `MLflow` require the wandb or mlflow Python package in the image.
+                      S3 prefix. `JsonLines` records every step of every rank. `JsonStdout` prints rank 0's records to the
+                      pod log instead, for log collectors. The others record the metrics of rank 0 offline. `WandB` and `MLflow`
+                      require the wandb or mlflow Python package in the image.
                     default: []
-                    maxItems: 4
+                    maxItems: 5
                     items:
                       type: string
                       enum:
                       - JsonLines
+                      - JsonStdout
                       - TensorBoard
                       - WandB
                       - MLflow

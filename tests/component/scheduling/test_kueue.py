@@ -203,6 +203,7 @@ async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -
     (tmp_path / "manual.txt").write_text("\n".join(pydoc_data.topics.topics.values()))
     tokenize([tmp_path / "manual.txt"], tmp_path / "tokens", Options(held_out_every=10))
     training = {
+        "trackers": ["JsonStdout"],
         "steps": STEPS,
         "data": {"path": str(tmp_path / "tokens")},
         "model": {"numHiddenLayers": 2},
