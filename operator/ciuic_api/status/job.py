@@ -318,7 +318,7 @@ class TrainingProgress(Schema):
     step: int | None = None
     """The current optimizer step. Absent until the ranks report one."""
     total_steps: int | None = None
-    """The step at which training ends. Absent for custom scripts."""
+    """The step at which training ends. A custom script has one only if its training framework reports it."""
     highest_step: int = 0
     """Highest step that all ranks have completed. It goes down when the job restarts from an earlier checkpoint."""
     loss: str | None = None

@@ -45,6 +45,7 @@ optimizers = [torch.optim.SGD([parameter], lr=0.1) for parameter in model.parame
 for optimizer in optimizers * 3:
     optimizer.step()
 observe("plain")
+seen["plain_rate"] = reader.read().learning_rate
 seen["forward"] = changes("forward_passes", lambda: model(x))
 
 data = [{"x": x[0], "labels": 0}] * 16
@@ -56,6 +57,7 @@ for steps, resume in ((2, None), (4, True)):
     Trainer(Model(2, 2), arguments, train_dataset=data, eval_dataset=data).train(resume)
 observe("trainer")
 seen["losses"] = [reader.read().loss, reader.read().eval_loss]
+seen["optimizer"] = [reader.read().learning_rate, reader.read().gradient_norm, reader.read().total_steps]
 
 graphs = []
 def backend(graph, _inputs):
@@ -113,6 +115,7 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 def test_alternating_optimizers_count_as_one_step(seen: Any) -> None:
     assert seen["plain"] == ["COUNTED", "step", 0, 3]
+    assert seen["plain_rate"] == 0.1
 
 
 def test_resumed_trainer_reports_steps_phases_and_losses(seen: Any) -> None:
@@ -120,6 +123,8 @@ def test_resumed_trainer_reports_steps_phases_and_losses(seen: Any) -> None:
     assert seen["save"] == ["FRAMEWORK", "checkpoint", 2, 4]
     assert seen["trainer"] == ["FRAMEWORK", "script", 2, 4]
     assert all(loss > 0 for loss in seen["losses"])
+    learning_rate, gradient_norm, total_steps = seen["optimizer"]
+    assert 0 <= learning_rate < 1e-3 and gradient_norm > 0 and total_steps == 4
 
 
 def test_zero3_reports_the_engine_step(seen: Any) -> None:

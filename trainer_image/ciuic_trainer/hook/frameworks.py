@@ -60,6 +60,7 @@ class HeartbeatCallback:
     @guarded
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         heartbeats.begin_training(self, state.global_step)
+        heartbeats.report_total_steps(state.max_steps)
 
     @guarded
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -102,6 +103,7 @@ def _attach_lightning(module: Any) -> None:
 def _on_lightning_event(trainer: Any, hook_name: str, *_args: Any, **_kwargs: Any) -> None:
     if hook_name == "on_train_start":
         heartbeats.begin_training(trainer, trainer.global_step)
+        heartbeats.report_total_steps(getattr(trainer, "max_steps", 0))
         if any(getattr(callback, "save_last", None) for callback in getattr(trainer, "callbacks", ())):
             Path(os.environ[workers.ATTEMPT_DIR], SAVES_LAST_FILE).touch()
     elif hook_name == "on_train_batch_end":

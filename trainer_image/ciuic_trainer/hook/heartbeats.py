@@ -37,6 +37,12 @@ class Heartbeats:
             writer.enter(Phase.COMPILE)
 
     @guarded
+    def report_total_steps(self, steps: int) -> None:
+        """Report the step at which training ends. Frameworks use 0 or -1 if it is unknown."""
+        if writer := self._get_writer():
+            writer.set_total_steps(max(0, int(steps)))
+
+    @guarded
     def begin_engine_step(self, engine: Any) -> None:
         if self._owner is None:
             self.begin_training(engine, engine.global_steps)

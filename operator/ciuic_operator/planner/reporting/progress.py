@@ -51,7 +51,8 @@ def aggregate_reports(world: World) -> JobStatus:
         status = update_status(status, highest_step=max(status.highest_step, world.completed_step))
     leader = reports.get(0)
     if leader is not None and leader in current_reports and leader.metrics is not None:
-        status = _update_metrics(status, leader, world.total_steps)
+        script_steps = max((rank.total_steps for rank in leader.ranks), default=0)
+        status = _update_metrics(status, leader, world.total_steps or script_steps or None)
     terminating = {slot: agent.report for slot, agent in find_terminating_agents(world).items()}
     status = _update_checkpoints(world, status, {**world.handoff_reports, **terminating, **reports})
     status = _update_phase_durations(world, status, current_reports)
