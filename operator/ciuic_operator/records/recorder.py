@@ -28,7 +28,7 @@ from .ranks import build_rank_table
 
 log = logging.getLogger(__name__)
 
-WRITES_PER_SECOND = 4.0
+WRITES_PER_SECOND = 8.0
 BYTES_PER_SECOND = 128 * 1024
 """These limits apply to the records of all jobs together."""
 INTERVAL_SECONDS = 5.0
@@ -134,6 +134,8 @@ class Recorder:
         retained = World(now=world.now, job=job, pods=world.pods, agents=dict(world.agents) if is_idle else {})
         if buffer is None:
             buffer = self._buffers[job.uid] = _Buffer(retained)
+            if 0 in world.reports:  # This may be the last report of a job that finished while the operator was down.
+                self.add_metrics(job.uid, world.reports[0])
         buffer.world = retained
         urgent = (before.state, before.reason) != (status.state, status.reason)
         if status.attempt and (world.slot_agents or not (is_idle or world.reconnecting)):

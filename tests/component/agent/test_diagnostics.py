@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.messages import Diagnostics, Report, Stack
+from ciuic_api.wire.messages import MAX_OUTPUT_LINES, Diagnostics, Report, Stack
 from ciuic_cli.commands.diagnostics import build_read_command, parse_diagnostics
 from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
 from ciuic_trainer.agent.diagnostics import stacks
@@ -277,6 +277,7 @@ async def test_failure_diagnostics_are_uploaded(
     (rank,) = stored["ranks"]
     assert rank["exit_code"] == 1
     assert rank["last_lines"] == lines[-200:]
+    assert [entry.lines for entry in report.diagnostics.output] == [tuple(lines[-MAX_OUTPUT_LINES:])]
     assert "MemAvailable" in stored["pod"]["/proc/meminfo"]
     assert stored["memory"].keys() >= {"used_bytes", "limit_bytes"}
 

@@ -10,6 +10,8 @@ import pytest
 
 from ciuic_api.names import token_audience
 from ciuic_api.wire.messages import AgentState
+from ciuic_cli.client import kube
+from ciuic_cli.client.records import read_failures, read_history, read_ranks
 from tests.support.fakes.chat_server import Reply, chat_server
 from tests.support.processes import crashing_operator
 from tests.support.processes.api_server import ApiServer
@@ -46,8 +48,15 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
     assert f'deepseekjob_job_attempt{{name="tiny",namespace="{job.namespace}"}} 2.0' in metrics
     assert 'deepseekjob_restarts_total{class="software"} 1.0' in metrics
     assert operator.fetch("/healthz") == (200, "ok")
+    cluster = kube.connect(job.api.kubeconfig, None, job.namespace)
+    await eventually(
+        "the ranks are recorded", lambda: (table := read_ranks(cluster, job.body())) and table.attempt == 2
+    )
     await job.stop_agents()
     assert await operator.stop() == 0
+    history, failures = read_history(cluster, job.body()), read_failures(cluster, job.body())
+    assert history is not None and [start.attempt for start in history.attempts] == [1, 2]
+    assert failures is not None and [(incident.attempt, incident.rank) for incident in failures.incidents] == [(1, 1)]
     assert operator.logged_errors() == []
 
 

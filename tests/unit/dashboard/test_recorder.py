@@ -94,7 +94,10 @@ async def test_history_survives_lost_responses_and_an_operator_restart() -> None
     harness.is_down = False
     await harness.recorder.flush(1)
     harness.restart()
-    await harness.train(range(21, 31))
+    await harness.train(range(21, 30))
+    await harness.recorder.flush(1)
+    harness.restart()
+    harness.observe(running(reports={0: b.exited_report(0, 0, metrics=Metrics(step=30))}), b.status(State.COMPLETE))
     await harness.run(10)
     assert [sample.step for sample in harness.read(Part.HISTORY, History).samples] == list(range(1, 31))
 
