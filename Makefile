@@ -37,6 +37,15 @@ test-network: setup ## select an interface and find a slow pod on throttled link
 test-monitoring: setup ## test the alerting rules and the Grafana queries with a real Prometheus and Alertmanager
 	$(IN_VENV) python -m pytest -m soak tests/component/operator/test_monitoring.py
 
+.PHONY: test-dashboard dashboard-screenshots
+test-dashboard: setup ## test the dashboard in Chromium, with synthetic jobs and with a real hang on the local cluster
+	python3 deploy/localcluster up --build-images
+	$(IN_VENV) python -m pytest -m soak tests/dashboard
+
+dashboard-screenshots: setup ## update the screenshots in docs/images from a real job on the local cluster
+	python3 deploy/localcluster up --build-images
+	$(IN_VENV) SCREENSHOTS=docs/images python -m pytest -m soak tests/dashboard/test_real_job.py
+
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen
 

@@ -4,6 +4,7 @@ CLUSTER=local (the default) uses the local cluster. CLUSTER=kubeconfig uses the 
 REGISTRY. This module needs no third-party packages, so it can check the host before anything is installed.
 """
 
+import contextlib
 import json
 import os
 import shlex
@@ -232,6 +233,7 @@ def print_summary(local: bool) -> None:
         print(f"  export KUBECONFIG={shlex.quote(os.environ['KUBECONFIG'])} PATH={bin_directory}:$PATH")
     else:
         print(f"  export PATH=$PATH:{bin_directory}")
+    print(f"  kubectl deepseek dashboard {JOB} -n {NAMESPACE}  # Shows the curves and the recovery in a browser")
     print(f"  kubectl -n {NAMESPACE} get dsj -o wide")
     print(f"  kubectl -n {NAMESPACE} describe dsj {JOB}")
     print(f"  kubectl -n {NAMESPACE} logs -l ciuic.io/job={JOB} --tail=20")
@@ -240,6 +242,15 @@ def print_summary(local: bool) -> None:
         print("  make demo-down  # Removes the cluster and everything in it")
     else:
         print("  make demo-down CLUSTER=kubeconfig  # Removes the job and the operator")
+
+
+def offer_dashboard(plugin: Path) -> None:
+    """Ask a user at a terminal whether to open the dashboard, and run it until they press Ctrl+C."""
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        return
+    with contextlib.suppress(KeyboardInterrupt, EOFError):
+        if input("\nOpen the dashboard now? [Y/n] ").strip().lower() in ("", "y", "yes"):
+            subprocess.run([str(plugin), "dashboard", JOB, "-n", NAMESPACE], check=False)
 
 
 def remove_demo(local: bool) -> None:
@@ -267,6 +278,7 @@ def run_demo(local: bool) -> None:
     print_heading(f"Watching the job. Killing rank 1 after step {KILL_AT_STEP} to show recovery")
     watch_job(plugin)
     print_summary(local)
+    offer_dashboard(plugin)
 
 
 def main() -> None:

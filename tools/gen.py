@@ -6,6 +6,7 @@ operator/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can se
 docs/api.md, docs/reasons.md            the reference documentation
 docs/cli.md                             the reference of the kubectl plugin
 docs/learning-rate.svg                  a plot of the learning rate schedules
+operator/ciuic_cli/dashboard/static/reasons.json   the explanations of reasons in both languages
 deploy/install.yaml                     the chart rendered with its default values
 
 Helm is needed only after a change to the chart. Without Helm, the rendered part of install.yaml is kept and
@@ -15,6 +16,8 @@ verified against the digests in its first line.
 import argparse
 import difflib
 import hashlib
+import json
+import re
 import shutil
 import subprocess
 from dataclasses import replace
@@ -25,10 +28,14 @@ import yaml
 
 from ciuic_api.codegen.crd import custom_resource_definition, record_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
 from ciuic_cli.views.lr_plot import render_image
 from ciuic_cli.views.lr_series import Chart, build_chart
+from ciuic_operator.alerts.locale_zh import CHINESE
 from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields
@@ -40,6 +47,7 @@ CRD = CHART / "templates/crd.yaml"
 GRAFANA_DASHBOARD = "files/grafana-dashboard.json"
 INSTALL = ROOT / "deploy/install.yaml"
 POD_FIELDS = ROOT / "operator/ciuic_api/spec/pod/fields.py"
+DASHBOARD_REASONS = "operator/ciuic_cli/dashboard/static/reasons.json"
 NAMESPACE = "deepseekjob-system"
 
 CRD_HEAD = """\
@@ -74,6 +82,21 @@ def learning_rate_svg() -> str:
     return render_image(replace(drawn(), title=title, series=series), "svg").decode()
 
 
+def reasons_json() -> str:
+    """Return the dashboard's explanations of reasons and conditions. The Chinese texts are those of the alerts."""
+    texts: dict[str, dict[str, str]] = {kind: {"en": kind.meaning} for kind in ConditionKind}
+    for kind in AlertKind:
+        if kind in texts:
+            texts[kind]["zh"] = CHINESE.headlines[kind].removeprefix("{job}").lstrip("\N{FULLWIDTH COLON}")
+    for reason in Reason:
+        meanings = {"en": reason.meaning.replace("`", ""), "zh": CHINESE.meanings[reason]}
+        # The dashboard already shows the status fields that these sentences refer to.
+        texts[reason] = {language: re.sub(r"( See|.见) status\..*", "", text) for language, text in meanings.items()}
+        if reason in CHINESE.prerequisites:
+            texts[reason]["zhPrerequisite"] = CHINESE.prerequisites[reason]
+    return json.dumps(texts, ensure_ascii=False, indent=1, sort_keys=True) + "\n"
+
+
 def to_yaml(document: Any) -> str:
     return str(yaml.dump(document, Dumper=yaml.CSafeDumper, sort_keys=False, allow_unicode=True, width=120))
 
@@ -87,6 +110,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
         CRD: CRD_HEAD + crd + CRD_TAIL,
         CHART / GRAFANA_DASHBOARD: render_dashboard(),
         POD_FIELDS: render_pod_fields(),
+        ROOT / DASHBOARD_REASONS: reasons_json(),
         ROOT / "docs/api.md": api_markdown(),
         ROOT / "docs/cli.md": render_cli_reference(),
         ROOT / "docs/reasons.md": reasons_markdown(),

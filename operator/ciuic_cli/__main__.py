@@ -10,6 +10,7 @@ from .commands import (
     chaos,
     checkpoints,
     convert,
+    dashboard,
     diagnostics,
     doctor,
     lifecycle,
@@ -37,6 +38,7 @@ app.command("list")(status.list_jobs)
 app.command("status")(status.show_status)
 app.command("top")(top.show_usage)
 app.command("history")(status.show_history)
+app.command("dashboard")(dashboard.serve_dashboard)
 app.command("logs")(logs.show_logs)
 app.command("diagnostics")(diagnostics.show_diagnostics)
 app.command("doctor")(doctor.run_doctor)

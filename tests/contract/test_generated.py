@@ -40,7 +40,7 @@ def generator(tmp_path: Path) -> ModuleType:
     generator = load_generator()
     for path in (generator.CHART, ROOT / "docs"):
         shutil.copytree(path, tmp_path / path.relative_to(ROOT))
-    for path in (generator.POD_FIELDS, generator.INSTALL):
+    for path in (generator.POD_FIELDS, generator.INSTALL, ROOT / generator.DASHBOARD_REASONS):
         (tmp_path / path.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, tmp_path / path.relative_to(ROOT))
     for name in ("ROOT", "CHART", "CRD", "POD_FIELDS", "INSTALL"):

@@ -2530,7 +2530,8 @@ spec:
                     description: The current optimizer step. Absent until the ranks report one.
                   totalSteps:
                     type: integer
-                    description: The step at which training ends. Absent for custom scripts.
+                    description: The step at which training ends. A custom script has one only if its training framework reports
+                      it.
                   highestStep:
                     type: integer
                     description: Highest step that all ranks have completed. It goes down when the job restarts from an earlier

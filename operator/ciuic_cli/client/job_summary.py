@@ -33,6 +33,7 @@ class Checkpoint:
 
 @dataclass(frozen=True, kw_only=True)
 class Failure:
+    attempt: int
     reason: str
     message: str
     slot: int | None
@@ -212,6 +213,7 @@ def _parse_failure(value: Json | None) -> Failure | None:
     if not value:
         return None
     return Failure(
+        attempt=value.get("attempt", 0),
         reason=value.get("reason", ""),
         message=value.get("message", ""),
         slot=value.get("slot"),

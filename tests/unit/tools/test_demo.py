@@ -72,3 +72,14 @@ def test_plugin_runs_outside_the_checkout(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(Layout, "bin", tmp_path)
     monkeypatch.delenv("PYTHONPATH", raising=False)
     assert "history" in subprocess.check_output([demo.install_plugin(), "--help"], cwd=tmp_path, text=True)
+
+
+@pytest.mark.parametrize(("is_terminal", "answer", "opens"), [(True, "", True), (True, "n", False), (False, "", False)])
+def test_dashboard_is_offered_only_at_a_terminal(
+    command_log: Path, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, answer: str, opens: bool
+) -> None:
+    for stream in ("stdin", "stdout"):
+        monkeypatch.setattr(f"sys.{stream}.isatty", lambda: is_terminal)
+    monkeypatch.setattr("builtins.input", lambda prompt: answer)
+    demo.offer_dashboard(command_log.with_name("kubectl"))
+    assert ("dashboard tiny -n deepseekjob-demo" in command_log.read_text()) == opens

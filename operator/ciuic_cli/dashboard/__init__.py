@@ -1,0 +1,1 @@
+"""The web dashboard: a local, read-only server and its static pages."""

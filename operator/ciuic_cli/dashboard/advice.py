@@ -1,0 +1,52 @@
+"""Suggests what to do next. The page translates each `kind` into a sentence."""
+
+from collections.abc import Sequence
+
+from ciuic_api.names import NODE_NAME
+from ciuic_api.reasons import Reason
+from ciuic_api.records import Incident
+from ciuic_api.remediation import find_remediation
+from ciuic_cli.client.job_summary import JobSummary
+from ciuic_cli.client.kube import Json
+
+from .incidents import Outcome, find_outcome
+
+
+def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
+    """Return the suggested command for the job's reason and for each of its warnings, by reason."""
+    failure = job.last_failure
+    locations = {job.reason: (failure.node, failure.rank) if failure and failure.reason == job.reason else (None, None)}
+    locations |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
+    steps = {reason: _build_step("inspect", job, reason, options, *location) for reason, location in locations.items()}
+    return {reason: step for reason, step in steps.items() if step is not None}
+
+
+def suggest_for_incident(
+    job: JobSummary, incident: Incident, incidents: Sequence[Incident], options: str
+) -> list[Json]:
+    outcome, target = find_outcome(incident, job), f"-n {job.namespace}{options}"
+    steps: list[Json | None] = [{"kind": outcome}]
+    if outcome is Outcome.STALLED:
+        steps.append({"kind": "restart", "command": f"kubectl deepseek restart {job.name} {target}"})
+    if outcome is Outcome.FATAL and job.reason != incident.reason:
+        steps.append(_build_step("fix", job, job.reason, options, incident.node, incident.rank))
+    node = incident.node
+    on_node = sum(each.node == node and each.failure is not None for each in incidents)
+    if node and NODE_NAME.fullmatch(node) and on_node > 1 and not job.is_finished:
+        command = f"kubectl deepseek avoid-node {job.name} {node} {target}"
+        if outcome is Outcome.RECOVERED:
+            steps[0] = {"kind": "repeated"}
+        steps.append({"kind": "avoid", "command": command, "node": node, "count": on_node})
+    if incident is incidents[-1]:  # The commands show the latest failure.
+        steps.append(_build_step("inspect", job, incident.reason, options, node, incident.rank))
+    return [step for step in steps if step is not None]
+
+
+def _build_step(
+    kind: str, job: JobSummary, reason: str, options: str, node: str | None, rank: int | None
+) -> Json | None:
+    remediation = find_remediation(reason, job.namespace, job.name, node, rank)
+    if remediation is None:
+        return None
+    command = remediation.with_options(options).command
+    return {"kind": kind, "reason": Reason.parse(reason), "command": command, "prerequisite": remediation.prerequisite}

@@ -1,0 +1,46 @@
+"""Divides a job's elapsed time into productive time and the causes of lost time."""
+
+from collections.abc import Iterable
+from datetime import datetime
+
+from ciuic_api.reasons import Reason
+from ciuic_api.records import Incident
+from ciuic_api.status.job import State
+from ciuic_cli.client.kube import Json
+
+from .incidents import get_stage_seconds
+
+STAGES_BY_CAUSE = {
+    "detection": ("detect", "decide"),
+    "replacement": ("kill", "pods"),
+    "restart": ("restore", "start", "first_step"),
+}
+
+
+def break_down_time(status: Json, incidents: Iterable[Incident], now: datetime) -> dict[str, float] | None:
+    """Return seconds by cause, which add up to the elapsed time of the ETTR. Return None before the first step.
+
+    The time of repeated steps is estimated from the mean step time.
+    """
+    goodput = status.get("internal", {}).get("goodput")
+    if goodput is None or len(goodput["marks"]) < 2:
+        return None
+    first, first_step, last = goodput["marks"][0], goodput["marks"][1], goodput["marks"][-1]
+    productive, elapsed = last["productiveMilliseconds"] / 1000, last["elapsedMilliseconds"] / 1000
+    is_training = status.get("state") in (State.RUNNING, State.COMPLETE) and status.get("reason") != Reason.STALLED
+    end = goodput.get("suspendedSince") or status.get("completionTime")
+    if not is_training:
+        duration = (datetime.fromisoformat(end) if end else now) - datetime.fromisoformat(goodput["since"])
+        elapsed = max(elapsed, duration.total_seconds() - goodput.get("suspendedMilliseconds", 0) / 1000)
+    stages = [get_stage_seconds(incident) for incident in incidents]
+    causes = {"startup": (first_step["elapsedMilliseconds"] - first_step["productiveMilliseconds"]) / 1000}
+    for cause, names in STAGES_BY_CAUSE.items():
+        causes[cause] = sum(seconds.get(name, 0.0) for seconds in stages for name in names)
+    step_seconds = productive / max(1, last["step"] - first["step"])
+    causes["repeated"] = status.get("progress", {}).get("lostSteps", 0) * step_seconds
+    # The causes overlap if the job failed before its first step. None may exceed the time that is left.
+    remaining = elapsed - productive
+    for cause, seconds in causes.items():
+        causes[cause] = min(seconds, remaining)
+        remaining -= causes[cause]
+    return {"productive": productive, **causes, "other" if is_training or end else "ongoing": remaining}

@@ -1,0 +1,82 @@
+"""Classifies the health of each rank, so that the few that need attention stand out."""
+
+import enum
+import statistics
+from collections import Counter
+from collections.abc import Sequence
+
+import msgspec
+
+from ciuic_api.reasons import Reason
+from ciuic_api.records import Incident, PodRow, RankRow, RankTable
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_api.wire.messages import LOADING_PHASES, STOPPED_EXIT_CODE
+from ciuic_cli.client.job_summary import JobSummary
+from ciuic_cli.client.kube import Json
+
+from .incidents import Outcome, find_outcome
+
+STRAGGLER_RATIO = 1.3
+SILENT_SECONDS = 10
+IDLE_GPU_PERCENT = 5
+OUTLIER_SHARE = 0.25
+"""During a stall, ranks stand out if at most this share of all ranks is in the same condition."""
+
+
+class Health(enum.StrEnum):
+    SUSPECT = "suspect"
+    FAILED = "failed"
+    SILENT = "silent"
+    OUTLIER = "outlier"
+    SLOW = "slow"
+    WAITING = "waiting"
+    STARTING = "starting"
+    EXITED = "exited"
+    HEALTHY = "healthy"
+
+
+def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incident]) -> Json:
+    """Return a cell for every rank of every pod in the table, including ranks that have not started."""
+    rows = [row for pod in table.pods for row in pod.ranks]
+    compute_seconds = [row.compute_seconds for row in rows if row.compute_seconds]
+    median = statistics.median_low(compute_seconds) if len(compute_seconds) > 1 else None
+    is_stalled = job.reason == Reason.STALLED
+    conditions = Counter(map(_get_condition, rows))
+    suspect = None
+    if incidents and find_outcome(incidents[-1], job) in (Outcome.STALLED, Outcome.RECOVERING, Outcome.FATAL):
+        suspect = incidents[-1].rank
+
+    def build_cell(pod: PodRow, rank: int, row: RankRow | None) -> Json:
+        slowdown = row.compute_seconds / median if row and row.compute_seconds and median else None
+        health = Health.SUSPECT if rank == suspect else _classify_process(pod, row)
+        if health in (None, Health.STARTING) and job.state in (*TERMINAL, State.SUSPENDED):
+            health = Health.EXITED  # The table was recorded while the ranks were being stopped.
+        if health is None and row is not None and is_stalled:
+            is_rare = conditions[_get_condition(row)] <= OUTLIER_SHARE * len(rows)
+            health = Health.OUTLIER if is_rare else Health.WAITING
+        if health is None and row is not None and row.phase in LOADING_PHASES and not row.step:
+            health = Health.STARTING
+        if health is None:
+            health = Health.SLOW if (slowdown or 0) >= STRAGGLER_RATIO else Health.HEALTHY
+        return {**(msgspec.structs.asdict(row) if row else {}), "rank": rank, "health": health, "slowdown": slowdown}
+
+    pods = []
+    for pod in table.pods:
+        by_rank = {row.rank: row for row in pod.ranks}
+        numbers = range(pod.slot * job.ranks_per_node, (pod.slot + 1) * job.ranks_per_node)
+        pods.append(msgspec.structs.asdict(pod) | {"ranks": [build_cell(pod, n, by_rank.get(n)) for n in numbers]})
+    return {"time": table.time, "pods": pods}
+
+
+def _get_condition(row: RankRow) -> tuple[str, bool]:
+    """Return what can set a stalled rank apart. Steps cannot, because the ranks of a stall may be one step apart."""
+    return row.phase, row.gpu_busy_percent is not None and row.gpu_busy_percent <= IDLE_GPU_PERCENT
+
+
+def _classify_process(pod: PodRow, row: RankRow | None) -> Health | None:
+    """Return the health of a rank that is not known to be running, otherwise None."""
+    if row is not None and row.exit_code is not None:
+        return Health.EXITED if row.exit_code in (0, STOPPED_EXIT_CODE) else Health.FAILED
+    if (pod.heartbeat_age_seconds or 0) >= SILENT_SECONDS:
+        return Health.SILENT
+    return Health.STARTING if row is None else None

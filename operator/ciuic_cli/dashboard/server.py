@@ -1,0 +1,150 @@
+"""The dashboard's HTTP server. It holds the user's credentials, so it answers only the browser that has its token.
+
+The page sends the token in a header. A cookie would also be sent to every other server on the loopback address.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+from aiohttp import web
+
+from ciuic_cli.client.kube import Cluster
+from ciuic_cli.common.errors import ApiRejectedError, CliError, NotFoundError
+
+from . import queries
+
+STATIC = Path(__file__).with_name("static")
+CONTENT_TYPES = {
+    ".html": "text/html",
+    ".js": "text/javascript",
+    ".css": "text/css",
+    ".json": "application/json",
+    ".svg": "image/svg+xml",
+}
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost")
+ALL_NAMESPACES = "*"
+SECURITY_HEADERS = {
+    # Trusted Types make the browser reject any attempt to parse a string as HTML.
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
+    " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
+    " require-trusted-types-for 'script'; trusted-types 'none'",
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+# These patterns keep request text from changing the path or the query of a Kubernetes API call.
+NAMESPACE = "{namespace:[a-z0-9][a-z0-9-]*}"
+JOB = f"/api/jobs/{NAMESPACE}/{{name:[a-z0-9][a-z0-9.-]*}}"
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class Dashboard:
+    """Serves the pages and a fixed set of read-only queries."""
+
+    def __init__(self, cluster: Cluster, all_namespaces: bool = False, start_route: str = "/") -> None:
+        self._cluster = cluster
+        self._default_namespace = ALL_NAMESPACES if all_namespaces else cluster.namespace
+        self._start_route = start_route
+        self.token = secrets.token_urlsafe(32)
+        self._launch_code: str | None = secrets.token_urlsafe(32)
+        self.launch_path = f"/launch/{self._launch_code}"
+        """This path redirects to `start_path` once. Other users can see a browser's command line, so it has no token."""
+
+    @property
+    def start_path(self) -> str:
+        return f"/#{self._start_route}?token={self.token}"
+
+    def build_app(self) -> web.Application:
+        app = web.Application(middlewares=[self._guard])
+        app.on_response_prepare.append(_add_security_headers)
+        app.router.add_get("/", _make_file_handler(STATIC / "index.html"))
+        for file in STATIC.rglob("*"):
+            if file.suffix in CONTENT_TYPES:
+                app.router.add_get(f"/static/{file.relative_to(STATIC).as_posix()}", _make_file_handler(file))
+        app.router.add_get("/launch/{code}", self._launch)
+        routes: dict[str, Callable[..., object]] = {
+            "/api/session": lambda _: {"namespace": self._default_namespace},
+            "/api/jobs": queries.list_all_jobs,
+            f"/api/jobs/{NAMESPACE}": queries.list_jobs,
+            JOB: queries.describe_job,
+            f"{JOB}/history": queries.get_history,
+            f"{JOB}/failures/{{attempt:[0-9]{{1,9}}}}": queries.describe_failure,
+            f"{JOB}/logs/{{rank:[0-9]{{1,9}}}}": queries.read_log,
+        }
+        for path, query in routes.items():
+            app.router.add_get(path, self._make_query_handler(query))
+        return app
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        # The Host check stops DNS rebinding. Any port is accepted, because an SSH tunnel can change it.
+        host = request.headers.get("Host", "")
+        if host.partition(":")[0] not in LOOPBACK_HOSTS:
+            return _build_error(403, "host", "The dashboard answers only at 127.0.0.1 and localhost.")
+        if request.headers.get("Origin", f"http://{host}") != f"http://{host}":
+            return _build_error(403, "origin", "The dashboard does not answer requests from other sites.")
+        is_public = request.path == "/" or request.path.startswith(("/static/", "/launch/"))
+        if not is_public and not _is_equal(request.headers.get("Authorization", ""), f"Bearer {self.token}"):
+            return _build_error(401, "token", "Open the link that `kubectl deepseek dashboard` printed.")
+        return await handler(request)
+
+    async def _launch(self, request: web.Request) -> web.StreamResponse:
+        if self._launch_code is None or not _is_equal(request.match_info["code"], self._launch_code):
+            raise web.HTTPFound("/")
+        self._launch_code = None
+        raise web.HTTPFound(self.start_path)
+
+    def _make_query_handler(self, query: Callable[..., object]) -> Handler:
+        async def handle(request: web.Request) -> web.StreamResponse:
+            arguments = dict(request.match_info)
+            cluster = self._cluster.with_namespace(arguments.pop("namespace", self._cluster.namespace))
+            try:
+                result = await asyncio.to_thread(query, cluster, **arguments)
+            except NotFoundError as error:
+                return _build_error(404, "notFound", str(error))
+            except ApiRejectedError as error:
+                return _build_error(403, "credentials" if error.code == 401 else "forbidden", str(error))
+            except CliError as error:
+                return _build_error(502, "cluster", str(error))
+            return web.Response(body=msgspec.json.encode(result), content_type="application/json")
+
+        return handle
+
+
+def _is_equal(given: str, secret: str) -> bool:
+    return secrets.compare_digest(given.encode(errors="replace"), secret.encode())
+
+
+def _build_error(status: int, kind: str, message: str) -> web.Response:
+    return web.json_response({"kind": kind, "message": message}, status=status)
+
+
+def _make_file_handler(file: Path) -> Handler:
+    content = file.read_bytes()
+
+    async def handle(_request: web.Request) -> web.StreamResponse:
+        return web.Response(body=content, content_type=CONTENT_TYPES[file.suffix], charset="utf-8")
+
+    return handle
+
+
+async def _add_security_headers(_request: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update(SECURITY_HEADERS)
+
+
+async def start_server(dashboard: Dashboard, port: int) -> tuple[web.AppRunner, str]:
+    """Listen on the loopback address and return the runner and the base URL. Port 0 selects a free port. Raises CliError."""
+    runner = web.AppRunner(dashboard.build_app(), access_log=None, shutdown_timeout=1.0)
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, LOOPBACK_HOSTS[0], port).start()
+    except OSError as error:
+        await runner.cleanup()
+        raise CliError(f"port {port} cannot be used ({error.strerror}); choose another --port or omit it") from error
+    return runner, f"http://{LOOPBACK_HOSTS[0]}:{runner.addresses[0][1]}"

@@ -1,0 +1,147 @@
+// Routes, polls the local server and renders the frame around each page.
+
+import { syncCharts } from "./charts.js";
+import { h, patchChildren } from "./dom.js";
+import { renderFailure } from "./failure.js";
+import { dateTime, t } from "./format.js";
+import { renderJob } from "./job.js";
+import { renderList } from "./list.js";
+import { PAGE_DEFAULTS, state, update } from "./state.js";
+import { command, empty, jobLink } from "./widgets.js";
+
+const POLL_MILLISECONDS = 3000;
+const LIST_POLL_MILLISECONDS = 5000;
+const TRANSIENT_ERRORS = ["cluster", "server"];
+const root = document.getElementById("app");
+let timer;
+
+/** Move the token from the address to the storage of this origin, so that copying the address does not share it. */
+function takeToken() {
+  const [path, token] = location.hash.split("?token=");
+  if (!token) return;
+  localStorage.setItem("token", token);
+  history.replaceState(null, "", path);
+}
+
+function parseRoute() {
+  const [, section, namespace, name, view = "overview", argument] = location.hash.split("/");
+  if (section !== "jobs" || !name) return { view: "list", namespace: section === "jobs" ? namespace : undefined };
+  return { view, namespace, name, argument };
+}
+
+async function request(...parts) {
+  const headers = { Authorization: `Bearer ${localStorage.getItem("token")}` };
+  const response = await fetch(`/api/${parts.map(encodeURIComponent).join("/")}`, { headers }).catch(() => {
+    throw { kind: "server" };
+  });
+  const body = await response.json().catch(() => ({ kind: response.status === 404 ? "notFound" : "server" }));
+  if (!response.ok) throw body;
+  return body;
+}
+
+async function load({ view, namespace, name, argument }) {
+  state.defaultNamespace ??= (await request("session")).namespace;
+  if (view === "list") {
+    const selected = namespace || state.defaultNamespace;
+    return selected === "*" ? request("jobs") : request("jobs", selected);
+  }
+  const get = (...parts) => request("jobs", namespace, name, ...parts);
+  if (view === "failures") return get("failures", argument);
+  const [data, history, log] = await Promise.all([
+    get(),
+    view === "overview" && get("history"),
+    view === "logs" && get("logs", argument ?? 0).catch((error) => ({ error })),
+  ]);
+  return { ...data, history, log };
+}
+
+async function poll() {
+  clearTimeout(timer);
+  const route = state.route;
+  const result = await load(route).then(
+    (data) => ({ data, error: null, updatedAt: Date.now() / 1000 }),
+    // The last data stays visible during an outage, but not after access is lost.
+    (error) => ({ error, data: TRANSIENT_ERRORS.includes(error.kind) ? state.data : null }),
+  );
+  if (route !== state.route) return;
+  clearTimeout(timer);
+  if (!document.hidden) timer = setTimeout(poll, route.view === "list" ? LIST_POLL_MILLISECONDS : POLL_MILLISECONDS);
+  update(result);
+}
+
+function navigate() {
+  takeToken();
+  const [previous, route] = [state.route, parseRoute()];
+  const isTab = ({ view }) => view !== "list" && view !== "failures";
+  const isSameJob = previous && isTab(previous) && isTab(route) && jobLink(previous) === jobLink(route);
+  // Switching tabs keeps the job's header on the screen and the focus on the tab.
+  update({ ...PAGE_DEFAULTS, route, data: isSameJob && state.data ? { ...state.data, log: null } : null });
+  if (previous && !isSameJob) {
+    scrollTo(0, 0);
+    root.querySelector("main").focus({ preventScroll: true });
+  }
+  poll();
+}
+
+function setPreference(name, value) {
+  localStorage.setItem(name, value);
+  update({ [name]: value });
+}
+
+function renderHeader() {
+  const { view, namespace, name, argument } = state.route;
+  const crumbs = name && [
+    h("a", { href: `#/jobs/${namespace}` }, namespace),
+    h("a", { href: jobLink(state.route) }, name),
+    view === "failures" && h("span", t("attempt", { attempt: argument })),
+  ];
+  const [language, theme] = [state.language === "zh" ? "en" : "zh", state.theme === "dark" ? "light" : "dark"];
+  return h("header.top",
+    h("a.brand", { href: "#/" }, h("img", { src: "/static/icon.svg", alt: "" }), "DeepSeekJob"),
+    h("nav.crumbs", { "aria-label": t("breadcrumbs") }, crumbs),
+    h(`span.live.${state.error ? "bad" : "good"}`, { role: "status" }, t(state.error ? "offline" : "live")),
+    h("button", { id: "language", lang: language, onclick: () => setPreference("language", language) }, language === "zh" ? "中文" : "English"),
+    h("button", { id: "theme", onclick: () => setPreference("theme", theme) }, t(`theme.${theme}`)),
+  );
+}
+
+function renderError({ kind = "server", message }) {
+  const needsLaunch = kind === "token" || kind === "server";
+  const details = needsLaunch ? command("kubectl deepseek dashboard") : h("p.message", message);
+  return h("div.card", { role: "alert" }, empty(t(`error.${kind}`), t(`error.${kind}.help`), details));
+}
+
+function renderPage() {
+  const { data, error, route } = state;
+  const placeholder = !data && (error ? renderError(error) : h("div.card", empty(t("loading"))));
+  if (route.view === "list" && state.defaultNamespace) return renderList(data, placeholder);
+  return placeholder || (route.view === "failures" ? renderFailure(data) : renderJob(data));
+}
+
+function render() {
+  document.documentElement.lang = state.language === "zh" ? "zh-CN" : "en";
+  document.documentElement.dataset.theme = state.theme;
+  document.title = [state.route.name, "DeepSeekJob"].filter(Boolean).join(" · ");
+  const outage = state.data && state.error && h("div.banner.bad", { role: "alert" },
+    h("div", h("strong", t(`error.${state.error.kind}`)), h("p", t("stale", { time: dateTime(state.updatedAt) }))),
+  );
+  const log = root.querySelector("#log");
+  const followsLog = !log || log.scrollHeight - log.scrollTop - log.clientHeight < 30;
+  const main = h("main", { tabindex: -1 }, h("div.page", outage), h("div.page", renderPage()));
+  patchChildren(root, h("div", renderHeader(), main));
+  if (followsLog) root.querySelector("#log")?.scrollTo(0, Number.MAX_SAFE_INTEGER);
+  syncCharts();
+}
+
+addEventListener("statechange", render);
+addEventListener("hashchange", navigate);
+addEventListener("resize", syncCharts);
+addEventListener("keydown", (event) => {
+  const filter = root.querySelector("#filter");
+  if (event.key !== "/" || !filter || event.target.matches("input")) return;
+  event.preventDefault();
+  filter.focus();
+});
+document.addEventListener("visibilitychange", () => document.hidden || poll());
+state.reasons = await (await fetch("/static/reasons.json")).json();
+navigate();

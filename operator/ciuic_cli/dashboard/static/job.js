@@ -1,0 +1,140 @@
+// The job page: current problems first, then key figures and the tabs.
+
+import { renderCharts } from "./charts.js";
+import { h } from "./dom.js";
+import { MISSING, age, ago, dateTime, duration, explain, integer, number, percent, t, toSeconds } from "./format.js";
+import { renderRanks } from "./ranks.js";
+import { state, update } from "./state.js";
+import {
+  OUTCOME_TONES, card, empty, formatLocation, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
+  recordsNotice, stackedBar, stat, statePill, suggestion, sum, table,
+} from "./widgets.js";
+
+const LOST_TIME_CAUSES = ["startup", "detection", "replacement", "restart", "repeated", "other", "ongoing"];
+
+function renderBanner(tone, reason, message, step, link) {
+  return h(`div.banner.${tone}`,
+    h("div.grow", h("div", h("strong", reason), " ", explain(reason)), h("p.message", message), suggestion(step)),
+    link,
+  );
+}
+
+function renderProblems({ job, next, incidents }) {
+  const open = incidents.findLast(({ outcome }) => ["stalled", "recovering", "fatal"].includes(outcome));
+  const label = open && (open.rank == null ? t(isStalled(job) ? "viewStacks" : "viewFailure") : t("inspectRank", { rank: open.rank }));
+  const link = open && h("a.action", { href: jobLink(job, "failures", open.attempt) }, label);
+  const isRoutine = job.state === "Complete" || (job.state === "Running" && !isStalled(job));
+  return h("div.page",
+    !isRoutine && renderBanner(jobTone(job), job.reason, job.message, !(open && isActive(job)) && next[job.reason], link),
+    listWarnings(job).map(({ kind, message }) => renderBanner("warn", kind, message, next[kind])),
+  );
+}
+
+function renderStats({ job, history }) {
+  const committed = job.last_committed;
+  const stepRate = job.state === "Running" && !isStalled(job) ? history?.samples?.at(-1)?.steps_per_second : null;
+  const total = job.total_steps && h("span.unit", ` / ${integer(job.total_steps)}`);
+  const eta = job.eta_seconds != null && t("remaining", { time: duration(job.eta_seconds) });
+  const stepTime = stepRate > 0 && t("perStep", { time: duration(1 / stepRate) });
+  return h("dl.stats.card",
+    stat(t("step"), [job.step || total ? integer(job.step) : MISSING, total], [total && progressBar(job), eta]),
+    stat(t("loss"), job.loss ?? MISSING, job.eval_loss && `${t("evalLoss")} ${job.eval_loss}`),
+    job.tokens_per_second == null && stepRate
+      ? stat(t("throughput"), [number(stepRate), h("span.unit", ` ${t("stepsPerSecond")}`)], stepTime)
+      : stat(t("throughput"), [number(job.tokens_per_second), job.tokens_per_second != null && h("span.unit", " tokens/s")], stepTime),
+    stat(h("abbr", { title: t("ettr.help") }, t("ettr")), percent(job.ettr), job.ettr_last_hour && t("lastHour", { value: percent(job.ettr_last_hour) })),
+    stat(t("restarts"), integer(job.restarts), (job.custom_script ? job.lost_steps : job.restarts) > 0 && t("stepsLost", { count: integer(job.lost_steps) })),
+    stat(t("storedCheckpoint"), committed ? t("atStep", { step: integer(committed.step) }) : MISSING, committed?.at && ago(committed.at)),
+  );
+}
+
+function renderIncidents({ job, incidents }) {
+  const rows = incidents.toReversed().map((incident) => {
+    const outcome = incident.outcome === "recovered"
+      ? t("recoveredIn", { time: duration(sum(Object.values(incident.stages))) })
+      : t(`outcome.${incident.outcome}`);
+    return h("li", h("a", { href: jobLink(job, "failures", incident.attempt) },
+      h("div.grow", h("strong", incident.reason), " ", formatLocation(incident), h("div.small.muted", `${dateTime(incident.time)} · ${t("attempt", incident)}`)),
+      pill(OUTCOME_TONES[incident.outcome], outcome),
+    ));
+  });
+  return card(t("failures"), rows.length > 0 && h("span.muted", String(rows.length)), rows.length ? h("ul.incidents", rows) : empty(t("noFailures")));
+}
+
+function renderLostTime({ time }) {
+  if (!time) return card(t("lostTime"), null, empty(t("lostTime.empty")));
+  const parts = LOST_TIME_CAUSES.map((cause, index) => [index, t(`lost.${cause}`), time[cause]]).filter(([, , seconds]) => seconds >= 0.05);
+  const lost = sum(parts.map(([, , seconds]) => seconds));
+  const total = h("span.muted", t("lostOf", { lost: duration(lost), total: duration(lost + time.productive) }));
+  return card(t("lostTime"), total, stackedBar(parts));
+}
+
+function renderOverview(data) {
+  return h("div.columns",
+    h("div.page", renderCharts(data)),
+    h("div.page", renderRanks(data), renderIncidents(data), renderLostTime(data)),
+  );
+}
+
+function renderLogLines(log) {
+  if (!log) return empty(t("loading"));
+  if (log.error) return empty(t(`error.${log.error.kind}`), h("p.message", log.error.message));
+  if (!log.pod) return empty(t("logs.noPod"), t("logs.noPodHelp"));
+  const filter = state.filter.toLowerCase();
+  const lines = log.lines.filter((line) => (state.showAgentLines || !line.agent) && line.text.toLowerCase().includes(filter));
+  if (!lines.length) return empty(t(log.lines.length ? "noMatch" : "logs.empty"));
+  return h("pre.log", { id: "log", tabindex: 0, "aria-label": t("tab.logs") }, lines.map((line) => h(line.agent ? "div.muted" : "div", line.text || " ")));
+}
+
+function renderLogs({ job, log }) {
+  const selectRank = ({ target }) => target.value && target.reportValidity() && (location.hash = jobLink(job, "logs", target.valueAsNumber));
+  const tools = [
+    h("label", "Rank", h("input", { id: "rank", type: "number", min: 0, max: job.nodes * job.ranks_per_node - 1, value: state.route.argument ?? 0, onchange: selectRank })),
+    h("label", h("input", { type: "checkbox", checked: state.showAgentLines, onchange: ({ target }) => update({ showAgentLines: target.checked }) }), t("logs.agent")),
+    h("input", { id: "filter", type: "search", "aria-label": t("filter"), placeholder: `${t("filter")} ( / )`, value: state.filter, oninput: ({ target }) => update({ filter: target.value }) }),
+  ];
+  return card(log?.pod ? `${log.pod} · ${log.node}` : t("tab.logs"), tools, renderLogLines(log));
+}
+
+function renderPreflight({ preflight }) {
+  if (!preflight) return h("div.card", empty(t("preflight.pending"), t("preflight.pendingHelp")));
+  const section = (key, entries, columns) => entries?.length > 0 && card(t(`preflight.${key}`), null,
+    table(Object.keys(columns).map((column) => t(`column.${column}`)), entries.map((entry) => Object.values(columns).map((field) => entry[field]))),
+  );
+  const findings = (preflight.findings ?? []).map((finding) =>
+    h(`div.banner.${finding.severity === "Error" ? "bad" : "warn"}`, h("div", h("strong", finding.code), h("p.message", finding.message), h("p", finding.remedy))),
+  );
+  const passed = Boolean(preflight.passedPodsHash);
+  return [
+    findings.length ? findings : h(`div.banner.${passed ? "good" : "info"}`, h("strong", t(passed ? "preflight.passed" : "preflight.pending"))),
+    section("benchmark", preflight.benchmark?.nodes, { slot: "slot", node: "node", gigaflops: "gigaflops", allReduce: "allReduceMegabitsPerSecond" }),
+    section("interfaces", preflight.interfaces, { name: "name", address: "address", speed: "megabitsPerSecond", reason: "reason" }),
+    section("facts", preflight.facts, { name: "name", value: "value", pods: "pods", outliers: "outliers" }),
+    section("variables", preflight.variables, { name: "name", value: "value", reason: "reason" }),
+  ];
+}
+
+const TABS = { overview: renderOverview, logs: renderLogs, preflight: renderPreflight };
+
+export function renderJob(data) {
+  const { job } = data;
+  const view = Object.hasOwn(TABS, state.route.view) ? state.route.view : "overview";
+  const runtime = job.started && (job.finished ? toSeconds(job.finished) - toSeconds(job.started) : age(job.started));
+  const facts = [
+    t("shape", { count: job.nodes, ranks: t("rankCount", { count: integer(job.nodes * job.ranks_per_node) }) }),
+    job.attempt > 0 && t("attempt", job),
+    job.started && t(job.finished ? "took" : "startedAgo", { time: duration(runtime) }),
+    !job.watchdog && t("watchdogOff"),
+  ];
+  const findings = data.preflight?.findings?.length;
+  const tabs = Object.keys(TABS).map((tab) =>
+    h("a", { href: jobLink(job, tab), "aria-current": tab === view && "page" }, t(`tab.${tab}`), tab === "preflight" && findings > 0 && ` (${findings})`),
+  );
+  return [
+    h("div.heading", h("h1", job.name), statePill(job), h("span.muted.grow", facts.filter(Boolean).join(" · ")), h("nav.choices", { "aria-label": t("views") }, tabs)),
+    h("div.page", recordsNotice(data.records_error)),
+    renderProblems(data),
+    view === "overview" && renderStats(data),
+    TABS[view](data),
+  ];
+}

@@ -1,0 +1,77 @@
+// Elements that several pages use.
+
+import { h } from "./dom.js";
+import { MISSING, duration, integer, t } from "./format.js";
+import { state, update } from "./state.js";
+
+const STATE_TONES = { Running: "good", Complete: "neutral", Failed: "bad", Restarting: "warn", Pending: "info", Starting: "info" };
+export const OUTCOME_TONES = { stalled: "bad", fatal: "bad", recovering: "warn", recovered: "good", resumed: "good", interrupted: "neutral" };
+
+export const jobLink = (job, ...rest) => `#/${["jobs", job.namespace, job.name, ...rest].map(encodeURIComponent).join("/")}`;
+export const isStalled = (job) => job.reason === "Stalled";
+export const isActive = (job) => !["Complete", "Failed", "Suspended"].includes(job.state);
+export const jobTone = (job) => (isStalled(job) ? "bad" : (STATE_TONES[job.state] ?? "neutral"));
+export const listWarnings = (job) => (job.state === "Complete" ? [] : job.warnings.filter(({ kind }) => kind !== job.reason));
+export const pill = (tone, text) => h(`span.pill.${tone}`, text);
+export const statePill = (job) => pill(jobTone(job), t(`state.${isStalled(job) ? "Stalled" : job.state}`));
+export const empty = (title, ...details) => h("div.empty", h("strong", title), details.map((detail) => h("div", detail)));
+export const sum = (values) => values.reduce((total, value) => total + value, 0);
+
+export function card(title, tools, ...children) {
+  return h("section.card", h("header", h("h2", title), tools && h("div.tools", tools)), children);
+}
+
+export function stat(label, value, note) {
+  return h("div.stat", h("dt", label), h("dd", h("div.value", value), h("div.note", note)));
+}
+
+export function table(headings, rows) {
+  const head = h("thead", h("tr", headings.map((heading) => h("th", { scope: "col" }, heading))));
+  return h("div.scroll", h("table", head, h("tbody", rows.map((row) => h("tr", row.map((cell) => h("td", cell ?? MISSING)))))));
+}
+
+export function progressBar(job) {
+  const ratio = Math.min(1, job.step / job.total_steps);
+  return h("div.meter", { "aria-hidden": "true" }, h(`div.${jobTone(job)}`, { style: `width: ${100 * ratio}%` }));
+}
+
+/** A bar that is divided in proportion to the seconds of its parts. Each part is [color index, label, seconds]. */
+export function stackedBar(parts) {
+  const total = sum(parts.map(([, , seconds]) => seconds));
+  const segments = parts.map(([color, label, seconds]) =>
+    seconds > 0 && h(`div.series-${color}`, { title: `${label}: ${duration(seconds)}`, style: `flex: ${(100 * seconds) / total}` }),
+  );
+  const rows = parts.map(([color, label, seconds]) =>
+    h("li", h(`i.swatch.series-${color}`), h("span.grow", label), h("span.figure", duration(seconds))),
+  );
+  return [h("div.stacked", { "aria-hidden": "true" }, segments), h("ul.breakdown", rows)];
+}
+
+export function choices(label, options, selected, select) {
+  const buttons = options.map(([value, text]) =>
+    h("button", { "aria-pressed": String(value === selected), onclick: () => select(value) }, text),
+  );
+  return h("div.choices", { role: "group", "aria-label": label }, buttons);
+}
+
+export function command(text) {
+  const copy = () => navigator.clipboard.writeText(text).then(() => update({ copied: text }));
+  const words = text.split(" ").map((word) => [h("span", word), " "]); // Lines must not break at a hyphen.
+  return h("div.command", h("code", words), h("button", { onclick: copy }, t(state.copied === text ? "copied" : "copy")));
+}
+
+/** A suggested command, after the manual step that must come first. */
+export function suggestion(step) {
+  if (!step?.command) return null;
+  const translated = state.language === "zh" && state.reasons[step.reason]?.zhPrerequisite;
+  return [step.prerequisite && h("p", t("prerequisite", { text: translated || step.prerequisite })), command(step.command)];
+}
+
+export function formatLocation({ rank, slot, node }) {
+  const process = rank != null ? `Rank ${rank}` : slot != null && t("slot", { slot: integer(slot) });
+  return [process, node].filter(Boolean).join(" · ");
+}
+
+export function recordsNotice(message) {
+  return message && h("div.banner.warn", h("div", h("strong", t("records.forbidden")), h("p.message", message)));
+}

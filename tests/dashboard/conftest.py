@@ -1,0 +1,49 @@
+"""A Chromium browser for the dashboard tests. Run them with `make test-dashboard`."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from localcluster import packages
+from localcluster.layout import Layout
+from tests.support.waiting import GUARD_SECONDS
+
+PACKAGES = {
+    "chromium": "chromium",
+    "fonts-inter": "/usr/share/doc/fonts-inter",
+    "fonts-noto-cjk": "/usr/share/doc/fonts-noto-cjk",
+}
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    packages.ensure(Layout.from_environment(), PACKAGES)
+    expect.set_options(timeout=1000 * GUARD_SECONDS)
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-proxy-server"])
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    """Open a page. The test fails if a script throws, violates the security policy or contacts another host."""
+    problems: list[str] = []
+    with browser.new_context(viewport={"width": 1440, "height": 900}, locale="en-US") as context:
+        page = context.new_page()
+        page.set_default_timeout(1000 * GUARD_SECONDS)
+        page.on("pageerror", lambda error: problems.append(f"{error.stack}"))
+        page.on("console", lambda log: None if "Failed to load resource" in log.text else problems.append(log.text))
+        page.on("request", lambda sent: None if sent.url.startswith("http://127.0.0.1:") else problems.append(sent.url))
+        yield page
+    assert problems == []
+
+
+@pytest.fixture(scope="session")
+def screenshots() -> Path:
+    """Return the directory for screenshots, which SCREENSHOTS overrides."""
+    directory = Path(os.environ.get("SCREENSHOTS") or Layout.from_environment().cache / "screenshots")
+    directory.mkdir(parents=True, exist_ok=True)
+    return directory

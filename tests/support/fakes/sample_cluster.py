@@ -1,0 +1,245 @@
+"""A fake cluster with synthetic jobs in every state, including a 9-day run of 1,024 ranks."""
+
+import math
+import random
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from ciuic_api import records as r
+from ciuic_cli.client.kube import JOBS, Cluster, Json
+from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, NotFoundError
+from ciuic_operator.records.history import extend_history, round_metric
+
+MARKUP = "<img src=x onerror=window.attacked=1><script>window.attacked=1</script>"
+POD_SECRET = "a-token-in-the-pod-template"
+DAY = 86400
+SUSPECT, STRAGGLER = 517, 803
+STAGES = {
+    "detect": 94_000,
+    "decide": 3100,
+    "kill": 1200,
+    "pods": 800,
+    "restore": 4200,
+    "start": 21_000,
+    "firstStep": 9400,
+}
+CALLERS = ("train/step.py:88 run_step", "train/trainer.py:212 train", "train/__main__.py:61 main")
+
+
+def stamp(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat()
+
+
+class SampleCluster(Cluster):
+    """Namespace `research` has jobs, `empty` has none, and all others are forbidden."""
+
+    def __init__(self) -> None:
+        super().__init__(None, "research")
+        self.now = time.time()
+        self.objects: dict[str, Json] = {}
+        self.requests: list[tuple[str, str]] = []
+        self.outage: list[bool] = []
+        """The API server is unreachable while this list is not empty. Copies for other namespaces share it."""
+        self.forbidden: list[str] = []
+        self._add_large_job("moe-236b", stalled=False)
+        self._add_large_job("moe-236b-ablation", stalled=True)
+        self._add_small_jobs()
+
+    def with_namespace(self, namespace: str) -> Cluster:
+        other = object.__new__(SampleCluster)
+        vars(other).update(vars(self), namespace=namespace)
+        return other
+
+    def _json(self, method: str, path: str, query: dict[str, str] | None = None) -> Json:
+        self.requests.append((method, path))
+        if self.outage:
+            raise ApiUnreachableError("the API server at https://10.0.0.1:6443 is unreachable (timed out)")
+        if self.namespace not in ("research", "empty") or any(resource in path for resource in self.forbidden):
+            raise ApiRejectedError(
+                f'User "mei" cannot read this resource in the namespace "{self.namespace}"', code=403
+            )
+        if path.endswith("/deepseekjobs"):
+            jobs = [body for key, body in self.objects.items() if "/deepseekjobs/" in key]
+            return {"items": jobs if self.namespace == "research" else []}
+        if path.endswith("/pods"):
+            labels = dict(pair.split("=") for pair in (query or {})["labelSelector"].split(","))
+            metadata = {"name": f"{labels['ciuic.io/job']}-{labels['ciuic.io/slot']}-0", "uid": "pod", "labels": labels}
+            status = {"containerStatuses": [{"name": "trainer", "state": {"running": {}}}]}
+            pod = {"metadata": metadata, "spec": {"nodeName": "gpu-000"}, "status": status}
+            return {"items": [] if labels["ciuic.io/job"] == "long-context" else [pod]}
+        if path != JOBS and path not in self.objects:
+            raise NotFoundError(path)
+        return self.objects.get(path, {})
+
+    def log_lines(
+        self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None
+    ) -> Iterator[str]:
+        yield "[agent] starting 8 ranks"
+        for step in range(61_100, 61_200):
+            yield f"[rank 0] step {step}/100000 | loss 1.{step * 7919 % 900 + 8000} | lr 1.4e-04 | grad norm 0.31"
+            yield "[rank 1] a line of another rank"
+        yield f"[rank 0] \x1b[31m{MARKUP}\x1b[0m"
+        yield f"[agent] {MARKUP}"
+
+    def _add_job(self, name: str, nodes: int, status: Json, custom_script: bool = False) -> None:
+        work = {"command": ["torchrun", "sft.py"]} if custom_script else {"training": {"steps": 100_000}}
+        template = {"spec": {"containers": [{"name": "trainer", "env": [{"name": "HF_TOKEN", "value": POD_SECRET}]}]}}
+        self.objects[f"{JOBS}/namespaces/research/deepseekjobs/{name}"] = {
+            "metadata": {"namespace": "research", "name": name, "uid": name, "labels": {"ciuic.io/watchdog": "true"}},
+            "spec": {"nodes": nodes, "ranksPerNode": 8, "podTemplate": template, **work},
+            "status": {"stateSince": stamp(self.now - 600), **status},
+        }
+
+    def _add_record(self, name: str, part: r.Part, content: msgspec.Struct) -> None:
+        path = f"{JOBS}/namespaces/research/{r.RECORD_PLURAL}/{name}.{part}"
+        self.objects[path] = r.build_record("research", name, name, part, content)
+
+    def _add_large_job(self, name: str, stalled: bool) -> None:
+        start = self.now - (5400 if stalled else 9 * DAY)
+        end = self.now - (240 if stalled else 0)
+        shares = () if stalled else (0.22, 0.58, 0.86)
+        failure_times = [start + share * (end - start) for share in shares]
+        step = round((end - start) / 12.7)
+        failures = [
+            {"attempt": index + 1, "reason": reason, "at": stamp(at), "rank": rank, "slot": 64, "node": "gpu-064"}
+            | {"step": round(share * step), "lostSteps": 4, "restored": {"step": round(share * step) - 4, "attempt": 1}}
+            | {"stages": STAGES, "recovered": True, "tier": "memory"}
+            for index, (share, at, reason, rank) in enumerate(
+                zip(shares, failure_times, ("NodeLost", "RankKilled", "Hang"), (None, 515, SUSPECT), strict=False)
+            )
+        ]
+        hang = "No rank has made progress for 94 s (phase step, timeout 90 s, step 52658)."
+        message = f"{hang} Rank {SUSPECT} (slot 64, node gpu-064) is blocking the other ranks: it has not reached"
+        message += " all_gather 8812, where the other ranks are waiting."
+        slow = f"Rank {STRAGGLER} (node gpu-100) takes 1.6 times as long to compute as the other ranks."
+        warning = {"type": "SlowRank", "status": "True", "message": slow, "rank": STRAGGLER, "node": "gpu-100"}
+        elapsed = round(1000 * (end - start))
+        marks = [(0, 0, 0), (1, 180_000, 0), (step, elapsed, elapsed - 180_000 - 190_000 * len(failures))]
+        keys = ("step", "elapsedMilliseconds", "productiveMilliseconds")
+        training = {} if stalled else {"tokensPerSecond": 1_320_000, "etaSeconds": 492_000, "lostSteps": 12}
+        status: Json = {
+            "state": "Running",
+            "reason": "Stalled" if stalled else "Training",
+            "message": "No rank has made progress for 240 s. Stack traces show no suspect rank." if stalled else "",
+            "attempt": len(failures) + 1,
+            "progress": {
+                "step": step,
+                "loss": "1.8412",
+                "evalLoss": "1.8870",
+                "ettr": "0.925" if stalled else "0.999",
+                **training,
+            },
+            "checkpoints": {"lastCommitted": {"step": step // 100 * 100, "attempt": 1, "at": stamp(end - 380)}},
+            "restarts": {"total": len(failures)},
+            "failureHistory": failures,
+            "lastFailure": failures and failures[-1] | {"message": message},
+            "conditions": [] if stalled else [warning],
+            "internal": {"goodput": {"since": stamp(start), "marks": [dict(zip(keys, m, strict=True)) for m in marks]}},
+            "preflight": _build_preflight(),
+        }
+        self._add_job(name, 128, status)
+        self._add_record(name, r.Part.HISTORY, _build_history(start, end, step, failure_times))
+        self._add_record(name, r.Part.RANKS, _build_ranks(name, self.now, step, stalled))
+        if not stalled:
+            incident = r.Incident(3, failure_times[-1], "Hang", message, SUSPECT, 64, "gpu-064", {}, _build_evidence())
+            self._add_record(name, r.Part.FAILURES, r.Failures((incident,)))
+
+    def _add_small_jobs(self) -> None:
+        unschedulable = "0/140 nodes are available: 128 Insufficient nvidia.com/gpu, 12 node(s) had untolerated taint."
+        self._add_job("long-context", 32, {"state": "Pending", "reason": "Unschedulable", "message": unschedulable})
+        times = {"startTime": stamp(self.now - 4000), "completionTime": stamp(self.now - 600)}
+        complete = {"state": "Complete", "reason": "Completed", "attempt": 1, "progress": {"step": 300}, **times}
+        self._add_job("reward-model", 1, complete, custom_script=True)
+        samples = (r.Sample(self.now - 3900 + 11 * step, step=step, steps_per_second=0.09) for step in range(1, 301))
+        self._add_record("reward-model", r.Part.HISTORY, r.History(tuple(samples)))
+        message = f"Rank 3 exited with code 1: KeyError: '{MARKUP}'"
+        failure = {"attempt": 3, "reason": "RankFailed", "at": times["completionTime"], "rank": 3, "node": "gpu-131"}
+        failed = {"state": "Failed", "reason": "CrashLoop", "message": message, "attempt": 3, "restarts": {"total": 2}}
+        self._add_job(
+            "sft-chat", 2, failed | times | {"lastFailure": failure | {"message": message}}, custom_script=True
+        )
+        lines = ("Traceback (most recent call last):", '  File "sft.py", line 40, in collate', f"KeyError: '{MARKUP}'")
+        evidence = r.Evidence(False, 1, (r.StackGroup((3,), "S", (MARKUP,)),), output=(r.RankLines(3, lines),))
+        incident = r.Incident(3, self.now - 600, "RankFailed", message, 3, 0, "gpu-131", {}, evidence)
+        self._add_record("sft-chat", r.Part.FAILURES, r.Failures((incident,)))
+        rows = [r.RankRow(rank, "step", 41, exit_code=1 if rank == 3 else None) for rank in range(16)]
+        pods = tuple(r.PodRow(slot, f"sft-chat-{slot}", "gpu-131", 0, tuple(rows[8 * slot :][:8])) for slot in (0, 1))
+        self._add_record("sft-chat", r.Part.RANKS, r.RankTable(self.now - 600, 3, pods))
+
+
+def _build_history(start: float, end: float, steps: int, failure_times: list[float]) -> r.History:
+    noise, count = random.Random(0).gauss, 1500
+    samples, gpus = [], []
+    for index in range(1, count + 1):
+        at, step = start + (end - start) * index / count, steps * index // count
+        attempt, spike = 1 + sum(at > failure for failure in failure_times), 2.5 * (index == 600)
+        rate = 4.2e-4 * min(step / 2000, 0.55 + 0.45 * math.cos(math.pi * step / 100_000))
+        speed = 1.32e6 * (1 if index > 0.97 * count else 1.5) * noise(1, 0.008)
+        values: dict[str, Any] = {
+            "loss": 1.6 + 9 / (1 + index / 8) ** 0.7 + noise(0, 0.02) + spike,
+            "eval_loss": 1.66 + 9 / (1 + index / 8) ** 0.7 if index % 75 == 0 else None,
+            "learning_rate": rate,
+            "gradient_norm": 0.3 + 12 / (5 + index) + abs(noise(0, 0.04)) + spike,
+            "tokens_per_second": speed,
+            "steps_per_second": speed / 16.8e6,
+        }
+        samples.append(r.Sample(at, 1, attempt, step, **{key: round_metric(value) for key, value in values.items()}))  # type: ignore[arg-type]
+        gpus.append(r.GpuSample(at, 1, attempt, noise(96, 0.5), noise(85, 2), 7.1e10, noise(74, 1), noise(610, 6)))
+    attempts = (r.AttemptStart(index + 1, at + 100) for index, at in enumerate((start, *failure_times)))
+    commits = (r.Commit(sample.time, sample.attempt, sample.step) for sample in samples[49::50])
+    return extend_history(r.History(), r.History(tuple(samples), tuple(gpus), tuple(attempts), tuple(commits)))
+
+
+def _build_ranks(name: str, now: float, step: int, stalled: bool) -> r.RankTable:
+    noise = random.Random(0).randrange
+
+    def build_row(rank: int) -> r.RankRow:
+        is_slow = rank == STRAGGLER and not stalled
+        return r.RankRow(
+            rank=rank,
+            phase="step",
+            step=step,
+            stalled_seconds=240 if stalled else 0,
+            compute_seconds=(1.6 if is_slow else 1) * (0.8 + noise(30) / 1000),
+            gpu_busy_percent=0 if stalled and rank == SUSPECT else 94 + noise(6),
+            gpu_used_bytes=7 * 10**10,
+            gpu_temperature_celsius=89 if is_slow else 62 + noise(8),
+            gpu_throttle="thermal" if is_slow else None,
+        )
+
+    pods = (
+        r.PodRow(
+            slot, f"{name}-{slot}-{slot}", f"gpu-{slot:03d}", 0, tuple(map(build_row, range(8 * slot, 8 * slot + 8)))
+        )
+        for slot in range(128)
+    )
+    return r.RankTable(now, 4, tuple(pods))
+
+
+def _build_evidence() -> r.Evidence:
+    reading = ("train/data/dataset.py:131 read_tokens", "train/data/sampler.py:74 next_batch", *CALLERS)
+    waiting = ("torch/distributed/distributed_c10d.py:4104 all_gather_into_tensor", "runtime/engine.py:2179 forward")
+    others = tuple(rank for rank in range(1024) if rank != SUSPECT)
+    stacks = (
+        r.StackGroup((SUSPECT,), "D", reading, 0.0, "all_reduce #8811"),
+        r.StackGroup(others, "R", (*waiting, *CALLERS), 1.0, "all_gather #8812"),
+    )
+    return r.Evidence(True, 128, stacks, output=(r.RankLines(SUSPECT, ("opening /data/shard-00412.bin",)),))
+
+
+def _build_preflight() -> Json:
+    finding = {"code": "MtuMismatch", "severity": "Warning", "message": "The MTU differs between pods."}
+    return {
+        "passedPodsHash": "1",
+        "findings": [finding | {"remedy": "Set the same MTU on all nodes."}],
+        "facts": [
+            {"name": "torch", "value": "2.9.0", "pods": 128},
+            {"name": "MTU", "value": "9000", "pods": 127},
+            {"name": "MTU", "value": "1500", "pods": 1, "outliers": "slot 100"},
+        ],
+        "interfaces": [{"name": "bond0", "address": "10.2.0.4/16", "megabitsPerSecond": 94_000, "reason": "fastest"}],
+    }
