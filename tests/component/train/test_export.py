@@ -24,9 +24,10 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data.dataset import read_manifest
 from ciuic_trainer.train.export.completion import CompletionExport
 from ciuic_trainer.train.export.description import describe_model
-from ciuic_trainer.train.export.weights import Weight, has_separate_experts, write_weights
+from ciuic_trainer.train.export.weights import Weight, write_weights
 from ciuic_trainer.train.export.writer import write_model
 from ciuic_trainer.train.model.build import build_transformers_config
+from ciuic_trainer.train.model.hf_names import FileTensor
 from ciuic_trainer.train.model.weight_files import INDEX
 from ciuic_trainer.train.pretrained.folders import LocalFolder
 from tests.support.processes.ranks import single_rank_env
@@ -47,7 +48,7 @@ def as_weights(tensors: dict[str, torch.Tensor]) -> list[Weight]:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_parameters_get_hugging_face_names(tmp_path: Path, dtype: torch.dtype) -> None:
     weights = list(list_weights(parse_shard(memoryview(bytearray(shard(CheckpointId(60, 1), 0, 1)))), dtype))
-    write_weights(LocalFolder(tmp_path), weights, separate_experts=True)
+    write_model(LocalFolder(tmp_path), describe_model(Model(), 64, None, None), weights, {})
     tensors = load_file(tmp_path / "model.safetensors")
 
     def expected_tensor(name: str) -> torch.Tensor:
@@ -63,24 +64,27 @@ def test_parameters_get_hugging_face_names(tmp_path: Path, dtype: torch.dtype) -
     assert len(tensors) == 2 + 3 * EXPERTS
 
 
-@pytest.mark.parametrize(("model_type", "single"), [("qwen3_moe", True), ("mixtral", False), ("llama", False)])
-def test_transformers_loads_the_exported_experts(tmp_path: Path, model_type: str, single: bool) -> None:
+@pytest.mark.parametrize("model_type", ["qwen3_moe", "mixtral", "granitemoe", "gpt_neox", "llama"])
+def test_tensors_are_stored_as_transformers_stores_them(tmp_path: Path, model_type: str) -> None:
     sizes = {"vocab_size": 16, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 4}
-    experts = {"moe_intermediate_size": 8, "num_experts": 2, "num_local_experts": 2, "num_key_value_heads": 2}
+    experts = {"moe_intermediate_size": 8, "num_experts": 12, "num_local_experts": 12, "num_key_value_heads": 2}
     fields = {"model_type": model_type, **sizes, **experts, "intermediate_size": 8}
     model = Model.model_validate({"config": fields, "parameters": 9999})
-    assert has_separate_experts(model_type) is single
     built = AutoModelForCausalLM.from_config(build_transformers_config(model, 16))
     write_model(
         LocalFolder(tmp_path), describe_model(model, 16, None, ExportDtype.FP32), as_weights(built.state_dict()), {}
     )
+    built.save_pretrained(tmp_path / "reference")
+    exported, reference = (load_file(path / "model.safetensors") for path in (tmp_path, tmp_path / "reference"))
+    torch.testing.assert_close(exported, reference, rtol=0, atol=0)
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path)
     assert all(torch.equal(value, loaded.state_dict()[name]) for name, value in built.state_dict().items())
 
 
 def test_large_models_are_written_in_files_with_an_index(tmp_path: Path) -> None:
     weights = as_weights({f"t{number}": torch.full((10,), float(number)) for number in range(5)})
-    assert write_weights(LocalFolder(tmp_path), weights, separate_experts=False, max_file_bytes=80) == 200
+    parts = {weight.name: [FileTensor(weight.name, weight.shape)] for weight in weights}
+    assert write_weights(LocalFolder(tmp_path), weights, parts, max_file_bytes=80) == 200
     index = json.loads((tmp_path / INDEX).read_text())
     assert sorted(set(index["weight_map"].values())) == [f"model-0000{n}-of-00003.safetensors" for n in (1, 2, 3)]
     assert {p.name for p in tmp_path.iterdir()} == {INDEX, *index["weight_map"].values()}

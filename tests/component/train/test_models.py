@@ -84,10 +84,11 @@ def inspect_weight_loading(directory: Path) -> None:
         ("directory", {}),
         ("S3", {}),
         ("directory", MODELS["softmax"]),
+        ("directory", {"parameters": 10**6, "config": {"model_type": "mixtral", "num_local_experts": 4, **SIZES}}),
         ("directory", MODELS["llama"]),
         ("directory", MODELS["gpt2"]),
     ],
-    ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "tied embeddings", "GPT-2"],
+    ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "Mixtral", "tied embeddings", "GPT-2"],
 )
 def test_training_starts_from_pretrained_weights(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, storage: str, model: dict[str, Any]

@@ -19,6 +19,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.model.build import build_transformers_config
+from ciuic_trainer.train.model.hf_names import FileTensor
 from ciuic_trainer.train.model.pretrained import WeightIndex, read_tensors
 from ciuic_trainer.train.model.weight_files import LocalWeightFiles
 from ciuic_trainer.train.pretrained import hub
@@ -131,11 +132,12 @@ def test_any_partition_of_an_fp8_matrix_is_dequantized(tmp_path: Path, start: in
     values, scales, expected = quantize(layer.weight)
     save_file({"weight": values, "weight_scale_inv": scales}, tmp_path / "model.safetensors")
     files, partition = LocalWeightFiles("model", tmp_path), torch.empty(length)
-    read_tensors(files, list(WeightIndex(files, layer, BLOCK).plan_reads("weight", (50, 100), start, partition)))
+    parts = [FileTensor("weight", (50, 100))]
+    read_tensors(files, list(WeightIndex(files, layer, BLOCK).plan_reads(parts, start, partition)))
     assert torch.equal(partition, expected.flatten()[start : start + length])
     for block in (None, (128, 128)):
         with pytest.raises(ConfigurationError, match="has weight in FP8, but no weight_scale_inv that matches"):
-            list(WeightIndex(files, layer, block).plan_reads("weight", (50, 100), start, partition))
+            list(WeightIndex(files, layer, block).plan_reads(parts, start, partition))
 
 
 def resolve(directory: Path, stored: dict[str, Any], model: dict[str, Any] | None = None, **fields: Any) -> Training:

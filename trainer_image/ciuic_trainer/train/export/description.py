@@ -12,12 +12,15 @@ from typing import Any
 
 import torch
 from tokenizers import Tokenizer
+from transformers import AutoModelForCausalLM
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
 from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
 from ciuic_trainer.train.data.dataset import TOKENIZER, TOKENIZER_CONFIG, TOKENIZER_FILES
 from ciuic_trainer.train.model.build import build_transformers_config, model_class
+from ciuic_trainer.train.model.config_overrides import coerce_floats
+from ciuic_trainer.train.model.hf_names import FileTensor, Shape, map_file_tensors
 from ciuic_trainer.train.model.pretrained_config import (
     get_overrides,
     is_built_in,
@@ -42,6 +45,14 @@ class Description:
     files: dict[str, bytes]
     """The other files by relative path."""
     dtype: torch.dtype
+    model: Any
+    """The model on the meta device, or None if building it would run the model's own code."""
+
+    def map_tensors(self, shapes: Mapping[str, Shape]) -> dict[str, list[FileTensor]]:
+        """Return the stored tensors of each weight, with the names that published models of this type use."""
+        if self.model is None:
+            return {name: [FileTensor(name, shape)] for name, shape in shapes.items()}
+        return map_file_tensors(self.model, shapes)
 
     def has_tokenizer(self) -> bool:
         return any(name in self.files for name in TOKENIZER_FILES)
@@ -96,19 +107,26 @@ def describe_model(
 ) -> Description:
     """Describe a trained model. `pretrained` is the directory with the files of its source. Raises ConfigurationError."""
     if pretrained is None:
-        config, files = _build_new_config(model, sequence_length), {}
+        trained = build_transformers_config(model, sequence_length)
+        config, files = _build_new_config(trained), {}
     else:
-        config, files = _build_changed_config(model, pretrained), read_model_files(LocalFolder(pretrained))
+        stored = read_stored_config(model.pretrained, pretrained)
+        trained = load_pretrained_config(model, pretrained) if is_built_in(stored["model_type"]) else None
+        config, files = (
+            _build_changed_config(stored, get_overrides(model), trained),
+            read_model_files(LocalFolder(pretrained)),
+        )
         files = {name: content for name, content in files.items() if name not in (INDEX, "config.json")}
     dtype_keys = [key for key in ("dtype", "torch_dtype") if config.get(key)]
     stored_dtype = next((config[key] for key in dtype_keys if config[key] in DTYPES.values()), "bfloat16")
     dtype_name = DTYPES[dtype] if dtype else stored_dtype
     config |= dict.fromkeys(dtype_keys or ("dtype", "torch_dtype"), dtype_name)
-    return Description(config, files, getattr(torch, dtype_name))
+    with torch.device("meta"):
+        built = AutoModelForCausalLM.from_config(trained) if trained is not None else None
+    return Description(config, files, getattr(torch, dtype_name), built)
 
 
-def _build_new_config(model: Model, sequence_length: int) -> dict[str, Any]:
-    config = build_transformers_config(model, sequence_length)
+def _build_new_config(config: Any) -> dict[str, Any]:
     config.architectures = [model_class(config).__name__]
     config.use_cache = True
     config.bos_token_id = config.eos_token_id = config.pad_token_id = None
@@ -120,23 +138,24 @@ def _build_new_config(model: Model, sequence_length: int) -> dict[str, Any]:
     return fields | _convert_rope_parameters(fields.get("rope_parameters") or {})
 
 
-def _build_changed_config(model: Model, pretrained: Path) -> dict[str, Any]:
-    """Return the pretrained config.json with only the changes that training made."""
-    stored = read_stored_config(model.pretrained, pretrained)
+def _build_changed_config(stored: dict[str, Any], overrides: Mapping[str, Any], trained: Any) -> dict[str, Any]:
+    """Return the pretrained config.json with only the changes that training made.
+
+    `trained` is the transformers configuration with `overrides` applied, or None for a model with its own code.
+    """
     changes = {
         name: value
-        for name, value in get_overrides(model).items()
+        for name, value in overrides.items()
         if name not in _TRAINING_ONLY_FIELDS and (name not in stored or stored[name] != value)
     }
-    if changes and is_built_in(stored["model_type"]):
-        trained = load_pretrained_config(model, pretrained)
-        applied = trained.to_dict()
+    if changes and trained is not None:
         has_rope_changes = bool(changes.keys() & _ROPE_FIELDS)
-        names = [trained.attribute_map.get(name, name) for name in changes if name not in _ROPE_FIELDS]
-        values = {trained.attribute_map.get(name, name): value for name, value in changes.items()}
-        changes = {name: applied.get(name) if applied.get(name) is not None else values[name] for name in names}
+        changes = coerce_floats(changes, type(trained))
+        changes = {
+            trained.attribute_map.get(name, name): value for name, value in changes.items() if name not in _ROPE_FIELDS
+        }
         if "layer_types" in stored:  # Other fields determine it.
-            changes["layer_types"] = applied["layer_types"]
+            changes["layer_types"] = trained.layer_types
         if has_rope_changes:
             changes |= _convert_rope_parameters(trained.rope_parameters)
             if "rope_parameters" in stored:

@@ -1,16 +1,15 @@
 """Writes weights as safetensors files. Only one file and one parameter are in memory at a time."""
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
 import torch
 from safetensors.torch import save_file
-from transformers.conversion_mapping import get_checkpoint_conversion_mapping
 
-from ciuic_trainer.train.model.hf_names import FileTensor, split_parameter
+from ciuic_trainer.train.model.hf_names import FileTensor
 from ciuic_trainer.train.model.weight_files import INDEX, SINGLE_FILE
 from ciuic_trainer.train.pretrained.folders import Folder
 
@@ -26,32 +25,21 @@ class Weight(NamedTuple):
     load: Callable[[], torch.Tensor]
     """Returns the values on the CPU, with the given dtype and any shape."""
 
-    def split(self, separate_experts: bool) -> list[FileTensor]:
-        return split_parameter(self.name, self.shape) if separate_experts else [FileTensor(self.name, self.shape)]
-
-
-def has_separate_experts(model_type: str) -> bool:
-    """Return whether transformers loads this model's experts from separate `experts.N.gate_proj` style tensors.
-
-    Models with other naming schemes, such as Mixtral, are exported with fused expert tensors, which transformers 5 also loads.
-    """
-    conversions = get_checkpoint_conversion_mapping(model_type) or ()
-    return any(
-        "experts.*.gate_proj.weight" in pattern for conversion in conversions for pattern in conversion.source_patterns
-    )
-
 
 def write_weights(
-    folder: Folder, weights: Sequence[Weight], *, separate_experts: bool, max_file_bytes: int = MAX_FILE_BYTES
+    folder: Folder,
+    weights: Sequence[Weight],
+    parts: Mapping[str, list[FileTensor]],
+    max_file_bytes: int = MAX_FILE_BYTES,
 ) -> int:
     """Load each weight once, in order, write them, and return their size in bytes.
 
-    A file only exceeds `max_file_bytes` if one tensor does.
+    `parts` gives the stored tensors of each weight. A file only exceeds `max_file_bytes` if one tensor does.
     """
     files: list[list[str]] = []
     file_bytes = total_bytes = 0
     for weight in weights:
-        for part in weight.split(separate_experts):
+        for part in parts[weight.name]:
             size_bytes = part.elements * weight.dtype.itemsize
             if not files or file_bytes + size_bytes > max_file_bytes:
                 files.append([])
@@ -59,7 +47,7 @@ def write_weights(
             files[-1].append(part.name)
             file_bytes += size_bytes
             total_bytes += size_bytes
-    tensors = _load_tensors(weights, separate_experts)
+    tensors = _load_tensors(weights, parts)
     weight_map: dict[str, str] = {}
     for number, names in enumerate(files, start=1):
         file = SINGLE_FILE if len(files) == 1 else f"model-{number:05d}-of-{len(files):05d}.safetensors"
@@ -71,9 +59,10 @@ def write_weights(
     return total_bytes
 
 
-def _load_tensors(weights: Sequence[Weight], separate_experts: bool) -> Iterator[tuple[str, torch.Tensor]]:
+def _load_tensors(
+    weights: Sequence[Weight], parts: Mapping[str, list[FileTensor]]
+) -> Iterator[tuple[str, torch.Tensor]]:
     for weight in weights:
-        parts = weight.split(separate_experts)
-        pieces = torch.split(weight.load().flatten(), [part.elements for part in parts])
-        for part, values in zip(parts, pieces, strict=True):
+        pieces = torch.split(weight.load().flatten(), [part.elements for part in parts[weight.name]])
+        for part, values in zip(parts[weight.name], pieces, strict=True):
             yield part.name, values.reshape(part.shape)

@@ -9,7 +9,7 @@ from ciuic_trainer.train.model.weight_files import CONFIG, INDEX
 from ciuic_trainer.train.pretrained.folders import Folder
 
 from .description import Description, encode_json
-from .weights import Weight, has_separate_experts, write_weights
+from .weights import Weight, write_weights
 
 PROVENANCE = "ciuic_export.json"
 """This file records the job, step and pretrained model of an export."""
@@ -27,7 +27,9 @@ def write_model(
     for name, content in description.files.items():
         if name != PROVENANCE:
             write_file(folder, name, content)
-    size_bytes = write_weights(folder, weights, separate_experts=has_separate_experts(description.config["model_type"]))
+    size_bytes = write_weights(
+        folder, weights, description.map_tensors({weight.name: weight.shape for weight in weights})
+    )
     write_file(folder, CONFIG, encode_json(description.config))
     return size_bytes
 

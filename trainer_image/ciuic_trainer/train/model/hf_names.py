@@ -1,41 +1,57 @@
-"""Maps model parameters to the tensor names and shapes in Hugging Face safetensors files.
+"""Maps model parameters to the tensor names and shapes in published safetensors files.
 
-transformers fuses all experts of a layer into two parameters, whereas the files store three weights per expert. Concatenating
-those weights in order gives the fused parameters.
+transformers 5 renames some parameters and fuses the experts of a layer, whereas the files store three weights per expert. The
+mapping is derived from the conversion that transformers itself applies when it saves a model.
 """
 
 import math
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
-FUSED_GATE_UP, FUSED_DOWN = ".experts.gate_up_proj", ".experts.down_proj"
+import torch
+from transformers.core_model_loading import revert_weight_conversion
+
+Shape = tuple[int, ...]
 
 
 class FileTensor(NamedTuple):
     """Describes one tensor in a safetensors file."""
 
     name: str
-    shape: tuple[int, ...]
+    shape: Shape
 
     @property
     def elements(self) -> int:
         return math.prod(self.shape)
 
 
-def split_parameter(parameter: str, shape: Sequence[int]) -> list[FileTensor]:
-    """Return the safetensors entries that make up a model parameter, in concatenation order.
+def map_file_tensors(model: Any, shapes: Mapping[str, Shape]) -> dict[str, list[FileTensor]]:
+    """Return, for each named parameter or buffer, the stored tensors whose concatenation gives its flattened values.
 
-    Fused expert parameters have shape (experts, 2 * intermediate_size, hidden_size) or (experts, hidden_size, intermediate_size).
+    A parameter with any other conversion, such as a transposition, keeps its name, which transformers 5 also loads.
     """
-    prefix = parameter.rpartition(".")[0]
-    if parameter.endswith(FUSED_GATE_UP):
-        experts, fused_size, width = shape
-        return [
-            FileTensor(f"{prefix}.{number}.{half}_proj.weight", (fused_size // 2, width))
-            for number in range(experts)
-            for half in ("gate", "up")
-        ]
-    if parameter.endswith(FUSED_DOWN):
-        experts, width, inner = shape
-        return [FileTensor(f"{prefix}.{number}.down_proj.weight", (width, inner)) for number in range(experts)]
-    return [FileTensor(parameter, tuple(shape))]
+    stored = _convert_shapes(model, shapes)
+    mapping = {}
+    for name, shape in shapes.items():
+        parts = None if stored.get(name) == shape else _find_parts(model, name, shape, stored)
+        mapping[name] = parts or [FileTensor(name, shape)]
+    return mapping
+
+
+def _convert_shapes(model: Any, shapes: Mapping[str, Shape]) -> dict[str, Shape]:
+    tensors = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
+    return {name: tuple(tensor.shape) for name, tensor in revert_weight_conversion(model, tensors).items()}
+
+
+def _find_parts(model: Any, name: str, shape: Shape, stored: Mapping[str, Shape]) -> list[FileTensor] | None:
+    """Convert a small tensor of consecutive numbers to see where its elements go. Only the first dimension keeps its size."""
+    probe_shape = (*shape[:1], *(min(size, 4) for size in shape[1:]))
+    probe = torch.arange(math.prod(probe_shape)).view(probe_shape)
+    try:
+        converted = revert_weight_conversion(model, {name: probe})
+        names = sorted(converted, key=lambda part: int(converted[part].flatten()[0]))
+        parts = [FileTensor(part, stored[part]) for part in names]
+    except (RuntimeError, ValueError, LookupError):  # The conversion needs the real sizes, or other parameters.
+        return None
+    is_concatenation = torch.equal(torch.cat([converted[part].flatten() for part in names]), probe.flatten())
+    return parts if is_concatenation and sum(part.elements for part in parts) == math.prod(shape) else None

@@ -13,7 +13,7 @@ from ciuic_trainer.storage.data_requests import ObjectRange
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.engine.adapter import local_partition
 
-from .hf_names import FileTensor, split_parameter
+from .hf_names import FileTensor, map_file_tensors
 from .weight_files import FIELD, WeightFiles, read_headers
 from .zero_partition import full_shape, partition_range
 
@@ -80,12 +80,13 @@ class WeightIndex:
         prefix = "" if any(name in tensors for name, _ in model.named_parameters()) else f"{model.base_model_prefix}."
         self._tensors = {f"{prefix}{name}": stored for name, stored in tensors.items()}
 
-    def plan_reads(
-        self, parameter: str, shape: tuple[int, ...], start: int, values: torch.Tensor
-    ) -> Iterator[TensorRead]:
-        """Yield the file reads that fill the flat tensor `values` with a parameter's elements, beginning at index `start`."""
+    def __contains__(self, name: str) -> bool:
+        return name in self._tensors
+
+    def plan_reads(self, parts: list[FileTensor], start: int, values: torch.Tensor) -> Iterator[TensorRead]:
+        """Yield the reads that fill the flat tensor `values` from the concatenation of `parts`, beginning at index `start`."""
         part_start = 0
-        for part in self._parts(parameter, shape):
+        for part in parts:
             low, high = max(start, part_start), min(start + len(values), part_start + part.elements)
             if low < high:
                 stored = self._find_tensor(part)
@@ -97,9 +98,6 @@ class WeightIndex:
                     values[low - start : high - start], dtype, ObjectRange(stored.file, first, last), scales
                 )
             part_start += part.elements
-
-    def _parts(self, parameter: str, shape: tuple[int, ...]) -> list[FileTensor]:
-        return [FileTensor(parameter, shape)] if parameter in self._tensors else split_parameter(parameter, shape)
 
     def _find_tensor(self, part: FileTensor) -> StoredTensor:
         stored = self._tensors.get(part.name)
@@ -136,14 +134,18 @@ class WeightIndex:
 def load_pretrained_weights(model: Any, files: WeightFiles, block: BlockSize | None) -> None:
     """Load this rank's parameter partitions and all persistent buffers. Raises ConfigurationError on a missing or wrong tensor."""
     weights = WeightIndex(files, model, block)
-    reads: list[TensorRead] = []
+    shapes: dict[str, tuple[int, ...]] = {}
+    targets: dict[str, tuple[int, torch.Tensor]] = {}
     for name, parameter in model.named_parameters():
         start, length = partition_range(parameter)
-        reads += weights.plan_reads(name, full_shape(parameter), start, local_partition(parameter)[:length])
+        shapes[name], targets[name] = full_shape(parameter), (start, local_partition(parameter)[:length])
     persistent = model.state_dict(keep_vars=True).keys()
     for name, buffer in model.named_buffers():
         if name in persistent:
-            reads += weights.plan_reads(name, tuple(buffer.shape), 0, buffer.view(-1))
+            shapes[name], targets[name] = tuple(buffer.shape), (0, buffer.view(-1))
+    reads: list[TensorRead] = []
+    for name, parts in map_file_tensors(model, shapes).items():
+        reads += weights.plan_reads([FileTensor(name, shapes[name])] if name in weights else parts, *targets[name])
     read_tensors(files, reads)
 
 
