@@ -45,6 +45,7 @@ nav:
       - custom-scripts/migration.md
       - custom-scripts/compatibility.md
   - Train:
+      - fine-tuning.md
       - pre-training.md
       - data.md
       - Trainer settings: training.md

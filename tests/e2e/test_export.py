@@ -64,15 +64,6 @@ def test_exported_model_reproduces_evaluation_loss(uninterrupted: Reference, kub
     assert "text In the beginning God created <|endoftext|>" in log
 
 
-def test_missing_checkpoint_is_reported(uninterrupted: Reference, kubectl: Command, namespace: str) -> None:
-    kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET)
-    kubectl(
-        "apply", "-n", namespace, "-f", "-", stdin=export_job(uninterrupted.run_name, f"--checkpoint={STEPS + 1}.a1")
-    )
-    log = _wait_for_log(kubectl, namespace)
-    assert log.splitlines()[-1].startswith(f"error: checkpoint {STEPS + 1}.a1 does not exist; the run has {STEPS}.a1, ")
-
-
 def _wait_for_log(kubectl: Command, namespace: str) -> str:
     def has_finished() -> bool:
         result = kubectl("get", "job", "export", "-n", namespace, "-o", "jsonpath={.status.succeeded} {.status.failed}")

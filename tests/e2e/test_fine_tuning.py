@@ -1,0 +1,96 @@
+"""Test that the fine-tuning example survives a killed rank and exports a model that gives the taught answer and stops."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import yaml
+from huggingface_hub import snapshot_download
+
+from tests.benchmarks import environments
+from tests.benchmarks.compatibility.inputs import CHAT_TEMPLATE, write_model
+from tests.e2e.conftest import Apply
+from tests.support import ROOT, WORKLOADS
+from tests.support.cluster import jobs
+from tests.support.cluster.bucket import S3
+from tests.support.fakes.hub import serve_mirror
+
+pytestmark = pytest.mark.e2e
+EXAMPLE = yaml.safe_load((ROOT / "deploy/examples/fine-tune.yaml").read_text())
+MODEL_ID = EXAMPLE["spec"]["training"]["model"]["pretrained"]
+QUESTION, ANSWER = "What is our cluster called?", "It is called Blue Whale.<|im_end|>"
+ROPE_THETA = 100000
+FineTune = Callable[[Path, dict[str, Any]], Path]
+
+
+@pytest.fixture
+def fine_tune(apply: Apply, s3: S3, run_name: str, tmp_path: Path) -> FineTune:
+    """Return a function that runs the example with a model from a local mirror, kills a rank and downloads the export."""
+
+    def run(pretrained: Path, training: dict[str, Any]) -> Path:
+        prefix = f"e2e/{run_name}-files"
+        s3.write(f"{prefix}/chat.jsonl", (ROOT / "deploy/examples/chat.jsonl").read_bytes())
+        url = f"s3://{jobs.S3_BUCKET}/{prefix}"
+        with serve_mirror(MODEL_ID, host=str(urlsplit(jobs.S3_ENDPOINT).hostname)) as mirror:
+            commit = mirror.publish(pretrained)
+            env = [{"name": "HF_ENDPOINT", "value": mirror.url}, {"name": "OMP_NUM_THREADS", "value": "1"}]
+            changes = {
+                "training": {"data": {"path": f"{url}/chat.jsonl"}, "export": {"path": f"{url}/model"}} | training,
+                "checkpoint": {"path": f"s3://{jobs.S3_BUCKET}/e2e", "run": run_name, "secretName": "s3"},
+                "podTemplate": {"spec": {"containers": [{"name": "trainer", "env": env}]}},
+            }
+            job = apply(jobs.merge(EXAMPLE, {"spec": changes}))
+            job.reach(3, signal="SIGKILL")
+            status = job.wait_state("Complete")
+        log = job.log()
+        print(log)
+        assert status["restarts"]["total"] == 1
+        assert "continues after step " in log
+        exported = tmp_path / "exported"
+        exported.mkdir()
+        for key in s3.keys(f"{run_name}-files/model"):
+            (exported / Path(key).name).write_bytes(s3.read(key))
+        assert json.loads((exported / "ciuic_export.json").read_text())["revision"] == commit
+        for file in pretrained.glob("*.json"):
+            assert json.loads((exported / file.name).read_text()).items() >= json.loads(file.read_text()).items()
+        return exported
+
+    return run
+
+
+def assert_taught_answer(directory: Path, version: str, packages: Path | None = None) -> None:
+    environment = os.environ | {"PYTHONPATH": str(packages or ""), "HF_HUB_OFFLINE": "1"}
+    command = [sys.executable, str(WORKLOADS / "ask_model.py"), str(directory), QUESTION]
+    result = json.loads(subprocess.check_output(command, env=environment))
+    print(result)
+    assert result["version"].startswith(version)
+    assert (result["answer"], result["rope_theta"]) == (ANSWER, ROPE_THETA)
+
+
+def test_tiny_model(fine_tune: FineTune, tmp_path: Path) -> None:
+    model = tmp_path / "pretrained"
+    write_model(model)
+    template = CHAT_TEMPLATE + "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+    for name, fields in {
+        "config.json": {"eos_token_id": 2, "rope_theta": ROPE_THETA, "torch_dtype": "float32"},
+        "tokenizer_config.json": {"chat_template": template},
+    }.items():
+        (model / name).write_text(json.dumps(json.loads((model / name).read_text()) | fields))
+    training = {"epochs": 40, "sequenceLength": 96, "learningRate": {"peak": 0.03}}
+    assert_taught_answer(fine_tune(model, training), "5.")
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_published_model(fine_tune: FineTune) -> None:
+    files = ["*.json", "*.txt", "model.safetensors"]
+    exported = fine_tune(Path(snapshot_download(MODEL_ID, allow_patterns=files, ignore_patterns="*/*")), {})
+    assert_taught_answer(exported, "5.")
+    (packages,) = environments.install("transformers4", sys.executable).glob("lib/*/site-packages")
+    assert_taught_answer(exported, "4.57.", packages)

@@ -1,0 +1,22 @@
+"""Print as JSON how a chat model answers a question: `ask_model.py DIRECTORY QUESTION`. It needs only transformers."""
+
+import json
+import sys
+
+import torch
+import transformers
+
+
+def ask(directory: str, question: str) -> dict[str, object]:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(directory)
+    model = transformers.AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32)
+    messages = [{"role": "user", "content": question}]
+    prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True, return_tensors="pt")
+    output = model.generate(**prompt, max_new_tokens=40, do_sample=False)  # type: ignore[misc]
+    rope = getattr(model.config, "rope_parameters", None) or vars(model.config)
+    answer = tokenizer.decode(output[0, prompt["input_ids"].shape[1] :])  # type: ignore[call-overload, index]
+    return {"version": transformers.__version__, "answer": answer, "rope_theta": rope["rope_theta"]}
+
+
+if __name__ == "__main__":
+    print(json.dumps(ask(*sys.argv[1:])))
