@@ -49,7 +49,7 @@ dashboard-screenshots: setup ## update the screenshots in docs/images from a rea
 .PHONY: test-finetune
 test-finetune: setup ## fine-tune SmolLM2-135M-Instruct on the local cluster and load it with transformers 4.57 and 5
 	python3 deploy/localcluster up --build-images
-	$(IN_VENV) python -m pytest -s -m soak tests/e2e/test_fine_tuning.py
+	$(IN_VENV) python -m pytest -s -m soak tests/component/train/test_export.py tests/e2e/test_fine_tuning.py
 
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen

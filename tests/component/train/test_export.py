@@ -1,6 +1,9 @@
 """Tests exporting a checkpoint to Hugging Face files. tests/e2e/test_export.py covers the complete command."""
 
 import json
+import os
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,6 +33,7 @@ from ciuic_trainer.train.model.build import build_transformers_config
 from ciuic_trainer.train.model.hf_names import FileTensor
 from ciuic_trainer.train.model.weight_files import INDEX
 from ciuic_trainer.train.pretrained.folders import LocalFolder
+from tests.benchmarks import environments
 from tests.support.processes.ranks import single_rank_env
 from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, full_tensor, shard
 
@@ -135,6 +139,41 @@ def test_new_model_has_the_fields_that_other_loaders_need(tmp_path: Path, data: 
     assert (config["topk_method"], config["scoring_func"]) == ("noaux_tc", "sigmoid"), "vLLM needs these for the router"
     assert (config["rope_theta"], config["torch_dtype"]) == (10000, "bfloat16"), "transformers 4 reads only these"
     assert AutoTokenizer.from_pretrained(tmp_path).eos_token_id == config["eos_token_id"]
+
+
+LOAD_WITH_TRANSFORMERS_4 = """
+import pathlib, sys, torch, transformers
+assert transformers.__version__.startswith("4.57.")
+for directory in pathlib.Path(sys.argv[1]).iterdir():
+    assert transformers.AutoTokenizer.from_pretrained(directory).eos_token == "<|endoftext|>"
+    logits = transformers.AutoModelForCausalLM.from_pretrained(directory)(torch.arange(16)[None]).logits
+    torch.testing.assert_close(logits, torch.load(directory / "logits.pt"), msg=lambda text: f"{directory}: {text}")
+"""
+
+
+@pytest.mark.soak
+def test_transformers_4_computes_the_same_logits(tmp_path: Path, data: Path) -> None:
+    rope = {"rope_parameters": {"rope_type": "yarn", "factor": 4.0, "rope_theta": 50.0}}
+    models = {"deepseek_v3": Model(), "deepseek_v2": Model.model_validate({"scoringFunc": "softmax"})}
+    for name in ("llama", "mixtral", "qwen3_moe"):
+        config = {
+            "model_type": name,
+            **SIZES,
+            **rope,
+            "intermediate_size": 8,
+            "initializer_range": 0.5,
+            "moe_intermediate_size": 8,
+        }
+        models[name] = Model.model_validate({"config": config, "parameters": 10**6})
+    for name, model in models.items():
+        built = AutoModelForCausalLM.from_config(build_transformers_config(model, 16)).eval()
+        description = describe_model(model, 16, None, ExportDtype.FP32)
+        description.set_tokenizer((data / "tokenizer.json").read_bytes(), read_manifest(data).end_token)
+        write_model(LocalFolder(tmp_path / name), description, as_weights(built.state_dict()), {})
+        torch.save(built(torch.arange(16)[None]).logits.detach(), tmp_path / name / "logits.pt")
+    (packages,) = environments.install("transformers4", sys.executable).glob("lib/*/site-packages")
+    command = [sys.executable, "-c", LOAD_WITH_TRANSFORMERS_4, str(tmp_path)]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(packages)}, check=True)
 
 
 def test_files_of_the_pretrained_model_are_carried_over(tmp_path: Path) -> None:

@@ -13,10 +13,16 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
+from ciuic_trainer.checkpointing.manifest import ShardRecord
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.commands import export
+from ciuic_trainer.storage.factory import open_store, parse_url
+from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.model.build import build_transformers_config
 from ciuic_trainer.train.model.hf_names import FileTensor
@@ -29,7 +35,7 @@ from ciuic_trainer.train.pretrained.source import Pretrained
 from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.fakes.hub import serve_mirror
-from tests.support.processes.ranks import job
+from tests.support.processes.ranks import Job, job
 from tests.support.processes.s3_server import S3Server
 
 pytestmark = pytest.mark.component
@@ -84,8 +90,21 @@ def use_mirror(url: str, cache: Path) -> None:
     os.environ |= {"HF_ENDPOINT": url, "HF_HUB_CACHE": str(cache)}
 
 
+def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> None:
+    """Store an in-memory snapshot as a checkpoint, as the agents do."""
+    config = parse_url(str(directory))
+    key = build_compatibility_key(running.training)
+    run = CheckpointRepository(open_store(config), config.prefix, world_size=2, compatibility_key=key)
+    for rank in (0, 1):
+        pinned, payload = running.tier(rank).open_verified(checkpoint)
+        with pinned:
+            record = ShardRecord(rank=rank, world_size=2, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=())
+            run.put_shard(record, MemoryReader(payload))
+    run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)])
+
+
 def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
-    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     published, moved, dequantized = (tmp_path / name for name in ("published", "moved", "dequantized"))
     save_like_deepseek_v3(published, dequantized)
@@ -113,6 +132,14 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
         second = running.start(2, restore=CheckpointId(1, 1), patch=new_pod, data_dir=downloads)
         assert second.wait() == (0, 0), second.outputs()
         assert [request for request in mirror.requests if commit not in request or "safetensors" in request] == []
+
+        commit_snapshot(running, CheckpointId(2, 2), tmp_path / "run")
+        monkeypatch.setenv("HF_ENDPOINT", mirror.url)
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "offline-cache"))
+        export.main([str(tmp_path / "run"), str(tmp_path / "offline")])
+    for file in exported.iterdir():
+        is_same = file.read_bytes() == (tmp_path / "offline" / file.name).read_bytes()
+        assert is_same or file.name == "ciuic_export.json", f"ciuic-export wrote a different {file.name}"
 
     assert json.loads((exported / "ciuic_export.json").read_text())["revision"] == commit
     for name in ("tokenizer_config.json", "modeling.py", "generation_config.json"):

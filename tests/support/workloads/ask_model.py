@@ -12,9 +12,9 @@ def ask(directory: str, question: str) -> dict[str, object]:
     model = transformers.AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32)
     messages = [{"role": "user", "content": question}]
     prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True, return_tensors="pt")
-    output = model.generate(**prompt, max_new_tokens=40, do_sample=False)  # type: ignore[misc]
+    output = model.generate(**prompt, max_new_tokens=40, do_sample=False)
     rope = getattr(model.config, "rope_parameters", None) or vars(model.config)
-    answer = tokenizer.decode(output[0, prompt["input_ids"].shape[1] :])  # type: ignore[call-overload, index]
+    answer = tokenizer.decode(output[0, prompt["input_ids"].shape[1] :])
     return {"version": transformers.__version__, "answer": answer, "rope_theta": rope["rope_theta"]}
 
 
