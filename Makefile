@@ -51,6 +51,10 @@ test-finetune: setup ## fine-tune SmolLM2-135M-Instruct on the local cluster and
 	python3 deploy/localcluster up --build-images
 	$(IN_VENV) python -m pytest -s -m soak tests/component/train/test_export.py tests/e2e/test_fine_tuning.py
 
+.PHONY: test-elastic
+test-elastic: setup ## take the real trainer from 3 nodes to 2 and back, and check that each sample is used once
+	$(IN_VENV) python -m pytest -m soak -s tests/component/operator/test_elastic.py
+
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen
 

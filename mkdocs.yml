@@ -62,6 +62,7 @@ nav:
           - recovery.md
           - drains.md
           - scheduling.md
+          - elastic.md
       - Monitoring:
           - monitoring.md
           - alerts.md

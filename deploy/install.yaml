@@ -116,6 +116,17 @@ spec:
               rule: has(self.training) || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
               rule: (self.accelerator == 'custom') == has(self.customAccelerator)
+            - message: elastic requires the built-in trainer, because the global batch of a command would change with the
+                number of nodes; remove elastic, or use watchdog.spares
+              rule: '!has(self.elastic) || has(self.training)'
+            - message: elastic.minNodes must be less than nodes; lower it, or remove elastic
+              rule: '!has(self.elastic) || self.elastic.minNodes < self.nodes'
+            - message: elastic cannot be combined with training.rankWeights or autoRankWeights, because ranks move between
+                nodes; remove one of them
+              rule: '!has(self.elastic) || !has(self.training) || !has(self.training.rankWeights) && !self.training.autoRankWeights'
+            - message: training.expertParallel must divide elastic.minNodes x ranksPerNode; lower it, or change elastic.minNodes
+              rule: '!has(self.elastic) || !has(self.training) || self.training.expertParallel <= 1 || self.elastic.minNodes
+                * self.ranksPerNode % self.training.expertParallel == 0'
             properties:
               nodes:
                 type: integer
@@ -1561,6 +1572,34 @@ spec:
                     x-kubernetes-validations:
                     - message: watchdog.spares must be from 0 to 64; 1 or 2 are common
                       rule: self >= 0 && self <= 64
+              elastic:
+                type: object
+                description: Lets the job train on fewer than `nodes` pods while capacity is missing. The global batch size
+                  and the order of the samples do not change. Requires the built-in trainer and the watchdog.
+                required:
+                - minNodes
+                properties:
+                  minNodes:
+                    type: integer
+                    description: The smallest number of pods to train on. The model must fit in their memory.
+                    x-kubernetes-validations:
+                    - message: elastic.minNodes must be from 1 to 4095; it must be less than nodes
+                      rule: self >= 1 && self <= 4095
+                  shrinkAfterSeconds:
+                    type: integer
+                    description: How long the job waits for a missing pod before it continues without it.
+                    default: 120
+                    x-kubernetes-validations:
+                    - message: elastic.shrinkAfterSeconds must be from 1 to 10000000; 120 is 2 minutes
+                      rule: self >= 1 && self <= 10000000
+                  growAfterSeconds:
+                    type: integer
+                    description: How long the job trains at a smaller size before it may grow. Growing stops training for
+                      one checkpoint upload and one restart.
+                    default: 300
+                    x-kubernetes-validations:
+                    - message: elastic.growAfterSeconds must be from 1 to 10000000; 300 is 5 minutes
+                      rule: self >= 1 && self <= 10000000
               network:
                 type: object
                 description: Network settings for communication between ranks.
@@ -1770,6 +1809,15 @@ spec:
                         enum:
                         - Required
                         - Preferred
+                  releaseAfterSeconds:
+                    type: integer
+                    description: Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for
+                      this long deletes them and retries later, so that jobs cannot block each other. 0 keeps the pods.
+                    default: 900
+                    x-kubernetes-validations:
+                    - message: scheduling.releaseAfterSeconds must be from 0 to 10000000; 900 is 15 minutes, and 0 keeps the
+                        pods
+                      rule: self >= 0 && self <= 10000000
               runPolicy:
                 type: object
                 description: Controls suspension, deadlines and cleanup of the job.
@@ -2235,6 +2283,28 @@ spec:
                     - MultipleJobs
                     - MultipleNodes
                     - RepeatedFailure
+              capacityWait:
+                type: object
+                description: The wait for pods that cannot be created or scheduled. Absent while the job has all of its pods.
+                required:
+                - since
+                properties:
+                  since:
+                    type: string
+                    description: When the job began to wait, last gained a pod or released its pods, in RFC 3339 format.
+                  heldPods:
+                    type: integer
+                    description: The most pods that the job has had since it last requested them.
+                  refused:
+                    type: boolean
+                    description: Whether the API server refuses to create the missing pods, usually because of a ResourceQuota.
+                  releases:
+                    type: integer
+                    description: How often the job has released its pods during this wait.
+                  retryTime:
+                    type: string
+                    description: When the job may request its pods again, in RFC 3339 format. Absent unless it has released
+                      them.
               excludedNodes:
                 type: array
                 description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
@@ -2769,6 +2839,13 @@ spec:
                       graceSeconds:
                         type: integer
                         description: The shortest grace period with which one of its pods was deleted.
+                  growingSince:
+                    type: string
+                    description: When the ranks of an elastic job were asked to stop so that it can grow, in RFC 3339 format.
+                  unusedAttempts:
+                    type: integer
+                    description: The number of attempts just before the current one that were superseded by a change of size
+                      before they started.
                   nextIncarnation:
                     type: integer
                     description: The serial number of the next pod. It is persisted before the pod is created.
@@ -2994,6 +3071,12 @@ spec:
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3)
           message: checkpoint.s3 cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.elastic) && has(self.spec.elastic.minNodes)) == (has(oldSelf.spec.elastic) && has(oldSelf.spec.elastic.minNodes))
+            && (!(has(self.spec.elastic) && has(self.spec.elastic.minNodes)) || self.spec.elastic.minNodes == oldSelf.spec.elastic.minNodes))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: elastic.minNodes cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'

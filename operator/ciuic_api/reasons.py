@@ -67,6 +67,12 @@ class Reason(enum.StrEnum):
         "A pod of a deleted job with the same name is still terminating and blocks the pod name.",
     )
     UNSCHEDULABLE = "Unschedulable", "A rank pod cannot be scheduled on any node. The message quotes the scheduler."
+    PODS_RELEASED = (
+        "PodsReleased",
+        "The job got only some of its pods within scheduling.releaseAfterSeconds. It has deleted them and will retry.",
+    )
+    SHRINKING = "Shrinking", "An elastic job continues on fewer nodes, because a missing pod was not replaced in time."
+    GROWING = "Growing", "An elastic job saves a checkpoint and restarts on more nodes."
     IMAGE_UNAVAILABLE = (
         "ImageUnavailable",
         "The image of a rank pod cannot be pulled. Check spec.image and the chart value agentImage.",

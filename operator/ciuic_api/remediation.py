@@ -39,6 +39,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.OPERATOR_MISMATCH: Remediation(_SUSPEND),
     Reason.SCHEDULER_UNAVAILABLE: Remediation(_EVENTS),
     Reason.UNSCHEDULABLE: Remediation(_DESCRIBE),
+    Reason.PODS_RELEASED: Remediation(_EVENTS),
     Reason.IMAGE_UNAVAILABLE: Remediation(_DESCRIBE),
     Reason.SPARE_NOT_READY: Remediation(_DESCRIBE),
     Reason.REPLICATION_LAGGING: Remediation(_DESCRIBE),

@@ -61,9 +61,7 @@ class Pod:
 
     async def use_agent(self) -> None:
         run = new_run(self.s3, world_size=SHARDS)
-        uploader = Uploader(
-            repository=run, world_size=SHARDS, claim=lambda: True, owns=bool, on_commit=lambda: None, deletion_seconds=0
-        )
+        uploader = Uploader(repository=run, claim=lambda: True, owns=bool, on_commit=lambda: None, deletion_seconds=0)
         uploader.set_context(UploadContext(attempt=1, slot=0, lineage=(FIRST,), tiers=self.tiers))
 
         def upload() -> None:

@@ -3,6 +3,7 @@
 It models watch lag, pod lifecycles, operator crashes, and lost, delayed or duplicated messages.
 """
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -16,6 +17,7 @@ from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
+from ciuic_operator.controller.creation_errors import REJECTION_TTL_SECONDS
 from ciuic_operator.core.groups import ChangeGroup
 from ciuic_operator.core.model import (
     MAX_REPORT_AGE_SECONDS,
@@ -70,6 +72,8 @@ class Operator:
     """Each pod's latest report, its arrival time and the time since which heartbeats have been regular."""
     directives: dict[str, Directive] = field(default_factory=dict)
     started_at: float = 0.0
+    refused_at: float = -math.inf
+    """When the quota last refused a pod."""
 
 
 @dataclass
@@ -94,6 +98,18 @@ class Cluster:
     """Whether the spare nodes are too small to fit a pod."""
     terminating_nodes: set[str] = field(default_factory=set)
     """Nodes that have a termination taint and accept no new pods."""
+    failed_nodes: set[str] = field(default_factory=set)
+    """Nodes that are down."""
+    neighbors: list["Cluster"] = field(default_factory=list)
+    """Other jobs in the namespace, which share this job's clock, nodes and quota."""
+    created_seconds: float = 0.0
+    """The simulated time at which the job was created."""
+    pod_quota: int | None = None
+    """The most unfinished pods that the namespace may have."""
+    pull_seconds: float = 0.0
+    """The time that each pod needs to pull its image."""
+    sizes: dict[int, int] = field(default_factory=dict)
+    """The number of pods of each attempt."""
     correlated_failure: bool = False
     """Whether most other jobs have failed recently."""
     suspended: bool = False
@@ -164,6 +180,14 @@ class Cluster:
         assert self.spec.training is not None
         return self.spec.training.get_steps()
 
+    def get_size(self, attempt: int) -> int:
+        return self.sizes.get(attempt, self.spec.nodes)
+
+    @property
+    def size(self) -> int:
+        """The current number of slots."""
+        return self.status.nodes or self.spec.nodes
+
     @property
     def replicates(self) -> bool:
         return bool(self.spec.nodes > 1 and self.spec.checkpoint and self.spec.checkpoint.memory.peers)
@@ -175,9 +199,9 @@ class Cluster:
             ranks = actor.ranks
             if not actor.gone and ranks is not None and ranks.alive and ranks.ready and not ranks.hangs_at:
                 groups.setdefault(ranks.attempt, {})[actor.slot] = actor
-        for group in groups.values():
+        for attempt, group in groups.items():
             step = min(actor.ranks.step for actor in group.values() if actor.ranks)
-            if len(group) == self.spec.nodes and step < self.steps and self.can_communicate(group.values()):
+            if len(group) == self.get_size(attempt) and step < self.steps and self.can_communicate(group.values()):
                 diverges = step + 1 in self.poisoned
                 for actor in group.values():
                     if diverges and not actor.skips_step(step + 1):
@@ -192,14 +216,14 @@ class Cluster:
 
     def find_peer(self, actor: SimulatedPod, step: int) -> SimulatedPod | None:
         """Return the peer at the given ring offset, or None if it is unreachable."""
-        slot = (actor.slot + step) % self.spec.nodes
+        slot = (actor.slot + step) % actor.nodes
         peers = [other for other in self.reachable_peers(actor) if other.slot == slot]
         return max(peers, key=lambda other: other.incarnation, default=None)
 
     def reachable_peers(self, actor: SimulatedPod) -> list[SimulatedPod]:
         """Return a pod's reachable ring peers, even if its agent does not know its slot yet."""
         slot = self._slot_of(actor)
-        near = get_peer_slots(slot, self.spec.nodes) if slot != SPARE else ()
+        near = get_peer_slots(slot, self.size) if slot in range(self.size) else ()
         adjacent = [other for other in self.actors.values() if self._slot_of(other) in near]
         return [other for other in adjacent if not other.gone and self.can_communicate((actor, other))]
 
@@ -245,6 +269,10 @@ class Cluster:
             cluster=builders.CLUSTER,
             namespace_health=NamespaceHealth(jobs=9, failing=8 if self.correlated_failure else 0),
             owner_alive=False,  # an earlier job's object is gone
+            pod_rejection="exceeded quota" if self.clock.now - operator.refused_at < REJECTION_TTL_SECONDS else "",
+            waiting_jobs=tuple(
+                replace(other.job(), uid=f"uid-{other.seed}") for other in self.neighbors if other.status.capacity_wait
+            ),
             server_uptime_seconds=self.clock.now - operator.started_at,
         )
         free = self._free() if needs_free_nodes(world) else ()
@@ -257,7 +285,7 @@ class Cluster:
             name="tiny",
             uid=builders.UID,
             generation=1,
-            created_at=EPOCH,
+            created_at=EPOCH + timedelta(seconds=self.created_seconds),
             spec=self.spec.model_copy(update={"run_policy": run_policy}),
             status=self.status,
             revision=self.revision,
@@ -316,11 +344,12 @@ class Cluster:
     def persist(self, world: World, plan: Plan) -> None:
         self.invariants.check(self, world, plan)
         before, after = self.status, plan.status
+        self.sizes[after.attempt] = after.nodes or self.spec.nodes
         if after.attempt > before.attempt:
             self.log(f"attempt {after.attempt}: {plan.reason} {plan.message}")
         if after.ranks_started and not before.ranks_started:
             self.log(f"attempt {after.attempt} starts from {identity(after.restored)}")
-        if after.state is not before.state:
+        if after.state is not before.state or (plan.reason is Reason.PODS_RELEASED and after.message != before.message):
             self.log(f"{after.state}: {plan.message}")
         if after.reason != before.reason:
             self.reasons.add(after.reason)
@@ -329,6 +358,10 @@ class Cluster:
     # --- pods -------------------------------------------------------------------------------------------------
 
     def create_pod(self, operator: Operator, action: CreatePod) -> None:
+        if self.pod_quota is not None and len(self._list_unfinished_pods()) >= self.pod_quota:
+            operator.refused_at = self.clock.now
+            return
+        operator.refused_at = -math.inf
         name = pod_name("tiny", action.slot, action.incarnation)
         if name in self.names:
             raise Violation(f"pod {name} is created twice")
@@ -351,7 +384,7 @@ class Cluster:
         pod = self.pods.get(action.uid)
         if pod is None:
             return
-        if pod.slot != SPARE:
+        if pod.slot in range(self.size):
             raise Violation(f"{pod.name} of slot {pod.slot} is given slot {action.slot}")
         self.takeovers += 1
         self.change_pod(replace(pod, slot=action.slot, incarnation=action.incarnation))
@@ -361,8 +394,12 @@ class Cluster:
 
     def _free(self) -> list[str]:
         """Return the nodes that can accept a pod. A lost node is replaced by one with the same name."""
-        taken = {pod.node for pod in self.pods.values() if not pod.deleting}
-        return [name for name in self.nodes() if name not in taken and name not in self.terminating_nodes]
+        taken = {pod.node for pod in self._list_unfinished_pods() if not pod.deleting}
+        unavailable = taken | self.terminating_nodes | self.failed_nodes
+        return [name for name in self.nodes() if name not in unavailable]
+
+    def _list_unfinished_pods(self) -> list[Pod]:
+        return [pod for job in (self, *self.neighbors) for pod in job.pods.values() if pod.phase != "Succeeded"]
 
     def _schedule(self, uid: str, uses_last: tuple[str, ...], seconds: float) -> None:
         """Assign a pod to a node, retrying until one is available."""
@@ -378,7 +415,7 @@ class Cluster:
             return
         node = min(fit, key=lambda name: (name in uses_last, name != f"node{pod.slot}"))
         self.change_pod(replace(pod, node=node, unschedulable=""))
-        self.clock.after(seconds, lambda: self.start_pod(uid))
+        self.clock.after(seconds + self.pull_seconds, lambda: self.start_pod(uid))
 
     def start_pod(self, uid: str) -> None:
         pod = self.pods.get(uid)
@@ -427,6 +464,14 @@ class Cluster:
             self.unreachable[uid] = actor
         self.change_pod(replace(pod, deleting=True))
         self.clock.after(self.random.uniform(0.2, 30.0), lambda: self._remove_pod(uid))
+
+    def fail_node(self, node: str) -> None:
+        """Power off a node. Its pod stops without a final checkpoint."""
+        self.failed_nodes.add(node)
+        for pod in [pod for pod in self.pods.values() if pod.node == node]:
+            if pod.uid in self.actors:
+                self.actors[pod.uid].kill()
+            self.lose_pod(pod.uid)
 
     def on_snapshot(self, actor: SimulatedPod) -> None:
         """Inject a pending crash after a slot has written a snapshot."""

@@ -107,7 +107,7 @@ def disconnect_agent(cluster: Cluster) -> str | None:
     actor = cluster.random.choice(actors)
     uid = actor.uid
     cluster.network.disconnected.add(uid)
-    if cluster.spec.nodes > 1 and not cluster.reachable_peers(actor):  # The pod is now fully isolated.
+    if cluster.size > 1 and not cluster.reachable_peers(actor):  # The pod is now fully isolated.
         cluster.record_fault(Reason.POD_LOST)
     seconds = cluster.random.choice((cluster.random.uniform(2, 60), LONG_OUTAGE_SECONDS))
     cluster.clock.after(seconds, lambda: cluster.network.disconnected.discard(uid))
@@ -126,7 +126,7 @@ def partition_pods(cluster: Cluster) -> str | None:
     """Isolate some pods from their peers and sometimes also from the operator."""
     actors = _list_active_pods(cluster)
     isolated = [actor.uid for actor in actors if cluster.random.random() < 0.4]
-    if not isolated or len(actors) < cluster.spec.nodes:
+    if not isolated or len(actors) < cluster.size:
         return None
     pairs = {frozenset((uid,)) for uid in isolated}  # This also covers pods created later.
     cut = set(isolated) if cluster.random.random() < 0.7 else set()
@@ -242,6 +242,20 @@ def terminate_node(cluster: Cluster) -> str | None:
     cluster.terminating_nodes.add(node)
     cluster.clock.after(cluster.random.uniform(5, 60), lambda: cluster.terminating_nodes.discard(node))
     return f"{node} is terminating"
+
+
+def fail_node(cluster: Cluster) -> str | None:
+    """Power off a node for long enough that the job may have to shrink or release its pods."""
+    pods = [pod for pod in cluster.pods.values() if pod.node is not None and not pod.deleting]
+    if not pods:
+        return None
+    pod = cluster.random.choice(pods)
+    node, seconds = pod.node or "", cluster.random.uniform(10, 70)
+    if pod.slot != SPARE:
+        cluster.record_fault()
+    cluster.fail_node(node)
+    cluster.clock.after(seconds, lambda: cluster.failed_nodes.discard(node))
+    return f"{node} is down for {seconds:.0f} s"
 
 
 def avoid_node(cluster: Cluster) -> str | None:

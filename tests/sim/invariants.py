@@ -48,6 +48,12 @@ def identity(reference: CheckpointRef | None) -> CheckpointId | None:
     return None if reference is None else CheckpointId(reference.step, reference.attempt)
 
 
+def _list_slot_snapshots(actors: list[SimulatedPod], slot: int, size: int) -> set[CheckpointId]:
+    actors = [actor for actor in actors if actor.nodes == size]
+    local = {snapshot for actor in actors if actor.slot == slot for snapshot in actor.memory}
+    return local | {snapshot for actor in actors if actor.slot == (slot + 1) % size for snapshot in actor.replicas}
+
+
 @dataclass
 class InvariantChecker:
     starts: list[tuple[int, CheckpointId | None]] = field(default_factory=list)
@@ -92,6 +98,7 @@ class InvariantChecker:
         if plan.reason is Reason.POD_LOST:
             self._check_loss(cluster, world, plan)
         self._check_goodput(before, after)
+        self._check_size(cluster, world, plan)
         if after.state is State.FAILED and plan.reason is Reason.CHECKPOINTS_LOST:
             good = [c for c in cluster.store.manifests - cluster.corrupt if self.is_on_lineage(c)]
             if good:
@@ -131,8 +138,39 @@ class InvariantChecker:
         silent = [
             agent for agent in world.slot_agents.values() if agent.heartbeat_age_seconds > MIN_UNREACHABLE_SECONDS
         ]
-        if 2 * len(silent) > cluster.spec.nodes:
-            raise Violation(f"{len(silent)} of {cluster.spec.nodes} pods are silent, and one is blamed: {plan.message}")
+        if 2 * len(silent) > cluster.size:
+            raise Violation(f"{len(silent)} of {cluster.size} pods are silent, and one is blamed: {plan.message}")
+
+    def _check_size(self, cluster: Cluster, world: World, plan: Plan) -> None:
+        """Check the conditions under which a job changes its size or releases its pods."""
+        before, after, spec = cluster.status, plan.status, cluster.spec
+        size = after.nodes or spec.nodes
+        if not (spec.elastic.min_nodes if spec.elastic else spec.nodes) <= size <= spec.nodes:
+            raise Violation(f"the size {size} is out of range: {plan.message}")
+        if size != cluster.size and (after.ranks_started or 0 < before.attempt == after.attempt):
+            raise Violation(f"attempt {after.attempt} changes its size to {size}")
+        wait = before.capacity_wait
+        is_release = after.capacity_wait is not None and after.capacity_wait.releases > (wait.releases if wait else 0)
+        if not is_release and size == cluster.size:
+            return
+        actors = [
+            actor
+            for uid, actor in cluster.actors.items()
+            if not actor.gone and not cluster.pods[uid].deleting and uid in world.agents and world.agents[uid].fresh
+        ]
+        if any(actor.ranks is not None and actor.ranks.alive for actor in actors):
+            raise Violation(f"ranks are still running: {plan.message}")
+        pulling = [pod.name for pod in world.active_pods if pod.node is not None and pod.phase == "Pending"]
+        if is_release and pulling and not cluster.image_unavailable:
+            raise Violation(f"{pulling} are released while they pull their image")
+        snapshots = set.intersection(
+            *(_list_slot_snapshots(actors, slot, cluster.size) for slot in range(cluster.size))
+        )
+        snapshots -= {CheckpointId(known.step, known.attempt) for known in before.quarantined}
+        stored = max((c.step for c in cluster.store.manifests if self.is_on_lineage(c)), default=0)
+        unsaved = [snapshot for snapshot in snapshots if snapshot.step > stored and self.is_on_lineage(snapshot)]
+        if unsaved and before.rollback is None:
+            raise Violation(f"snapshot {max(unsaved)} is discarded: {plan.message}")
 
     def _check_goodput(self, before: JobStatus, after: JobStatus) -> None:
         """Check that goodput stays within elapsed time, lost steps never decrease and lists stay bounded."""
@@ -166,7 +204,7 @@ class InvariantChecker:
             raise Violation(f"attempt {status.attempt} starts on a stale scan of the run: {run}")
         chosen = identity(status.restored)
         slots = sorted(directive.slot for directive in plan.directives.values() if directive.run)
-        if slots != list(range(cluster.spec.nodes)):
+        if slots != list(range(cluster.size)):
             raise Violation(f"only slots {slots} are started")
         newest = self._newest_known(world)
         if chosen is None:
@@ -220,7 +258,7 @@ class InvariantChecker:
                 raise Violation(f"{uid} is directed to restore from S3 during an outage")
             in_memory = restore.tier == Tier.MEMORY and (actor is None or chosen in actor.memory)
             if restore.tier == Tier.PEER and actor is not None:
-                slot = (directive.slot + 1) % cluster.spec.nodes  # A spare may not know its slot yet.
+                slot = (directive.slot + 1) % cluster.size  # A spare may not know its slot yet.
                 in_memory = any(chosen in other.replicas for other in cluster.actors.values() if other.slot == slot)
             if not in_memory and chosen not in cluster.store.manifests:
                 raise Violation(f"{uid} cannot get its shard of {chosen} from {restore.tier}")
@@ -240,6 +278,8 @@ class InvariantChecker:
             raise Violation(f"{actor.uid} starts from {wanted}, which it does not have")
         if actor.handoff_slot not in (None, directive.slot):
             raise Violation(f"{actor.uid} starts slot {directive.slot} with the shards of slot {actor.handoff_slot}")
+        if actor.nodes != cluster.get_size(directive.attempt) or directive.slot >= actor.nodes:
+            raise Violation(f"{actor.uid} starts attempt {directive.attempt} as slot {directive.slot} of {actor.nodes}")
         if (directive.attempt, wanted) not in self.starts:
             raise Violation(f"{actor.uid} starts {directive.attempt} from {wanted}, released were {self.starts}")
         if actor.uid in cluster.unreachable:
@@ -250,6 +290,10 @@ class InvariantChecker:
             reachable = uid not in cluster.network.disconnected and not cluster.pods[uid].deleting and not other.gone
             if reachable and other.ranks is not None and other.ranks.alive and other.ranks.attempt < directive.attempt:
                 raise Violation(f"{uid} still runs attempt {other.ranks.attempt} when {directive.attempt} starts")
+
+    def check_commit(self, cluster: Cluster, actor: SimulatedPod, checkpoint: CheckpointId) -> None:
+        if actor.nodes != cluster.get_size(checkpoint.attempt):
+            raise Violation(f"{actor.uid} commits {checkpoint} with the {actor.nodes} shards of another size")
 
     def check_deletion(self, cluster: Cluster, uid: str, checkpoint: CheckpointId) -> None:
         """Check that a deleted checkpoint is not needed by the newest attempt."""

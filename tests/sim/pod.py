@@ -107,10 +107,13 @@ class SimulatedPod:
     """The range of snapshot durations. A fault can occur when only some slots have finished."""
     upload_seconds: tuple[float, float] = field(init=False)
     uploader: Uploader = field(init=False)
+    nodes: int = field(init=False)
+    """The job size for which the snapshots are written."""
 
     def __post_init__(self) -> None:
         self.upload_seconds = self.cluster.upload_seconds
         self.uploader = Uploader(self)
+        self.nodes = self.cluster.spec.nodes
 
     def boot(self) -> None:
         """Start or restart the agent process."""
@@ -195,19 +198,24 @@ class SimulatedPod:
     def receive_directive(self, directive: Directive) -> None:
         if self.gone or self.slot != SPARE == directive.slot:
             return
+        if self.directive is not None and directive.attempt < self.directive.attempt:
+            return
         if self.slot != directive.slot == 0:
             self.later(self.cluster.random.uniform(*SCAN_SECONDS), lambda: self._scan_run(self.local.attempt))
         self.slot = directive.slot
-        if self.directive is None or directive.attempt >= self.directive.attempt:
-            self.directive = directive
-            self.directive_at = self.cluster.clock.now
-            self._apply_handoff(directive)
-            if directive.attempt == self.local.attempt:
-                self.uploader.confirm(directive, self.cluster.clock.now)
-            if self.boot_count > 1:
-                self.uploader.resume(directive, self.local.attempt)
-            if directive.save is not None:
-                self.uploader.save(directive.save)
+        self.directive = directive
+        self.directive_at = self.cluster.clock.now
+        self._apply_handoff(directive)
+        if directive.attempt == self.local.attempt:
+            self.uploader.confirm(directive, self.cluster.clock.now)
+        if self.boot_count > 1:
+            self.uploader.resume(directive, self.local.attempt)
+        if directive.save is not None:
+            if not directive.run and directive.parent is not None:
+                self.uploader.resume(directive, local_attempt=-1)
+            self.uploader.save(directive.save)
+            if directive.save_replicas:
+                self.uploader.save_replica(directive.save)
         self.act()
 
     def _apply_handoff(self, directive: Directive) -> None:
@@ -269,6 +277,8 @@ class SimulatedPod:
             case supervisor.Adopt(attempt):
                 self.cluster.invariants.check_adoption(self, attempt)
                 self.ranks, self.restored, self.restore_failed, self.restoring = None, None, None, None
+                if self.directive is not None and self.directive.nodes not in (0, self.nodes):
+                    self.resize(self.directive.nodes)
                 self._check()
                 if self.slot == 0:
                     self.later(self.cluster.random.uniform(*SCAN_SECONDS), lambda: self._scan_run(attempt))
@@ -281,6 +291,11 @@ class SimulatedPod:
             case supervisor.Exit():
                 self.gone = True
                 self.cluster.agent_exits(self.uid)
+
+    def resize(self, nodes: int) -> None:
+        self.nodes, self.memory, self.replicas, self.replicas_to_upload = nodes, set(), set(), set()
+        self.uploader.reboot()
+        self.uploader.saved = set()
 
     def _stop_gracefully(self, mine: Ranks | None) -> None:
         """Stop all ranks after the same step if possible, and otherwise only this pod's rank."""
@@ -295,7 +310,7 @@ class SimulatedPod:
             and ranks.attempt == mine.attempt
             and not ranks.hangs_at
         ]
-        if len(together) < self.cluster.spec.nodes or len({ranks.step for _, ranks in together}) > 1:
+        if len(together) < self.nodes or len({ranks.step for _, ranks in together}) > 1:
             together = [(self, mine)]
         for actor, ranks in together:
             actor._write_snapshot(ranks, persist=True)
@@ -481,6 +496,7 @@ class SimulatedPod:
                 failure=self._failure(),
                 local_checkpoints=tuple(sorted(self.memory, reverse=True)),
                 replica_checkpoints=tuple(sorted(self.replicas, reverse=True)),
+                nodes=self.nodes if self.cluster.spec.elastic else 0,
                 handoff_slot=self.handoff_slot,
                 upload_idle_seconds=self.uploader.poll_idle_seconds(),
                 run=self.run,

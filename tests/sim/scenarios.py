@@ -1,14 +1,15 @@
 """Generation, execution and shrinking of seeded fault scenarios for jobs of one to four pods."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from random import Random
 
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.scheduling import DEFAULT_RELEASE_AFTER_SECONDS
 from ciuic_api.status.job import State
 from tests.sim.cluster import Cluster, make_spec
-from tests.sim.faults import EXTERNAL_EVENTS, FAULTS, Fault, inject_fault, store_outage
+from tests.sim.faults import EXTERNAL_EVENTS, FAULTS, Fault, fail_node, inject_fault, store_outage
 from tests.sim.invariants import Violation
 
 LIMIT_SECONDS = 900.0
@@ -33,6 +34,8 @@ class Scenario:
     upload_seconds: tuple[float, float] = (0.1, 0.6)
     earlier_run: bool = False
     cluster_type: type[Cluster] = Cluster
+    min_nodes: int | None = None
+    release_after_seconds: int = DEFAULT_RELEASE_AFTER_SECONDS
     faults: tuple[tuple[float, Fault], ...] = ()
     """The faults, each with its injection time in seconds."""
 
@@ -44,7 +47,15 @@ class Scenario:
 
     def start(self) -> Cluster:
         watchdog = {"spares": self.spares, "timeouts": TIMEOUTS}
-        spec = make_spec(nodes=self.nodes, steps=STEPS, peers=self.peers, watchdog=watchdog)
+        elastic = {"minNodes": self.min_nodes, "shrinkAfterSeconds": 5, "growAfterSeconds": 3}
+        spec = make_spec(
+            nodes=self.nodes,
+            steps=STEPS * (2 if self.min_nodes else 1),
+            peers=self.peers,
+            watchdog=watchdog,
+            elastic=elastic if self.min_nodes else None,
+            scheduling={"releaseAfterSeconds": self.release_after_seconds},
+        )
         cluster = self.cluster_type(seed=self.seed, spec=spec)
         cluster.spare_nodes, cluster.too_small = self.spare_nodes, self.too_small
         cluster.memory_every, cluster.upload_seconds = self.memory_every, self.upload_seconds
@@ -70,6 +81,21 @@ def generate_scenario(seed: int) -> Scenario:
         upload_seconds=rng.choice(((0.1, 0.6), (0.3, 2.5))),
         earlier_run=rng.random() < 0.25,
         faults=tuple(sorted((*faults, *_draw_external_events(rng, seed % 2 * 3)), key=lambda item: item[0])),
+    )
+
+
+def generate_shortage_scenario(seed: int) -> Scenario:
+    """Add node failures to a scenario. No node is free, so the job must shrink or release its pods."""
+    scenario, rng = generate_scenario(seed), Random(-seed)
+    nodes = max(2, scenario.nodes)
+    failures = [(rng.uniform(0, FAULTS_UNTIL_SECONDS), fail_node) for _ in range(rng.randint(1, 2))]
+    return replace(
+        scenario,
+        nodes=nodes,
+        spare_nodes=0,
+        min_nodes=rng.randrange(1, nodes) if rng.random() < 0.7 else None,
+        release_after_seconds=rng.choice((8, 20)),
+        faults=tuple(sorted((*scenario.faults, *failures), key=lambda item: item[0])),
     )
 
 
@@ -123,9 +149,9 @@ def _simplify(scenario: Scenario) -> Iterator[Scenario]:
             yield replace(scenario, **{item.name: simple})
 
 
-def describe_minimal_failure(seed: int) -> str | None:
+def describe_minimal_failure(seed: int, generate: Callable[[int], Scenario] = generate_scenario) -> str | None:
     """Run a seed and describe its minimal failing scenario, or return None if it passes."""
-    if find_violation(start_scenario(seed)) is None:
+    if find_violation(generate(seed).start()) is None:
         return None
-    scenario = shrink(generate_scenario(seed))
+    scenario = shrink(generate(seed))
     return f"{scenario}\n{find_violation(scenario.start())}"

@@ -42,6 +42,9 @@ class Uploader:
     """When a directive last confirmed the attempt."""
     pending_at: float | None = None
     failing_since: float | None = None
+    pending_replicas: set[CheckpointId] = field(default_factory=set)
+    saved_replicas: set[CheckpointId] = field(default_factory=set)
+    """The replicas that the operator has requested for upload since the last attempt started."""
 
     def poll_idle_seconds(self) -> float | None:
         now = self.actor.cluster.clock.now
@@ -51,9 +54,9 @@ class Uploader:
 
     @property
     def failing_seconds(self) -> float:
-        return (
-            0.0 if self.failing_since is None or not self.pending else self.actor.cluster.clock.now - self.failing_since
-        )
+        if self.failing_since is None or not (self.pending or self.pending_replicas):
+            return 0.0
+        return self.actor.cluster.clock.now - self.failing_since
 
     @property
     def done(self) -> bool:
@@ -67,7 +70,7 @@ class Uploader:
         """Discard the state that does not survive an agent restart."""
         self.pending &= self.actor.memory
         self.uncommitted, self.committed, self.attempt, self.lineage = set(), None, 0, ()
-        self.confirmed_at = -1e9
+        self.confirmed_at, self.saved_replicas, self.pending_replicas = -1e9, set(), set()
 
     def resume(self, directive: Directive, local_attempt: int) -> None:
         """Resume the uploads that were pending before the agent restarted."""
@@ -83,6 +86,9 @@ class Uploader:
         if self.attempt != directive.attempt:
             self.committed = None
             self.confirmed_at = now
+        self.saved_replicas, self.pending_replicas = set(), set()
+        if self.actor.slot != 0:
+            self.uncommitted = set()
         self._set_lineage(directive.attempt, directive)
 
     def _set_lineage(self, tip: int, directive: Directive) -> None:
@@ -112,6 +118,27 @@ class Uploader:
         if wanted and checkpoint not in self.saved:
             self.add(checkpoint)
 
+    def save_replica(self, checkpoint: CheckpointId) -> None:
+        """Upload the previous slot's shard, and commit the checkpoint if that slot is 0."""
+        if checkpoint in self.actor.replicas - self.saved_replicas:
+            self.saved_replicas.add(checkpoint)
+            self.pending_replicas.add(checkpoint)
+            self.actor.later(self.actor.upload_seconds[1], lambda: self._upload_replica(checkpoint))
+
+    def _upload_replica(self, checkpoint: CheckpointId) -> None:
+        actor = self.actor
+        if checkpoint not in self.pending_replicas:
+            return
+        if not actor.cluster.store.put_shard(checkpoint, (actor.slot - 1) % actor.nodes):
+            self.failing_since = self.failing_since or actor.cluster.clock.now
+            actor.later(RETRY_SECONDS, lambda: self._upload_replica(checkpoint))
+            return
+        self.failing_since = None
+        self.pending_replicas.discard(checkpoint)
+        if actor.slot == 1:
+            self.uncommitted.add(checkpoint)
+            self._commit(checkpoint)
+
     def add(self, checkpoint: CheckpointId) -> None:
         self.saved.add(checkpoint)
         self.pending.add(checkpoint)
@@ -140,7 +167,8 @@ class Uploader:
         if checkpoint not in self.uncommitted:
             return
         cluster = self.actor.cluster
-        if self.actor.claim() and cluster.store.commit(checkpoint, cluster.spec.nodes, self.lineage):
+        if self.actor.claim() and cluster.store.commit(checkpoint, self.actor.nodes, self.lineage):
+            cluster.invariants.check_commit(cluster, self.actor, checkpoint)
             self.actor.invalidate_scan()
             self.committed = max(checkpoint, self.committed or checkpoint)
             self.uncommitted = {other for other in self.uncommitted if other.step > checkpoint.step}

@@ -15,6 +15,7 @@ from ciuic_api.training.spec import Training
 
 from .alerts import AlertRoute
 from .checkpoint import Checkpoint
+from .elastic import ELASTIC_RULES, Elastic
 from .scheduling import Scheduling
 from .watchdog import Watchdog
 
@@ -166,6 +167,7 @@ class JobSpec(Schema):
                 "(self.accelerator == 'custom') == has(self.customAccelerator)",
                 "customAccelerator and accelerator: custom must be used together; set both or neither",
             ),
+            *ELASTIC_RULES,
         )
     )
 
@@ -199,6 +201,7 @@ class JobSpec(Schema):
     The built-in trainer never uses the hook."""
     checkpoint: Checkpoint | None = None
     watchdog: Watchdog | None = None
+    elastic: Elastic | None = None
     network: Network = Network()
     preflight: PreflightPolicy = PreflightPolicy()
     memory: Memory = Memory()
@@ -212,6 +215,11 @@ class JobSpec(Schema):
     @property
     def world_size(self) -> int:
         return self.nodes * self.ranks_per_node
+
+    @property
+    def min_world_size(self) -> int:
+        """The smallest number of ranks that the job may train on, at which each rank needs the most memory."""
+        return self.elastic.min_nodes * self.ranks_per_node if self.elastic else self.world_size
 
     @property
     def full_command(self) -> tuple[str, ...]:

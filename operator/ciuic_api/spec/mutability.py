@@ -64,6 +64,7 @@ IMMUTABLE = (
 """The fields that cannot change after a job is created."""
 
 REPLACES_PODS = (
+    "elastic.minNodes",
     *("image", "podTemplate", "command", "args", "launchMode", "prefork", "startupHook", "network", "memory", "cache"),
     *(f"checkpoint.{name}" for name in ("everySteps", "transferConcurrency", "secretName", "memory")),
     *(

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from ciuic_api.schema import Schema
+from ciuic_api.schema import Schema, bounded
 
 KUEUE_PREFIX = "kueue.x-k8s.io/"
 """Job labels with this prefix must not be copied to pods, or Kueue would admit each pod a second time."""
@@ -16,6 +16,8 @@ LABEL_PRIORITY_CLASS = f"{KUEUE_PREFIX}priority-class"
 LABEL_MAX_SECONDS = f"{KUEUE_PREFIX}max-exec-time-seconds"
 TOPOLOGY_GATE = f"{KUEUE_PREFIX}topology"
 PROVISIONING_PREFIX = f"provreq.{KUEUE_PREFIX}"
+DEFAULT_RELEASE_AFTER_SECONDS = 900
+"""This matches the time that the Cluster Autoscaler allows for provisioning a node."""
 
 
 class Scheduler(enum.StrEnum):
@@ -56,6 +58,11 @@ class Scheduling(Schema):
     queue: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """The Volcano queue of the job. Defaults to the queue named `default`."""
     topology: Topology | None = None
+    release_after_seconds: Annotated[
+        int, bounded("scheduling.releaseAfterSeconds", 0, 10**7, "900 is 15 minutes, and 0 keeps the pods")
+    ] = DEFAULT_RELEASE_AFTER_SECONDS
+    """Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for this long deletes them
+    and retries later, so that jobs cannot block each other. 0 keeps the pods."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,6 +116,11 @@ def find_scheduling_errors(
         yield (
             f"spec.scheduling.queue is {scheduling.queue}, but it names a Volcano queue; set gangScheduler: Volcano, or for"
             f" Kueue, use the job label {LABEL_QUEUE} instead"
+        )
+    if scheduling.release_after_seconds not in (0, DEFAULT_RELEASE_AFTER_SECONDS) and (queue or gang):
+        yield (
+            f"spec.scheduling.releaseAfterSeconds is {scheduling.release_after_seconds}, but it has no effect with Kueue or"
+            " a gang scheduler; remove it"
         )
     if topology is not None and queue is None:
         if gang is None:

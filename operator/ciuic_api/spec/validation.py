@@ -13,6 +13,7 @@ from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 
 from .checkpoint import PVC_SCHEME
+from .elastic import find_partition_error
 from .job import JobSpec
 from .log_rules import find_rule_errors
 
@@ -95,6 +96,8 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
             f"training.export.path is {spec.training.export.path}, which is not on a persistent volume, so the model would be"
             " lost with the pod; mount a volume there with podTemplate, or use an S3 URI"
         )
+    if spec.elastic and spec.training and (error := find_partition_error(spec.training, spec.ranks_per_node)):
+        errors.append(error)
     if spec.training is not None and (problems := find_deepspeed_error(spec.training, spec.world_size)):
         errors.append(f"training.deepspeed: {problems}")
     return errors

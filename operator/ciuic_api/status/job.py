@@ -392,6 +392,21 @@ class Revision(Schema):
     """A hash of each editable field that does not have its default value, as `field=hash`."""
 
 
+class CapacityWait(Schema):
+    """The wait for pods that cannot be created or scheduled. Absent while the job has all of its pods."""
+
+    since: str
+    """When the job began to wait, last gained a pod or released its pods, in RFC 3339 format."""
+    held_pods: int = 0
+    """The most pods that the job has had since it last requested them."""
+    refused: bool = False
+    """Whether the API server refuses to create the missing pods, usually because of a ResourceQuota."""
+    releases: int = 0
+    """How often the job has released its pods during this wait."""
+    retry_time: str | None = None
+    """When the job may request its pods again, in RFC 3339 format. Absent unless it has released them."""
+
+
 class InternalState(Schema):
     """Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend on them."""
 
@@ -404,6 +419,10 @@ class InternalState(Schema):
     rollback: PendingRollback | None = None
     drain: Drain | None = None
     drain_deadline: DrainDeadline | None = None
+    growing_since: str | None = None
+    """When the ranks of an elastic job were asked to stop so that it can grow, in RFC 3339 format."""
+    unused_attempts: int = 0
+    """The number of attempts just before the current one that were superseded by a change of size before they started."""
     next_incarnation: int = 0
     """The serial number of the next pod. It is persisted before the pod is created."""
     schedulers: Annotated[tuple[Scheduler, ...], Truncated(len(Scheduler))] = ()
@@ -480,6 +499,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     failure_history: Annotated[tuple[FailureRecord, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
     """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""
     backoff: RestartBackoff | None = None
+    capacity_wait: CapacityWait | None = None
     excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_TERMINATING_NODES)] = ()
     """Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes."""
     preflight: PreflightStatus | None = None
@@ -494,6 +514,11 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """When the job completed or failed, in RFC 3339 format."""
     conditions: Annotated[tuple[Condition, ...], Truncated(24)] = ()
     """The conditions of the job. See docs/reasons.md."""
+
+    @property
+    def previous_attempt(self) -> int:
+        """The attempt whose end led to the current one."""
+        return self.attempt - self.unused_attempts - 1
 
     def to_json(self) -> dict[str, Any]:
         return group_fields(super().to_json())

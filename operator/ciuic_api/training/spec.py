@@ -385,6 +385,10 @@ class Training(Schema):
             return scheduler.compute_learning_rate(self.learning_rate.peak, step, self.get_steps(), warmup)
         return compute_learning_rate(self.learning_rate, step, self.get_steps(), warmup)
 
+    def supports_world_size(self, world_size: int) -> bool:
+        """Return whether this many ranks can be divided into the groups that the settings require."""
+        return world_size % self.expert_parallel == 0
+
     def lacks_data(self) -> bool:
         """Return whether a real model would train on the bundled sample text by default."""
         if self.data != Data():

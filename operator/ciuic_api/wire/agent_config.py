@@ -57,6 +57,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     server_url: str
     """The URL of the operator's agent server: `wss://host:port/v1/agent`."""
     server_ca_pem: str
+    min_nodes: int = 0
+    """The smallest size of an elastic job, or 0 if it is not elastic. Directives then give the current size."""
     compatibility_key: str = ""
     """The job's checkpoint compatibility key. Checkpoints with an incompatible key are rejected."""
     command: tuple[str, ...] = ()

@@ -454,6 +454,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The snapshots in this pod's memory tier that are complete and verified for all of its ranks."""
     replica_checkpoints: tuple[CheckpointId, ...] = ()
     """The snapshots of the previous slot for which this pod holds a complete replica."""
+    nodes: Int64 = 0
+    """The size of the elastic job for which the snapshots and replicas were written, or 0 if the job is not elastic."""
     handoff_slot: Int64 | None = None
     """The slot whose final snapshot this pod began to copy as a spare. `local_checkpoints` then belong to that slot."""
     importing: bool = False
@@ -549,7 +551,9 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     attempt: int
     run: bool
     slot: int
-    """The pod's index in the job, or names.SPARE for a spare pod. An assigned slot is never revoked."""
+    """The pod's index in the job, or names.SPARE for a spare pod. An assigned slot changes only together with `nodes`."""
+    nodes: int = 0
+    """The number of rank pods in this attempt of an elastic job, or 0 if the job is not elastic."""
     parent: int | None = None
     rendezvous: str = ""
     per_node: bool = False
@@ -573,6 +577,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether a terminating agent must keep running, because other pods may complete a checkpoint that needs its part."""
     save: CheckpointId | None = None
     """An in-memory snapshot that must be uploaded to S3 because pods that hold it are about to be deleted."""
+    save_replicas: bool = False
+    """Whether this pod also uploads its replicas of `save`, because the previous slot has lost its own shards."""
     keep: RetentionPolicy = RetentionPolicy()
     """The retention policy by which slot 0 deletes old checkpoints. It can change while the job runs."""
     diagnostics_request_id: int = 0

@@ -129,7 +129,7 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
     return JobSummary(
         namespace=metadata["namespace"],
         name=metadata["name"],
-        nodes=spec.get("nodes", 0),
+        nodes=status.get("nodes") or spec.get("nodes", 0),
         ranks_per_node=spec.get("ranksPerNode", 1),
         state=status.get("state", "Pending"),
         reason=status.get("reason", ""),

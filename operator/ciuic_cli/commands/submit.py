@@ -209,9 +209,9 @@ def describe_memory(job: Json) -> str | None:
     if not spec.training.model.is_described():
         return "enough memory for the pretrained model, which is checked when the job starts"
     resolved = spec.training.with_deepspeed_overrides(spec.world_size)
-    if detail := find_model_size_error(resolved, spec.world_size):
+    if detail := find_model_size_error(resolved, spec.min_world_size):
         raise CliError(detail)
-    needed = str(estimate_memory(resolved, spec.world_size, cpu=spec.accelerator is Accelerator.CPU))
+    needed = str(estimate_memory(resolved, spec.min_world_size, cpu=spec.accelerator is Accelerator.CPU))
     if "auto" not in (resolved.micro_batch_size, resolved.sequence_length):
         return f"about {needed}"
     return f"at least {needed}; settings that are auto will grow to use the available memory"

@@ -24,6 +24,7 @@ NEEDS_INTERVENTION = frozenset(
         Reason.WAITING_FOR_OLD_PODS,
         Reason.SCHEDULER_UNAVAILABLE,
         Reason.UNSCHEDULABLE,
+        Reason.PODS_RELEASED,
         Reason.IMAGE_UNAVAILABLE,
         Reason.POD_CONFIG_ERROR,
         Reason.POD_FAILED,

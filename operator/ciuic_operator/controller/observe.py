@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 OWNER_TTL_SECONDS = 5.0
 """The result that a checkpoint run's owner still exists is cached for this long. A negative result never expires."""
 
-NAMESPACE_HEALTH_TTL_SECONDS = 1.0
+JOB_SCAN_TTL_SECONDS = 1.0
 STARTING_REASONS = frozenset({"", "ContainerCreating", "PodInitializing"})
 EVENT_POLL_SECONDS = 8.0
 """The events of a scheduled pod that has not started are polled at this interval."""
@@ -100,6 +100,7 @@ class Observer:
         self._now = now
         self._clock = clock
         self._health_cache: tuple[dict[str, NamespaceHealth], float] | None = None
+        self._waiting_cache: tuple[tuple[Job, ...], float] | None = None
         self._run_grants = RunGrants(lambda: (parsed.job for parsed in jobs.all()))
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
@@ -135,6 +136,7 @@ class Observer:
         world = replace(
             world,
             free_nodes=self._free_nodes(world),
+            waiting_jobs=self._list_waiting_jobs() if parsed.job.status.capacity_wait is not None else (),
             owner_alive=await self._owner_alive(world),
             foreign_pods=await self._foreign_pods(parsed.job),
             startup_warnings=await self._fetch_startup_warnings(world),
@@ -162,10 +164,17 @@ class Observer:
 
     def _get_namespace_health(self, namespace: str) -> NamespaceHealth:
         """Count the active and failing jobs in a namespace. This scans all jobs, so the result is cached for a second."""
-        if self._health_cache is None or self._clock() - self._health_cache[1] >= NAMESPACE_HEALTH_TTL_SECONDS:
+        if self._health_cache is None or self._clock() - self._health_cache[1] >= JOB_SCAN_TTL_SECONDS:
             health = count_failing_jobs((parsed.job for parsed in self._jobs.all()), self._now())
             self._health_cache = health, self._clock()
         return self._health_cache[0].get(namespace, NamespaceHealth())
+
+    def _list_waiting_jobs(self) -> tuple[Job, ...]:
+        """Return the jobs that wait for capacity. This scans all jobs, so the result is cached for a second."""
+        if self._waiting_cache is None or self._clock() - self._waiting_cache[1] >= JOB_SCAN_TTL_SECONDS:
+            jobs = (parsed.job for parsed in self._jobs.all())
+            self._waiting_cache = tuple(job for job in jobs if job.status.capacity_wait is not None), self._clock()
+        return self._waiting_cache[0]
 
     def _free_nodes(self, world: World) -> dict[str, Node]:
         if not needs_free_nodes(world):

@@ -94,6 +94,9 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
     problems += [problem] if problem else []
     watchdog, problem = _resolve_watchdog(spec, labels)
     problems += [problem] if problem else []
+    if spec.elastic is not None and not watchdog:
+        message = f'elastic has no effect without automatic restarts; add the label {names.LABEL_WATCHDOG}: "true"'
+        problems.append((Reason.INVALID_SPEC, message))
     job = Job(
         namespace=namespace,
         name=name,

@@ -267,6 +267,8 @@ class World:
     """The limit on a job's total backoff for a correlated failure; 0 turns the backoff off."""
     schedulers: Mapping[Scheduler, SchedulerState] = field(default_factory=dict)
     """The state of each scheduler that the job uses, or in which it may still have a group."""
+    waiting_jobs: tuple[Job, ...] = ()
+    """All jobs in the cluster that wait for capacity. They are listed only while this job does."""
     pod_rejection: str = ""
     """The API server rejected the last pod creation with this message, for example over a quota. Empty after a success."""
     startup_warnings: Mapping[str, str] = field(default_factory=dict)
@@ -289,7 +291,14 @@ class World:
     @cached_property
     def current_pods(self) -> Mapping[int, Pod]:
         """Return the newest active pod of each slot, in slot order."""
-        return {pod.slot: pod for pod in self.active_pods if pod.slot != SPARE}
+        nodes = self.job.nodes
+        return {pod.slot: pod for pod in self.active_pods if pod.slot != SPARE and pod.slot < nodes}
+
+    @property
+    def surplus_pods(self) -> tuple[Pod, ...]:
+        """Return the active pods whose slots no longer exist because the job has shrunk."""
+        nodes = self.job.nodes
+        return tuple(pod for pod in self.active_pods if pod.slot >= nodes)
 
     @cached_property
     def newest_pods(self) -> Mapping[int, Pod]:
@@ -443,6 +452,8 @@ class World:
         """Return a copy of the observed state with a different job status, reusing cached properties that remain valid."""
         other = replace(self, job=replace(self.job, status=status))
         before = self.job.status
+        if status.nodes != before.nodes:
+            return other
         same_attempt = (status.attempt, status.ranks_started) == (before.attempt, before.ranks_started)
         reusable = (*STATUS_INDEPENDENT_CACHES, *PER_ATTEMPT_CACHES) if same_attempt else STATUS_INDEPENDENT_CACHES
         other.__dict__.update({name: self.__dict__[name] for name in reusable if name in self.__dict__})
@@ -474,7 +485,7 @@ class CreatePod:
 
 @dataclass(frozen=True, kw_only=True)
 class PromoteSpare:
-    """This action assigns a slot to a spare pod, with a new incarnation that supersedes the slot's earlier pods."""
+    """This action assigns a slot to a spare or surplus pod, with a new incarnation that supersedes the slot's earlier pods."""
 
     name: str
     uid: str

@@ -113,6 +113,8 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
         attempt=status.attempt + 1,
         ranks_started=False,
         drain=None,
+        growing_since=None,
+        unused_attempts=0,
         parent=parent,
         restored=None,
     )

@@ -152,7 +152,7 @@ def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
 
 def follows_failure(status: JobStatus, failure: Failure | FailureRecord) -> bool:
     """Return whether the current attempt is the automatic restart after a failure, with no suspension or retry between."""
-    return status.attempt == failure.attempt + 1 and failure.at >= (status.start_time or "")
+    return status.previous_attempt == failure.attempt and failure.at >= (status.start_time or "")
 
 
 def has_started_before(status: JobStatus) -> bool:

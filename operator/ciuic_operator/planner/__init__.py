@@ -15,7 +15,7 @@ from ciuic_operator.planner.lifecycle.directives import add_measurements, build_
 from ciuic_operator.planner.reporting.conditions import update_warnings
 
 from .checkpoints import flush
-from .lifecycle import admission, completion, running, startup, suspend, update, validation
+from .lifecycle import admission, capacity, completion, elastic, running, startup, suspend, update, validation
 from .placement import pods, quota, spares
 from .recovery import (
     drain,
@@ -63,6 +63,9 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # Deadlines do not run while the spec is refused, but they end every wait below.
         validation.reject_invalid_spec,
         completion.enforce_deadlines,
+        # A job that has released its pods or has just shrunk must not replace the missing ones.
+        capacity.wait_for_retry,
+        elastic.reassign_surplus_pods,
         # Clean up after the last attempt first: this can exclude a node or fail the job.
         pods.delete_duplicate_pods,
         lost_pod.handle_lost_pods,
@@ -74,6 +77,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         pods.apply_node_exclusions,
         # A spare fills an empty slot faster than a new pod.
         spares.promote_spares,
+        elastic.restore_full_size,
+        capacity.end_capacity_wait,
         quota.wait_for_quota,
         pods.create_missing_pods,
         admission.report_unscheduled_gang,
@@ -103,6 +108,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         lost_pod.handle_lost_pods,
         log_rules.apply_fatal_log_rules,
         late_eviction_cause.reclassify_eviction,
+        elastic.finish_growth,  # Ranks that were asked to stop have not failed.
         failure_policy.handle_failure,
         # Planned restarts come after failures, so that they cannot hide one from the restart limits.
         failure_policy.handle_restart_request,
@@ -111,6 +117,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         log_rules.apply_log_rules,
         hang.handle_hang,
         hang.report_stalled_command,
+        elastic.begin_growth,
         running.report_running,
     ),
 }
@@ -141,6 +148,7 @@ def plan(world: World) -> Plan:
         return replace(result, status=fit_to_schema(result.status))
 
     result = progress.clear_stale_metrics(result)
+    result = capacity.track_capacity_wait(observed, result)
     result = spares.reconcile_spares(observed, result)
     result = quota.limit_to_quota(observed, result)
     result = admission.reconcile_groups(observed, result)

@@ -72,7 +72,7 @@ def shard_bytes(job: Job) -> int:
     Returns 0 if the spec does not reveal the size of the model.
     """
     parameters = _count_parameters(job.spec.training) if job.spec.training else None
-    return 0 if parameters is None else 12 * parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
+    return 0 if parameters is None else 12 * parameters // job.spec.min_world_size + SHARD_OVERHEAD_BYTES
 
 
 def memory_tier_bytes(job: Job) -> int:
@@ -502,6 +502,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         cluster=platform.cluster,
         incarnation=incarnation,
         nodes=spec.nodes,
+        min_nodes=spec.elastic.min_nodes if spec.elastic else 0,
         ranks_per_node=spec.ranks_per_node,
         accelerator=spec.serialized_accelerator,
         server_url=platform.server_url,

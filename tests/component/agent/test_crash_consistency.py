@@ -108,7 +108,6 @@ class Pods:
             scanner.directive = quiesce_directive(2, slot)
             agent = Uploader(
                 repository=run,
-                world_size=len(SLOTS),
                 claim=scanner.claim,
                 owns=scanner.owns,
                 on_commit=lambda: None,

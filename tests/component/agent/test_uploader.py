@@ -51,7 +51,6 @@ def start_uploader(
 ) -> Uploader:
     worker = Uploader(
         repository=run,
-        world_size=WORLD,
         claim=lambda: True,
         owns=lambda attempt: True,
         on_commit=lambda: None,
@@ -81,6 +80,19 @@ def upload_other_shard(run: CheckpointRepository, checkpoint: CheckpointId = CHE
 
 def uploaded(tier: MemoryTier) -> Callable[[], bool]:
     return lambda: all(snapshot.upload_finished for snapshot in tier.list_snapshots())
+
+
+async def test_peer_uploads_and_commits_the_replica_of_slot_0(run: CheckpointRepository, tmp_path: Path) -> None:
+    replica, own = (MemoryTier(tmp_path / str(rank), rank, WORLD) for rank in range(WORLD))
+    for tier in (replica, own):
+        tier.prepare(len(DATA), 1)
+        assert tier.write(CHECKPOINT, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
+    worker = start_uploader(run, replica)
+    worker.set_context(UploadContext(attempt=1, slot=1, lineage=(attempt_link(1),), tiers={1: own}))
+    worker.add_replicas({0: replica}, CHECKPOINT)
+    worker.request_upload(CHECKPOINT)
+    await eventually("the commit", lambda: worker.get_state().committed == CHECKPOINT)
+    assert run.list_checkpoints() == [CHECKPOINT]
 
 
 async def test_upload_retries_back_off(

@@ -396,3 +396,12 @@ async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
         sources.jobs.update(foreign)
     world = (await sources.collect()).world
     assert (world.namespace_health, world.max_correlated_backoff_seconds) == (NamespaceHealth(jobs=7, failing=2), 120)
+
+
+async def test_waiting_job_sees_the_other_waiting_jobs() -> None:
+    sources, status = Sources(), {"capacityWait": {"since": "2026-11-29T23:58:30Z"}}
+    sources.jobs.update(job_body("waiting", 5, "waiting", status=status))
+    sources.jobs.update(job_body("running", 5, "running", status={"state": "Running"}))
+    assert (await sources.collect()).world.waiting_jobs == ()
+    sources.jobs.update(job_body(version=99, status=status))
+    assert len((await sources.collect()).world.waiting_jobs) == 2

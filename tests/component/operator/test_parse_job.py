@@ -39,6 +39,27 @@ def body(meta: dict[str, Any] | None = None, status: dict[str, Any] | None = Non
     return result
 
 
+@pytest.mark.parametrize(
+    ("spec", "message"),
+    [
+        ({"elastic": {"minNodes": 1}}, "elastic has no effect without automatic restarts"),
+        (
+            {
+                "nodes": 4,
+                "elastic": {"minNodes": 2},
+                "watchdog": {},
+                "training": {"steps": 1, "deepspeed": {"zero_optimization": {"zero_hpz_partition_size": 2}}},
+            },
+            "with elastic it must divide ranksPerNode",
+        ),
+        ({"scheduling": {"gangScheduler": "Volcano", "releaseAfterSeconds": 60}}, "releaseAfterSeconds is 60"),
+    ],
+)
+def test_capacity_setting_without_effect_is_rejected(spec: dict[str, Any], message: str) -> None:
+    ((_, problem),) = parse(body(**spec)).job.problems
+    assert message in problem
+
+
 def test_metadata_and_status_are_parsed() -> None:
     parsed = parse(body(status={"state": "Running", "attempt": 4, "nextIncarnation": 9}))
     job = parsed.job

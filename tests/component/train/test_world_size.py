@@ -152,6 +152,20 @@ def test_from_two_ranks_to_one_and_three_and_back(run: Run) -> None:
             pass
 
 
+def test_shrunk_job_computes_the_same_losses(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    """One rank has no sample in the last micro-step, in training and in evaluation."""
+    settings = training(data, 1) | {"steps": 4, "microBatchSize": 1, "eval": {"everySteps": 4, "batches": 1}}
+    full, shrunk, attempts = 3, 2, []
+    for size in (full, shrunk):
+        with job(context, tmp_path / str(size), settings, world_size=size) as running:
+            attempts.append(running.start(1, elastic_world_sizes=(shrunk, full)))
+            assert attempts[-1].wait() == (0,) * size, attempts[-1].outputs()
+    norms = [[record["gradient_norm"] for record in attempt.records("step")] for attempt in attempts]
+    assert norms[1] == pytest.approx(norms[0], rel=TOLERANCE)
+    assert attempts[1].losses() == pytest.approx(attempts[0].losses(), abs=TOLERANCE)
+    assert attempts[1].evaluations() == pytest.approx(attempts[0].evaluations(), abs=TOLERANCE)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(20))
 def test_killed_anywhere_and_restored_at_every_size(run: Run, seed: int) -> None:

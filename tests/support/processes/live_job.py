@@ -1,5 +1,6 @@
 """A job on a real API server, with fake agents for its pods."""
 
+import json
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -81,6 +82,13 @@ class LiveJob:
         binding = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": pod_name}, "target": target}
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/binding"
         self.api.kubectl("create", "--raw", path, "-f", "-", stdin=binding)
+
+    def mark_unschedulable(self, pod_name: str) -> None:
+        """Report that no node fits a pod, as the scheduler would. A pod that was just deleted is ignored."""
+        message = "0/3 nodes are available: 3 Insufficient cpu. preemption: 0/3 nodes are available."
+        condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message}
+        patch = json.dumps({"status": {"conditions": [condition]}})
+        self.api.run("patch", "pod", pod_name, "-n", self.namespace, "--subresource=status", "-p", patch)
 
     def agent(self, pod_name: str, **changes: str) -> FakeAgent:
         """Create a fake agent with a pod-bound token, without starting it."""

@@ -106,3 +106,16 @@ def test_expandable_segments_are_the_default_only_for_the_built_in_trainer(tmp_p
         not in Launcher(agent_config(), {"PYTORCH_ALLOC_CONF": "backend:native"}, tmp_path, tmp_path).build_environ()
     )
     assert name not in Launcher(agent_config(command=("python", "x.py")), {}, tmp_path, tmp_path).build_environ()
+
+
+def test_resize_frees_old_snapshots_and_survives_a_container_restart(tmp_path: Path) -> None:
+    config = agent_config(nodes=3, min_nodes=1, ranks_per_node=2)
+    launcher = Launcher(config, {}, tmp_path, tmp_path / "scratch")
+    for tier in (*launcher.get_tiers(2).values(), *launcher.get_replica_tiers(1).values()):
+        tier.prepare(8, 2)
+    launcher.resize(2)
+    assert not list(tmp_path.rglob("buffer-*"))
+    restarted = Launcher(config, {}, tmp_path, tmp_path / "scratch")
+    starts = restarted.prepare_ranks(Directive(attempt=3, run=True, slot=1, nodes=2, rendezvous="127.0.0.1:1"))
+    env = RankEnv.from_environ(starts[0].environ)
+    assert (env.rank, env.world_size, env.min_world_size, env.full_world_size) == (2, 4, 2, 6)

@@ -272,7 +272,7 @@ def test_surplus_pods_after_scale_down_have_no_peers(nodes: int) -> None:
     subject = world(job(restarting(), nodes=nodes), pods, {slot: quiesced_report(slot, 2) for slot in range(5)})
     sent = planner.plan(subject).directives
     assert {item.slot for item in sent["pod-0-0"].peers} == set(get_peer_slots(0, nodes))
-    assert sent["pod-4-4"].peers == ()
+    assert "pod-4-4" not in sent
 
 
 def test_peers_are_adjacent_slots_in_a_ring() -> None:

@@ -1,8 +1,11 @@
 """Tests the weighted split of a micro-step's samples among ranks."""
 
+import itertools
+
 import pytest
 
 from ciuic_api.training.memory_estimate import split_samples
+from ciuic_trainer.train.data.batch_split import BatchSplit
 
 
 @pytest.mark.parametrize(
@@ -28,3 +31,15 @@ def test_split_keeps_the_total_and_gives_every_rank_a_sample() -> None:
         for weights in ((1, 2, 3, 4, 5), (7, 7, 7, 1, 1), (1, 1, 1, 1, 1)):
             sizes = split_samples(total, weights)
             assert sum(sizes) == total and min(sizes) >= 1
+
+
+@pytest.mark.parametrize("micro_batch_size", [1, 2, 5])
+def test_shrunk_job_uses_each_sample_once_in_micro_batches_that_are_no_larger(micro_batch_size: int) -> None:
+    for full_ranks, accumulation in itertools.product(range(2, 9), (1, 2, 3)):
+        samples = micro_batch_size * full_ranks * accumulation
+        for ranks in range(1, full_ranks + 1):
+            split = BatchSplit(samples, (micro_batch_size,) * ranks)
+            batches = [split.get_positions(7, step, rank) for step in range(split.micro_steps) for rank in range(ranks)]
+            assert [position for batch in batches for position in batch] == list(range(7, 7 + samples))
+            assert max(map(len, batches)) <= micro_batch_size
+            assert len({len(batch) for batch in batches[:ranks]}) == 1, "this would look like a straggler"

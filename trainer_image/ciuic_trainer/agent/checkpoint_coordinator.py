@@ -71,7 +71,6 @@ class CheckpointCoordinator:
                 create_uploader = functools.partial(DirectoryUploader, self._watcher)
             self._uploader = create_uploader(
                 repository=self.store,
-                world_size=_count_shards(pod),
                 claim=self.scanner.claim,
                 owns=self.scanner.owns,
                 on_commit=self._invalidate_scan,
@@ -97,16 +96,34 @@ class CheckpointCoordinator:
         tip = directive.attempt if is_current else directive.parent
         if self.has_uploads_to_resume() and tip is not None:
             self._assign_uploads(directive, tip, confirmed_at=-math.inf)
-        if directive.save is not None:
-            self._uploader.request_upload(directive.save)
+        if directive.save is None:
+            return
+        if not self._uploader.attempt and not directive.run and directive.parent is not None:
+            # This pod has copied the snapshot from another pod, but has not started any ranks.
+            self._assign_uploads(directive, directive.parent, confirmed_at=-math.inf)
+        if directive.save_replicas:
+            self._uploader.add_replicas(self.replicator.replica_tiers, directive.save)
+        self._uploader.request_upload(directive.save)
 
     def begin_attempt(self) -> None:
         """Clear the restore result, stop replicating the previous attempt and request a new scan."""
         self.restorer.reset()
         self._ranks_started_at, self._is_restore_ignored = None, False
         self.replicator.end_attempt()
-        self.scanner.directive = self._pod.directive
+        self.scanner.directive = directive = self._pod.directive
+        if directive is not None and directive.nodes not in (0, self._pod.launcher.nodes):
+            self._resize(directive)
         self._scan_requested.set()
+
+    def _resize(self, directive: Directive) -> None:
+        """Drop everything that belongs to the previous size of an elastic job."""
+        if self._uploader is not None:
+            self._uploader.set_context(UploadContext())
+        self._pod.launcher.resize(directive.nodes)
+        if self.store is not None:
+            self.store.world_size = _count_shards(self._pod)
+        self.replicator.apply_directive(directive)
+        self.handoff.received = ()
 
     def switch_lineage(self, directive: Directive) -> None:
         """Follow the directive's lineage and discard in-memory checkpoints outside it. This acts once per attempt."""

@@ -56,6 +56,7 @@ class Reporter:
             command_idle_seconds=ranks.measure_command_idle_seconds(now),
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),
+            nodes=pod.launcher.nodes if pod.config.min_nodes else 0,
             handoff_slot=checkpoints.handoff.slot,
             importing=ranks.is_importing(now),
             replication_failing_seconds=checkpoints.replicator.get_failing_seconds(now),
@@ -126,7 +127,7 @@ class Reporter:
 
     def _detect_transport(self, states: tuple[RankState, ...]) -> TransportUse | None:
         config, runner = self._pod.config, self._runner
-        if not states or not has_detectable_transport(config):
+        if not states or self._pod.launcher.nodes == 1 or not has_detectable_transport(config):
             return None
         transport = runner.ranks.transport.detect(max(state.step for state in states))
         return explain_transport(transport, config, runner.preflight.get_result(detailed=False)) if transport else None

@@ -86,11 +86,13 @@ class Runtime:
         previous = self._pod.directive
         if previous is not None and _is_stale(directive, previous):
             return
-        if previous is None or previous.slot != directive.slot:
+        if previous is None or (previous.slot, previous.nodes) != (directive.slot, directive.nodes):
             if directive.slot == SPARE:
                 logger.info("this pod is a spare and is waiting for a slot")
             else:
-                logger.info("this pod is assigned slot %s of %s", directive.slot, self._pod.config.nodes)
+                logger.info(
+                    "this pod is assigned slot %s of %s", directive.slot, directive.nodes or self._pod.config.nodes
+                )
         self._pod.directive = directive
         self._runner.ranks.log.set_rules(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)

@@ -62,7 +62,7 @@ class CheckpointRepository:
         """The name in the store of each checkpoint that was committed at the time of the last listing."""
         self._store = store
         self._prefix = prefix
-        self._world_size = world_size
+        self.world_size = world_size
         self._compatibility_key = compatibility_key
         self._recorded: set[Attempt] = set()
         """These attempt records are known to exist in S3."""
@@ -307,16 +307,14 @@ class CheckpointRepository:
         if self._is_inherited(checkpoint):
             return []
         names = {_basename(entry.key) for entry in self._store.list(self._key("steps", self._name(checkpoint), ""))}
-        missing = [rank for rank in range(self._world_size) if f"rank-{rank:05d}.json" not in names]
+        missing = [rank for rank in range(self.world_size) if f"rank-{rank:05d}.json" not in names]
         if missing:
             return missing
-        records = self._map_concurrently(
-            lambda rank: self._read_shard_record(checkpoint, rank), range(self._world_size)
-        )
+        records = self._map_concurrently(lambda rank: self._read_shard_record(checkpoint, rank), range(self.world_size))
         self.record_lineage(checkpoint.attempt, lineage)
         manifest = Manifest(
             checkpoint=checkpoint,
-            world_size=self._world_size,
+            world_size=self.world_size,
             compatibility_key=self._compatibility_key,
             shards=tuple(records),
         )
@@ -329,7 +327,7 @@ class CheckpointRepository:
             record = msgspec.json.decode(self._store.get(key)[0], type=ShardRecord)
         except msgspec.DecodeError as error:
             raise DamagedCheckpointError(f"{key} cannot be read: {error}") from error
-        if (record.checkpoint, record.rank, record.world_size) != (checkpoint, rank, self._world_size):
+        if (record.checkpoint, record.rank, record.world_size) != (checkpoint, rank, self.world_size):
             raise DamagedCheckpointError(f"{key} describes another shard")
         return record
 
@@ -410,9 +408,9 @@ class CheckpointRepository:
         if mismatch := describe_key_difference(manifest.compatibility_key, self._compatibility_key):
             raise DamagedCheckpointError(f"it is incompatible with this job: {mismatch}")
         reader = self.open_reader(manifest, is_needed)
-        if manifest.world_size == self._world_size:
+        if manifest.world_size == self.world_size:
             return reader.read_original(rank)
-        return reader.read_resharded(rank, self._world_size)
+        return reader.read_resharded(rank, self.world_size)
 
     def open_reader(self, manifest: Manifest, is_needed: Callable[[], bool] = lambda: True) -> ShardReader:
         name = self._locate(manifest.checkpoint)

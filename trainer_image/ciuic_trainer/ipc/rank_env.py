@@ -30,6 +30,7 @@ DATA_DIR = "CIUIC_DATA_DIR"
 DATASET_DIR = "CIUIC_DATASET_DIR"
 HAS_STORE = "CIUIC_HAS_STORE"
 LOG_DIR = "CIUIC_LOG_DIR"
+ELASTIC_WORLD_SIZES = "CIUIC_ELASTIC_WORLD_SIZES"
 RENDEZVOUS_FD = "CIUIC_RENDEZVOUS_FD"
 """This variable holds the file descriptor of the rendezvous socket. It is set when the rank process starts."""
 
@@ -83,6 +84,17 @@ class RankEnv:
     """The built-in trainer keeps tokenized raw data in this directory, which lives as long as the pod."""
     has_store: bool = False
     """Whether the agent has a checkpoint store, which the rank can access with requests in `data_dir`."""
+    elastic_world_sizes: tuple[int, int] | None = None
+    """The smallest and the full world size of an elastic job, or None if the size is fixed."""
+
+    @property
+    def min_world_size(self) -> int:
+        return self.elastic_world_sizes[0] if self.elastic_world_sizes else self.world_size
+
+    @property
+    def full_world_size(self) -> int:
+        """The world size that the spec declares. It determines the global batch size, even while the job is shrunk."""
+        return self.elastic_world_sizes[1] if self.elastic_world_sizes else self.world_size
 
     def to_environ(self) -> dict[str, str]:
         env = {
@@ -123,6 +135,8 @@ class RankEnv:
             env[DATA_DIR] = str(self.data_dir)
         if self.restore is not None:
             env[RESTORE] = str(self.restore)
+        if self.elastic_world_sizes is not None:
+            env[ELASTIC_WORLD_SIZES] = f"{self.min_world_size}:{self.full_world_size}"
         if self.skips:
             env[SKIPPED_SAMPLES] = json.dumps([asdict(skip) for skip in self.skips], separators=(",", ":"))
         return env
@@ -168,7 +182,17 @@ class RankEnv:
             has_store=environ.get(HAS_STORE) == "1",
             data_dir=Path(environ[DATA_DIR]) if DATA_DIR in environ else None,
             rendezvous_fd=number(RENDEZVOUS_FD) if RENDEZVOUS_FD in environ else None,
+            elastic_world_sizes=_read_elastic_world_sizes(environ),
         )
+
+
+def _read_elastic_world_sizes(environ: Mapping[str, str]) -> tuple[int, int] | None:
+    if ELASTIC_WORLD_SIZES not in environ:
+        return None
+    smallest, _, full = environ[ELASTIC_WORLD_SIZES].partition(":")
+    if not (smallest.isdecimal() and full.isdecimal()):
+        raise RankEnvError(f"{ELASTIC_WORLD_SIZES}={environ[ELASTIC_WORLD_SIZES]!r} is not of the form <min>:<full>")
+    return int(smallest), int(full)
 
 
 def _read_restore(environ: Mapping[str, str]) -> CheckpointId | None:

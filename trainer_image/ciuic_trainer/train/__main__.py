@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 
 import pydantic
 
+from ciuic_api.spec.elastic import find_partition_error
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
@@ -122,10 +123,12 @@ def read_training(
                 f"{config_map.key} of ConfigMap {config_map.name} is not a valid DeepSpeed configuration: {detail}"
             ) from error
         training = training.model_copy(update={"deepspeed": config})
-    if problems := find_deepspeed_error(training, env.world_size):
+    if problems := find_deepspeed_error(training, env.full_world_size):
         source = f"{config_map.key} of ConfigMap {config_map.name}" if config_map else "training.deepspeed"
         raise ConfigurationError(f"{source}: {problems}")
-    return training.with_deepspeed_overrides(env.world_size)
+    if env.elastic_world_sizes is not None and (problem := find_partition_error(training, env.local_world_size)):
+        raise ConfigurationError(problem)
+    return training.with_deepspeed_overrides(env.full_world_size)
 
 
 def _format_validation_error(error: Mapping[str, Any]) -> str:

@@ -67,7 +67,7 @@ class AnomalyMonitor:
             result.loss,
             result.gradient_norm,
             bad_samples,
-            micro_steps=len(result.micro_losses),
+            micro_steps=result.micro_steps,
         )
         if result.verdict.bad:
             self._report_skipped_step(train.step, result, location, list(bad_samples))
@@ -124,16 +124,18 @@ class AnomalyMonitor:
             micro_batches[number]
             for number in find_bad_micro_batches([bool(flag) for flags in ranks for flag in flags])
         ]
+        split = stepper.split_step(result.micro_steps)
         samples = {
-            order.sample(stepper.first_position(cursor, micro_step, rank) + n): rank
+            order.sample(position): rank
             for rank, micro_step in bad_batches
-            for n in range(stepper.rank_batch_sizes[rank])
+            for position in split.get_positions(cursor, micro_step, rank)
         }
         if result.verdict is Verdict.GRADIENT_NOT_FINITE:
             scale = stepper.engine.loss_scale
             scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
             return samples, f"the gradient of {result.bad_gradient}{scaled}"
-        batch = stepper.read_micro_batch(order, cursor, int(finite.argmin())).move(stepper.device.copy_from_host)
+        positions = result.positions[int(finite.argmin())]
+        batch = stepper.read_micro_batch(order, cursor, positions).move(stepper.device.copy_from_host)
         location = find_nonfinite_output(stepper.engine, batch.model_inputs(), stepper.device.torch)
         return samples, location or "the loss itself"
 

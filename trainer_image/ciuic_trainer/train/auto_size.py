@@ -28,7 +28,14 @@ def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEn
         saved_length = read_run_metadata(env, env.restore).sequence_length
         training = training.model_copy(update={"sequence_length": saved_length})
     splits = list(Split) if training.eval.every_steps else [Split.TRAIN]
-    training = resolve_auto_sizes(training, env.world_size, available, max_sequence_length(sources, splits))
+    longest = max_sequence_length(sources, splits)
+    if env.min_world_size < env.world_size:
+        # Check the smallest size of an elastic job now, instead of failing when a node is lost.
+        smallest = resolve_auto_sizes(training, env.min_world_size, available, longest)
+        if message := find_memory_error(smallest, env.min_world_size, available):
+            raise ConfigurationError(f"elastic.minNodes is too low: on {env.min_world_size} ranks, {message}")
+        training = training.model_copy(update={"sequence_length": smallest.sequence_length})
+    training = resolve_auto_sizes(training, env.world_size, available, longest)
     if message := find_memory_error(training, env.world_size, available):
         raise ConfigurationError(message)
     return training

@@ -454,7 +454,7 @@ class Trainer:
             self.log.info(f"DeepSpeed configuration: {note}")
 
     def _report_step(self, result: StepResult, rates: LearningRates, seconds: float) -> None:
-        step, count = self.state.step, len(result.micro_losses)
+        step, count = self.state.step, result.micro_steps
         tokens_per_second = self.stepper.tokens_per_step(count) / seconds
         self.progress.set_optimizer_metrics(rates.highest, result.gradient_norm)
         self.progress.step(
@@ -469,6 +469,7 @@ class Trainer:
             learning_rate=rates.highest,
             learning_rate_lowest=rates.lowest,
             micro_steps=count,
+            positions=[(part.start, part.stop) for part in result.positions],
             gradient_norm=result.gradient_norm,
             applied=result.applied,
             tokens_per_second=round(tokens_per_second, 1),

@@ -41,7 +41,7 @@ def find_terminating_agents(world: World) -> Mapping[int, Agent]:
 
 
 def find_uploadable_snapshot(world: World) -> CheckpointId | None:
-    """Return the newest memory-only snapshot if every pod can upload its own shard. Peer replicas are never uploaded."""
+    """Return the newest memory-only snapshot if every pod can upload its own shard."""
     newest, agents = find_unsaved_snapshot(world), {**find_terminating_agents(world), **world.slot_agents}.values()
     if newest is None or len(agents) < world.job.nodes:
         return None
@@ -65,11 +65,24 @@ def select_snapshot_to_flush(world: World, status: JobStatus) -> CheckpointId | 
         )
     if status.state is State.SUSPENDING:
         return find_uploadable_snapshot(world) if not has_running_ranks(world) else None
+    if status.capacity_wait is not None:  # The job may shrink or release its pods, and the wait itself can be long.
+        return find_unsaved_snapshot(world)
     # During backoff, the failed attempt is still marked as started.
     is_idle = not status.ranks_started or status.backoff is not None
     if status.drain is not None:  # No final snapshot will follow if a rank in the terminating pod has failed.
         is_idle |= any(agent.report.failure is not None for agent in find_terminating_agents(world).values())
     return find_uploadable_snapshot(world) if is_idle and status.attempt > 0 and _may_lose_pod(world) else None
+
+
+def list_replica_uploaders(world: World, snapshot: CheckpointId) -> list[int]:
+    """Return the slots that hold the only copy of the previous slot's shards of a snapshot."""
+    reports, nodes = world.reports, world.job.nodes
+    owners = {slot for slot, report in reports.items() if snapshot in report.local_checkpoints}
+    return [
+        slot
+        for slot, report in reports.items()
+        if snapshot in report.replica_checkpoints and (slot - 1) % nodes not in owners
+    ]
 
 
 def final_upload_seconds(status: JobStatus) -> int:

@@ -71,6 +71,8 @@ def find_usable_snapshots(status: JobStatus, reports: Mapping[int, Report], node
 
 def find_complete_snapshots(reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
     """Return the snapshots for which every slot's shards exist in local memory or as a peer replica."""
+    # After a change of size, an agent reports its old snapshots until it has adopted the new attempt.
+    reports = {slot: report for slot, report in reports.items() if report.nodes in (0, nodes)}
     snapshots = _find_slot_snapshots(reports, nodes, 0)
     for slot in range(1, nodes):
         if not snapshots:

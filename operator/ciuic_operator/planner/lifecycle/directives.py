@@ -17,6 +17,7 @@ from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.planner.checkpoints.flush import (
     final_upload_seconds,
     find_terminating_agents,
+    list_replica_uploaders,
     select_snapshot_to_flush,
 )
 from ciuic_operator.planner.checkpoints.handoff import assign_handoffs, uses_snapshots
@@ -32,6 +33,8 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
 
     `status` must be persisted before the directives are sent.
     """
+    if status.nodes != world.job.status.nodes:
+        world = world.with_status(status)
     leader = world.reports.get(0)
     rendezvous = leader.rendezvous if leader is not None and leader.attempt == status.attempt else None
     common = _build_common_directive(world, status, rendezvous or "")
@@ -58,6 +61,11 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     }
     if 0 in slots:
         by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world, status))
+    if common.save is not None and status.capacity_wait is not None:
+        for slot in list_replica_uploaders(world, common.save):
+            # The pod that uploads the shards of slot 0 commits the checkpoint, for which it must claim the run.
+            uid = slots[slot].uid
+            by_pod[uid] = replace(by_pod[uid], save_replicas=True, claim=by_pod[uid].claim or slot == 1)
     # Terminating agents keep waiting for the shards of other pods while they receive directives.
     # The pass that ends a drain still has to tell the terminating agents that they may exit.
     if common.save is not None or status.reason == Reason.DRAINING or _is_draining_directory(world, world.job.status):
@@ -68,7 +76,12 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
             if slot not in slots
         }
     spare_directive = Directive(
-        attempt=status.attempt, run=False, slot=SPARE, finish=common.finish, preflight_mode=common.preflight_mode
+        attempt=status.attempt,
+        run=False,
+        slot=SPARE,
+        nodes=common.nodes,
+        finish=common.finish,
+        preflight_mode=common.preflight_mode,
     )
     by_pod |= {pod.uid: spare_directive for pod in world.spares}
     if status.ranks_started and status.state not in INACTIVE_STATES:
@@ -128,9 +141,10 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
     run = leader.run if leader is not None else None
     is_finished = status.state in TERMINAL
     suspending = status.state in (State.SUSPENDING, State.SUSPENDED)
-    stopping = suspending or status.drain is not None
+    growing = status.growing_since is not None
+    stopping = suspending or growing or status.drain is not None
     finish = is_finished and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
-    if suspending:
+    if suspending or growing:
         grace_period_seconds = STOP_SECONDS
     elif finish:
         grace_period_seconds = final_upload_seconds(status)
@@ -140,6 +154,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
         attempt=status.attempt,
         run=status.ranks_started and not is_finished and not stopping,
         slot=SPARE,
+        nodes=job.nodes if job.spec.elastic is not None else 0,
         parent=status.parent,
         rendezvous=rendezvous,
         per_node=status.launch_mode is LaunchMode.PER_NODE,

@@ -33,7 +33,8 @@ def report_running(world: World) -> Plan:
     if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= MIN_UPTIME_SECONDS:
         status = update_status(status, min_uptime_reached=True)
     if status.state is State.RUNNING or _has_started_training(world, status):
-        message = f"{_describe_training_ranks(world)} (attempt {status.attempt})."
+        size = f" on {status.nodes} of {world.job.spec.nodes} nodes" if status.nodes is not None else ""
+        message = f"{_describe_training_ranks(world)}{size} (attempt {status.attempt})."
         next_timeout_seconds = min(seconds_until_stall(world), seconds_until_timeout(world))
         recheck_after = min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds))
         return make_plan(

@@ -57,7 +57,7 @@ def find_spec_problem(job: Job) -> tuple[Reason, str] | None:
         problems = (*problems, (Reason.MEMORY_TIER_TOO_SMALL, too_small))
     if job.spec.training is not None:
         too_large = memory_estimate.find_model_size_error(
-            job.spec.training.with_deepspeed_overrides(job.spec.world_size), job.spec.world_size
+            job.spec.training.with_deepspeed_overrides(job.spec.world_size), job.spec.min_world_size
         )
         if too_large is not None:
             problems = (*problems, (Reason.INVALID_SPEC, too_large))

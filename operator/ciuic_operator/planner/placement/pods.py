@@ -61,12 +61,13 @@ def wait_for_old_pods(world: World) -> Plan | None:
 
 
 def delete_duplicate_pods(world: World) -> Plan | None:
-    """Delete the older pod if a slot has two active pods, which can happen when pod creation is retried."""
+    """Delete the pods that no slot needs: the older of two after a retried creation, or those left after shrinking."""
     current = world.current_pods
     if len(world.active_pods) == len(current) + len(world.spares):
         return None
     extra = [pod for pod in world.active_pods if pod.slot in current and pod.uid != current[pod.slot].uid]
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="its slot has a newer pod") for pod in extra)
+    actions += tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job has shrunk") for pod in world.surplus_pods)
     return keep_state(world, actions=actions)
 
 
@@ -207,7 +208,7 @@ def wait_for_agents(world: World) -> Plan | None:
         (explain_pending_pod(world, pod) for pod in disconnected),
         key=lambda cause: REASON_PRIORITY.index(cause[0]),
     )
-    message = join_sentences(f"{len(pods) - len(disconnected)}/{len(pods)} pods are ready.", message)
+    message = join_sentences(f"Waiting for {len(disconnected)} of {format_count(len(pods), 'pod')} because {message}")
     unreachable = _find_unreachable_pod(world)
     if unreachable is not None:
         return _replace_unreachable_pod(world, unreachable)
@@ -360,7 +361,9 @@ def explain_pending_pod(world: World, pod: Pod) -> tuple[Reason, str]:
         return Reason.POD_CONFIG_ERROR, f"pod {pod.name} cannot start: {kubelet_warning}"
     if pod.unschedulable:
         exclusions = f" (excluded nodes: {', '.join(excluded)})" if excluded else ""
-        return Reason.UNSCHEDULABLE, f"pod {pod.name} cannot be scheduled{exclusions}: {pod.unschedulable}"
+        # The scheduler appends a long sentence about preemption, which `kubectl describe pod` still shows.
+        cause = pod.unschedulable.partition(". ")[0]
+        return Reason.UNSCHEDULABLE, f"pod {pod.name} cannot be scheduled{exclusions}: {cause}"
     if pod.waiting_reason == "CrashLoopBackOff" or pod.restarts > 1:
         return Reason.POD_FAILED, f"the agent in pod {pod.name} keeps crashing: {pod.exit_message}"
     if disconnected_seconds(world, pod) >= UNREACHABLE_SECONDS:

@@ -61,9 +61,9 @@ def promote_spares(world: World) -> Plan | None:
 
 
 def reconcile_spares(world: World, plan: Plan) -> Plan:
-    """Create or delete spares for the spec and for planned moves. Ranks get nodes first, so this waits for their start."""
-    status, configured = plan.status, world.job.watchdog_config.spares
-    desired = max(configured, count_replacements(world))
+    """Create or delete spares for the spec, planned moves and growth. Ranks get nodes first, so this waits for them."""
+    status, configured, replacements = plan.status, world.job.watchdog_config.spares, count_replacements(world)
+    desired = max(configured, replacements) + _count_missing_nodes(world)
     if not (desired or world.spares or status.spares):
         return plan
     is_stopping = status.state in INACTIVE_STATES
@@ -86,10 +86,15 @@ def reconcile_spares(world: World, plan: Plan) -> Plan:
             DeletePod(name=pod.name, uid=pod.uid, message="it has terminated") for pod in list_obsolete_pods(world)
         ]
         status = update_status(status, next_incarnation=first + missing)
-        if desired > configured:
+        if replacements > configured:
             message = f"Starting {format_count(missing, 'replacement pod')} before attempt {status.attempt} ends."
             actions.append(EmitEvent(reason=Reason.PREPARING_MOVE, message=message))
     return replace(plan, status=status, actions=(*plan.actions, *actions))
+
+
+def _count_missing_nodes(world: World) -> int:
+    """Return how many pods a shrunk job needs to return to its full size."""
+    return world.job.spec.nodes - world.job.nodes
 
 
 def count_warm_spares(world: World) -> int:
@@ -110,7 +115,7 @@ def check_spares(world: World, status: JobStatus) -> Notice:
     """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
     if status.state in INACTIVE_STATES:
         return Notice()
-    if world.pod_rejection and len(world.spares) < max(
+    if world.pod_rejection and len(world.spares) < _count_missing_nodes(world) + max(
         world.job.watchdog_config.spares, len(list_planned_moves(world))
     ):
         return Notice(join_sentences(f"Cannot create a spare pod: {world.pod_rejection}"))
@@ -162,7 +167,9 @@ def _is_ready(world: World, pod: Pod) -> bool:
 
 
 def _needs_replacement(world: World, pod: Pod) -> bool:
-    """Return whether a spare is on an excluded or terminating node, or is bound to another operator installation."""
+    """Return whether a spare is on an excluded or terminating node, or was created with outdated settings."""
+    if pod.node is None and pod.unschedulable and not {*pod.excluded_nodes} <= {*world.job.excluded_nodes}:
+        return True  # It may be waiting for a node that is no longer excluded.
     node = world.nodes.get(pod.node or "")
     must_move = pod.node in world.job.excluded_nodes or (node is not None and bool(node.termination_taint))
     return must_move or (pod.server_identity != world.server_identity and pod.uid not in world.agents)

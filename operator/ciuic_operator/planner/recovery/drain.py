@@ -42,7 +42,7 @@ def move_pods(world: World) -> Plan | None:
     if find_unsaved_snapshot(world) is not None and _is_starting(world):
         return None  # The ranks must restore the snapshot before they can write a final checkpoint.
     has_replacements = count_warm_spares(world) >= len(pods)
-    if not (has_replacements or must_leave_first(world, pods)) or not _can_save_checkpoint(world):
+    if not (has_replacements or must_leave_first(world, pods)) or not can_save_checkpoint(world):
         pods = [pod for pod in pods if get_termination_taint(world, pod)]
         if not pods or _should_wait_for_replacements(world, pods):
             return None
@@ -70,7 +70,7 @@ def _should_wait_for_replacements(world: World, pods: list[Pod]) -> bool:
     )
 
 
-def _can_save_checkpoint(world: World) -> bool:
+def can_save_checkpoint(world: World) -> bool:
     """Return whether the job is known to be training and uploading normally, so that a drain should lose nothing."""
     status = world.job.status
     if status.state is not State.RUNNING or status.diagnostics_request_time is not None:

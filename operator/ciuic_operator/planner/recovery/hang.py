@@ -205,7 +205,7 @@ def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribut
     if spec.training is None or world.job.watchdog_config.timeouts.data_seconds is not None:
         return False
     if len({rank // spec.ranks_per_node for rank in hang_attribution.find_ranks_waiting_for_storage(stacks)}) >= min(
-        2, spec.nodes
+        2, world.job.nodes
     ):
         return True
     ranks = (rank for report in world.reports.values() for rank in report.ranks if rank.exit_code is None)

@@ -49,7 +49,7 @@ def report_drain_loss(world: World, plan: Plan) -> Plan:
     if plan.reason is Reason.DRAINING and (deadline is None or deadline.attempt != status.attempt):
         return _record_deadline(world, plan)
     lost = status.lost_steps - world.job.status.lost_steps
-    if deadline is None or deadline.attempt + 1 != status.attempt or not lost or status.last_failure is None:
+    if deadline is None or deadline.attempt != status.previous_attempt or not lost or status.last_failure is None:
         return plan
     period_seconds = termination_grace_seconds(world.job)
     if deadline.grace_seconds < period_seconds:

@@ -160,8 +160,9 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
         return status
     attempts = merge_attempts(status, run)
     committed = list(run.manifests) if run is not None else []
-    if 0 in reports and reports[0].upload.committed is not None:
-        committed.append(reports[0].upload.committed)
+    # Slot 1 commits a checkpoint if it uploads the replicas of slot 0.
+    uploads = (reports[slot].upload for slot in (0, 1) if slot in reports)
+    committed += [upload.committed for upload in uploads if upload.committed is not None]
     best = next(iter(filter_by_lineage(committed, tip, attempts)), None)
     previous = status.last_committed
     is_abandoned = previous is not None and not is_on_lineage(
@@ -170,7 +171,8 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
     if best is not None and (previous is None or best.step > previous.step or is_abandoned):
         status = update_status(status, last_committed=_make_checkpoint_record(best, Tier.S3, world))
     nodes = world.job.nodes
-    if len(reports) == nodes or (len(world.current_pods) < nodes and not world.reconnecting):
+    lacks_pod = len(world.current_pods) < nodes or any(pod.node is None for pod in world.unreported_pods.values())
+    if len(reports) == nodes or (lacks_pod and not world.reconnecting):
         snapshot = next(iter(filter_by_lineage(find_usable_snapshots(status, reports, nodes), tip, attempts)), None)
         status = update_status(status, last_checkpoint=_select_newest_checkpoint(world, status, snapshot))
     return status

@@ -34,6 +34,7 @@ from tests.support.builders import (
 )
 from tests.unit.operator.planner_cases import (
     admission,
+    capacity,
     completion,
     divergence,
     launchers,
@@ -52,6 +53,7 @@ CASES = (
     *running.CASES,
     *recovery.CASES,
     *spares.CASES,
+    *capacity.CASES,
     *completion.CASES,
     *user_requests.CASES,
     *divergence.CASES,

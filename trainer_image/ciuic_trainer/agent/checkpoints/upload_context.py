@@ -22,6 +22,11 @@ class UploadContext:
     confirmed_at: float = -1e9
     """The monotonic time at which the operator last confirmed that this attempt is current."""
 
+    @property
+    def commits(self) -> bool:
+        """Whether this pod writes the manifests: it is slot 0, or uploads the replicas of slot 0."""
+        return self.slot == 0 or 0 in self.tiers
+
     def is_on_lineage(self, checkpoint: CheckpointId) -> bool:
         """Return whether the checkpoint is on the lineage of this attempt."""
         return is_on_lineage(checkpoint, self.attempt, self.lineage)

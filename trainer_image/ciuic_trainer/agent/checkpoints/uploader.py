@@ -8,7 +8,7 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -68,7 +68,6 @@ class Uploader:
         self,
         *,
         repository: CheckpointRepository,
-        world_size: int,
         claim: Callable[[], bool],
         owns: Callable[[int], bool],
         on_commit: Callable[[], None],
@@ -82,7 +81,6 @@ class Uploader:
         deletions for `deletion_seconds`.
         """
         self._repository = repository
-        self._world_size = world_size
         self._claim = claim
         self._owns = owns
         self._on_commit = on_commit
@@ -131,7 +129,7 @@ class Uploader:
         canceled too, because they would only occupy buffers. Slot 0 commits its newest uploaded checkpoint again, since
         a restarted agent does not know whether the manifest was written.
         """
-        newest = max(self._list_uploaded(context), default=None) if context.slot == 0 else None
+        newest = max(self._list_uploaded(context), default=None) if context.commits else None
         with self._lock:
             if context.attempt != self._context.attempt:
                 self._committed, self._abandoned = None, set()
@@ -139,7 +137,7 @@ class Uploader:
             self._uncommitted = {
                 candidate: waiting
                 for candidate, waiting in self._uncommitted.items()
-                if context.is_on_lineage(candidate)
+                if context.commits and context.is_on_lineage(candidate)
             }
             if newest is not None:
                 self._uncommitted.setdefault(newest, _PendingCommit(self._clock()))
@@ -158,8 +156,18 @@ class Uploader:
             if attempt == self._context.attempt:
                 self._context = replace(self._context, keep=keep, confirmed_at=now)
 
+    def add_replicas(self, tiers: Mapping[int, MemoryTier], checkpoint: CheckpointId) -> None:
+        """Take over the upload of another slot's shards of one checkpoint, until the next call of `set_context`."""
+        for tier in tiers.values():
+            for snapshot in tier.list_snapshots():
+                if snapshot.pending and snapshot.checkpoint != checkpoint:
+                    _cancel_upload(tier, snapshot.checkpoint)
+        with self._lock:
+            self._context = replace(self._context, tiers={**tiers, **self._context.tiers})
+        self.wake()
+
     def request_upload(self, checkpoint: CheckpointId) -> None:
-        """Mark a memory-only snapshot for upload, because a pod that holds part of it is terminating."""
+        """Mark a memory-only snapshot for upload, because a pod that holds part of it may be deleted."""
         context = self._context
         if not context.is_on_lineage(checkpoint):
             return
@@ -330,7 +338,7 @@ class Uploader:
         checkpoint, started_at = snapshot.checkpoint, self._clock()
         record = ShardRecord(
             rank=rank,
-            world_size=self._world_size,
+            world_size=snapshot.world_size,
             checkpoint=checkpoint,
             size_bytes=snapshot.size_bytes,
             crc32s=(),
@@ -364,7 +372,7 @@ class Uploader:
         with self._lock:
             self._waiting_since = None
             context = self._context
-            if context.slot == 0 and context.is_on_lineage(checkpoint) and checkpoint not in self._abandoned:
+            if context.commits and context.is_on_lineage(checkpoint) and checkpoint not in self._abandoned:
                 self._uncommitted[checkpoint] = _PendingCommit(self._clock())
 
     def _commit_next(self) -> bool:

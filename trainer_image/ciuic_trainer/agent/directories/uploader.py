@@ -85,7 +85,7 @@ class DirectoryUploader(Uploader):
         archive = ArchiveReader(part, directory, lambda: self._context.is_on_lineage(part.checkpoint))
         record = ShardRecord(
             rank=slot,
-            world_size=self._world_size,
+            world_size=self._repository.world_size,
             checkpoint=part.checkpoint,
             size_bytes=archive.size_bytes,
             crc32s=(),

@@ -39,7 +39,6 @@ class Replicator:
 
     def __init__(self, config: AgentConfig, launcher: Launcher) -> None:
         self._enabled = config.memory_peers > 0
-        self._nodes = config.nodes
         self._launcher = launcher
         self._last_error = ""
         self._failing_since: float | None = None
@@ -53,7 +52,7 @@ class Replicator:
         self._token = ""
         """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
         self._local_tiers: pod_tier.Tiers = {}
-        self._replica_tiers: pod_tier.Tiers = {}
+        self.replica_tiers: pod_tier.Tiers = {}
         """The memory tiers that hold replicas for the ranks of the previous slot."""
 
     def apply_directive(self, directive: Directive) -> None:
@@ -63,12 +62,12 @@ class Replicator:
         self._token = directive.token
         self._local_tiers = self._launcher.get_tiers(directive.slot)
         if self._enabled:
-            self._replica_tiers = self._launcher.get_replica_tiers(self._get_source_slot(directive))
+            self.replica_tiers = self._launcher.get_replica_tiers(self._get_source_slot(directive))
 
     def begin_attempt(self, directive: Directive) -> None:
         """Start replicating the snapshots of a new attempt, and discard replicas that are not on its lineage."""
         if self._enabled:
-            pod_tier.discard_off_lineage(self._replica_tiers, directive)
+            pod_tier.discard_off_lineage(self.replica_tiers, directive)
             self._attempt = directive
 
     def end_attempt(self) -> None:
@@ -82,14 +81,14 @@ class Replicator:
 
     def list_replicas(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
-        return pod_tier.list_snapshots(self._replica_tiers)
+        return pod_tier.list_snapshots(self.replica_tiers)
 
     def get_holder_slot(self, directive: Directive) -> int:
         """Return the slot that holds the replicas of this pod's snapshots."""
-        return (directive.slot + 1) % self._nodes
+        return (directive.slot + 1) % self._launcher.nodes
 
     def _get_source_slot(self, directive: Directive) -> int:
-        return (directive.slot - 1) % self._nodes
+        return (directive.slot - 1) % self._launcher.nodes
 
     # --- Serving shards to peers ---
 
@@ -108,7 +107,7 @@ class Replicator:
 
     def find_tier(self, rank: int) -> MemoryTier | None:
         """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
-        return self._local_tiers.get(rank) or self._replica_tiers.get(rank)
+        return self._local_tiers.get(rank) or self.replica_tiers.get(rank)
 
     # --- Storing replicas ---
 
@@ -142,7 +141,7 @@ class Replicator:
         def is_needed() -> bool:
             return self._attempt is attempt
 
-        tiers = self._replica_tiers
+        tiers = self.replica_tiers
         # Discard partially replicated checkpoints, or the new shards would overwrite the only complete replica.
         useful = {*pod_tier.list_snapshots(tiers), checkpoint}
         for tier in tiers.values():

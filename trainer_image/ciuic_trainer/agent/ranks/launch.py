@@ -81,6 +81,9 @@ class Launcher:
         """The variables that the preflight checks have chosen. The last one of each name applies."""
         self._listener: socket.socket | None = None
         self._logged_preload: Preload | None = None
+        self._nodes_file = memory_dir / "nodes"
+        self.nodes = int(self._nodes_file.read_text()) if self._nodes_file.exists() else config.nodes
+        """The number of pods for which the snapshots in this pod are written. It changes only in an elastic job."""
         scratch_dir.mkdir(parents=True, exist_ok=True)
 
     @property
@@ -90,7 +93,17 @@ class Launcher:
 
     @property
     def world_size(self) -> int:
-        return self._config.nodes * self._config.ranks_per_node
+        return self.nodes * self._config.ranks_per_node
+
+    def resize(self, nodes: int) -> None:
+        """Adopt a new job size, and free the snapshots and replicas, which only fit the old one. No rank may be running."""
+        for directory in (*self._memory_dir.glob("rank-*"), self._memory_dir / "replicas"):
+            shutil.rmtree(directory, ignore_errors=True)
+        # The size must survive a container restart, as the snapshots do.
+        partial = self._nodes_file.with_suffix(".partial")
+        partial.write_text(str(nodes))
+        partial.replace(self._nodes_file)
+        self.nodes = nodes
 
     @property
     def has_custom_command(self) -> bool:
@@ -198,6 +211,7 @@ class Launcher:
             rank = RankEnv(
                 rank=number,
                 world_size=self.world_size,
+                elastic_world_sizes=self._get_elastic_world_sizes(),
                 local_rank=local_rank,
                 local_world_size=self._config.ranks_per_node,
                 node_rank=directive.slot,
@@ -233,6 +247,12 @@ class Launcher:
         if self._uses_startup_hook:
             workers.write_rank_environs(directory, [spec.environ for spec in specs])
         return specs
+
+    def _get_elastic_world_sizes(self) -> tuple[int, int] | None:
+        config = self._config
+        if not config.min_nodes:
+            return None
+        return config.min_nodes * config.ranks_per_node, config.nodes * config.ranks_per_node
 
     def build_node_spec(self, first: RankSpec) -> RankSpec:
         """Derive the command that runs once per pod from the pod's first rank. In it, `$(RANK)` is the node rank."""

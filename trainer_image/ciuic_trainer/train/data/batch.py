@@ -42,6 +42,10 @@ class Batch(NamedTuple):
         positions = None if self.position_ids is None else copy(self.position_ids)
         return Batch(copy(self.input_ids), copy(self.labels), positions)
 
+    def without_labels(self) -> "Batch":
+        """Return a batch that adds nothing to the loss. It lets a rank without samples take part in the collectives."""
+        return self._replace(labels=torch.full_like(self.labels, IGNORED_LABEL))
+
     def count_labels(self) -> int:
         """Return the number of tokens that count toward the loss. On a device, this synchronizes."""
         return int((self.labels != IGNORED_LABEL).sum())

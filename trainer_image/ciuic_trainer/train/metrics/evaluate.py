@@ -9,6 +9,7 @@ import torch.distributed
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.data.batch import Batch
+from ciuic_trainer.train.data.batch_split import BatchSplit
 from ciuic_trainer.train.data.dataset import TokenSplit, read_batch
 from ciuic_trainer.train.data.mixture import Mixture
 from ciuic_trainer.train.data.sampler import OrderVersion, build_sample_order
@@ -37,20 +38,20 @@ class Evaluation:
         self._order = replace(build_sample_order(split.sizes, seed, equal, version), prefetch_next_window=False)
         self._env = env
         self._device = device
-        self._micro_batch = micro_batch
-        self._batches = batches
-        self.samples = batches * micro_batch * env.world_size
+        self.samples = batches * micro_batch * env.full_world_size
         """The number of evaluation samples. The order is fixed, so an equal count means the same samples."""
+        self._batch_split = BatchSplit(self.samples, (micro_batch,) * env.world_size)
 
     @torch.no_grad()
     def loss(self, engine: Engine, batches: int | None = None) -> float:
         """Return the held-out loss in nats per token, optionally on the first `batches` only. All ranks must call this."""
         engine.eval()
         sums = torch.zeros(2, device=self._device.torch)
-        for number in range(batches or self._batches):
-            first = (number * self._env.world_size + self._env.rank) * self._micro_batch
-            samples = read_batch(self._split, self._order, first, self._micro_batch)
+        for number in range(batches or self._batch_split.micro_steps):
+            positions = self._batch_split.get_positions(0, number, self._env.rank)
+            samples = read_batch(self._split, self._order, positions.start if positions else 0, len(positions) or 1)
             batch = Batch.from_samples(samples, flagged=self._split.flagged)
+            batch = batch if positions else batch.without_labels()
             sums[0] += compute_loss_sum(engine, batch.move(self._device.copy_from_host))
             sums[1] += batch.count_labels()
         engine.train()

@@ -1,0 +1,244 @@
+"""Ends the wait of a job that has only some of its pods: it shrinks, or releases them and retries. See decision 0048.
+
+Jobs coordinate only through their persisted statuses. Every wait for another job is limited by the waiting job's own timeout,
+so that no tenant can block another.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import CapacityWait, State
+from ciuic_api.wire.messages import AgentState
+from ciuic_operator.core.backoff import backoff_seconds
+from ciuic_operator.core.model import DeletePod, Job, Plan, Pod, World
+from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.status import has_started_before, parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod
+from ciuic_operator.planner.checkpoints.flush import are_uploads_failing, find_unsaved_snapshot
+from ciuic_operator.planner.recovery.drain import COMMIT_SECONDS
+from ciuic_operator.pods.builder import drain_timeout_seconds
+
+from .elastic import find_smaller_size, shrink_job
+
+RETRY_BACKOFF_SECONDS = (30.0, 600.0)
+QUOTA_TIMEOUT_SECONDS = 30.0
+"""A job releases its share of a quota to an older job after this time, because no autoscaler will add to a quota."""
+HANDOVER_SECONDS = 60.0
+"""The time for released pods to terminate, and for another job's pods to be created and scheduled in their place."""
+HEAD_START_SECONDS = 30.0
+"""The time for which a job that retries is ahead of younger jobs, even if it gets no pod."""
+MAX_HEAD_STARTS = 10
+
+
+def track_capacity_wait(world: World, plan: Plan) -> Plan:
+    """Record in a plan's status since when the job has lacked pods. The timer restarts whenever it gains one."""
+    status, wait = plan.status, plan.status.capacity_wait
+    if (
+        status.ranks_started
+        or status.state not in (State.PENDING, State.RESTARTING)
+        or status.nodes != world.job.status.nodes
+    ):
+        return plan if wait is None else replace(plan, status=update_status(status, capacity_wait=None))
+    if wait is not None and wait.retry_time is not None:
+        return plan
+    pods, is_unhealthy = world.current_pods, _has_unhealthy_pod(world)
+    if wait is None and not (pods and _lacks_capacity(world)) and not is_unhealthy:
+        return plan
+    scheduled = sum(pod.node is not None for pod in pods.values())
+    if scheduled == world.job.nodes and not is_unhealthy and not world.reconnecting:
+        return replace(plan, status=update_status(status, capacity_wait=None))
+    wait = wait or CapacityWait(since=timestamp(world.now))
+    # A refusal is forgotten after a minute and on an operator restart, until the next pod creation fails.
+    refused = len(pods) < world.job.nodes and (bool(world.pod_rejection) or wait.refused)
+    held = len(pods) if refused else scheduled
+    since = timestamp(world.now) if held > wait.held_pods else wait.since
+    wait = wait.model_copy(update={"since": since, "held_pods": max(held, wait.held_pods), "refused": refused})
+    return replace(plan, status=update_status(status, capacity_wait=wait))
+
+
+def _lacks_capacity(world: World) -> bool:
+    """Return whether the scheduler has no node for a rank pod, or the API server refuses to create one."""
+    is_refused = bool(world.pod_rejection) and len(world.current_pods) < world.job.nodes
+    return is_refused or any(pod.node is None and pod.unschedulable for pod in world.current_pods.values())
+
+
+def _has_unhealthy_pod(world: World) -> bool:
+    """Return whether an elastic job that has run before waits for a pod with a broken GPU or a failed preflight check."""
+    if world.job.spec.elastic is None or not has_started_before(world.job.status):
+        return False
+    return any(map(describe_unusable_pod, world.reports.values()))
+
+
+# Shrinking or releasing
+
+
+def end_capacity_wait(world: World) -> Plan | None:
+    """Shrink the job, or else release its pods, once it has waited long enough and its newest snapshot is in the store."""
+    wait, elastic = world.job.status.capacity_wait, world.job.spec.elastic
+    if wait is None or not (_lacks_capacity(world) or _has_unhealthy_pod(world)) or not _is_idle(world):
+        return None
+    nodes = find_smaller_size(world)
+    waited_seconds = seconds_since(wait.since, world.now)
+    is_shrink_due = nodes is not None and elastic is not None and waited_seconds >= elastic.shrink_after_seconds
+    if not is_shrink_due and not _is_release_due(world, wait):
+        return None
+    if not _is_saved(world):
+        # Other rules replace an unreachable pod, after which its shards no longer count.
+        return None if world.stale_agents else _wait_for_upload(world, waited_seconds)
+    return shrink_job(world, nodes) if nodes is not None else _release_pods(world, wait)
+
+
+def _is_idle(world: World) -> bool:
+    """Return whether it is known that no rank is running and no image is being pulled."""
+    if world.reconnecting or any(_may_be_pulling(world, pod) for pod in world.active_pods):
+        return False
+    return all(agent.report.state is AgentState.QUIESCED for agent in world.slot_agents.values() if agent.fresh)
+
+
+def _may_be_pulling(world: World, pod: Pod) -> bool:
+    """Return whether a pod is starting on its node without a known error. The pod status does not show pulls as such."""
+    if pod.node is None or pod.phase != "Pending":
+        return False
+    has_error = pod.waiting_reason in (*IMAGE_REASONS, *CONFIG_REASONS) or pod.uid in world.startup_warnings
+    return not has_error and not pod.init_error
+
+
+def _is_saved(world: World) -> bool:
+    """Return whether no pod has anything left that could become a newer checkpoint in the store."""
+    if find_unsaved_snapshot(world) is not None:
+        return False
+    reports = [agent.report for agent in world.slot_agents.values() if agent.fresh]
+    if world.job.spec.uses_checkpoint_directory:
+        return not any(report.upload.pending for report in reports)
+    # The pending uploads of slot 0 include checkpoints that lack the shards of a lost pod.
+    return all(report.upload_idle_seconds is None or report.upload_idle_seconds >= COMMIT_SECONDS for report in reports)
+
+
+def _wait_for_upload(world: World, waited_seconds: float) -> Plan:
+    status, snapshot = world.job.status, find_unsaved_snapshot(world)
+    subject = f"checkpoint {snapshot}" if snapshot is not None else "the latest checkpoint"
+    is_stuck = waited_seconds > drain_timeout_seconds(world.job) and snapshot is not None
+    if are_uploads_failing(world) or (is_stuck and not any(entry.upload.pending for entry in world.reports.values())):
+        message = (
+            f"Keeping the pods although the job lacks capacity, because {subject} cannot be uploaded; check the store, or"
+            " suspend the job to give up that checkpoint."
+        )
+        return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
+    message = f"Waiting for the upload of {subject} before the job shrinks or releases its pods."
+    return make_plan(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
+
+
+def _get_timeout_seconds(job: Job) -> int:
+    """Return how long a job may hold only some of its pods, or 0 if it never releases them."""
+    return 0 if job.is_externally_scheduled else job.spec.scheduling.release_after_seconds
+
+
+def _is_release_due(world: World, wait: CapacityWait) -> bool:
+    job, timeout_seconds = world.job, _get_timeout_seconds(world.job)
+    holds_capacity = any(wait.refused or pod.node is not None for pod in world.active_pods)
+    if not timeout_seconds or not holds_capacity or not _lacks_capacity(world):
+        return False
+    waited_seconds = seconds_since(wait.since, world.now)
+    if waited_seconds < min(timeout_seconds, QUOTA_TIMEOUT_SECONDS if wait.refused else timeout_seconds):
+        return False
+    holders = [(other, its_wait) for other, its_wait in _list_competitors(world) if its_wait.held_pods]
+    older = [(other, its_wait) for other, its_wait in holders if _is_older(other, job) and its_wait.retry_time is None]
+    if wait.refused and any(other.namespace == job.namespace and its_wait.refused for other, its_wait in older):
+        return True
+    if waited_seconds < timeout_seconds:
+        return False
+    if older or waited_seconds >= 2 * timeout_seconds + HANDOVER_SECONDS:
+        return True
+    # The oldest job keeps its pods until it has had a chance to get those of the younger ones.
+    return not any(_will_hand_over(other, its_wait, world.now) for other, its_wait in holders if _is_older(job, other))
+
+
+def _will_hand_over(job: Job, wait: CapacityWait, now: datetime) -> bool:
+    """Return whether a job is going to release its pods, or has done so just now."""
+    if wait.retry_time is None:
+        return bool(_get_timeout_seconds(job))
+    return seconds_since(wait.since, now) < HANDOVER_SECONDS
+
+
+def _list_competitors(world: World) -> Iterator[tuple[Job, CapacityWait]]:
+    """Yield the other waiting jobs that may need the same quota or the same devices."""
+    job = world.job
+    for other in world.waiting_jobs:
+        is_related = other.namespace == job.namespace or other.spec.vendor.resource == job.spec.vendor.resource
+        wait = other.status.capacity_wait
+        if wait is not None and other.uid != job.uid and is_related and not other.is_externally_scheduled:
+            yield other, wait
+
+
+def _is_older(job: Job, other: Job) -> bool:
+    return (job.created_at, job.namespace, job.name) < (other.created_at, other.namespace, other.name)
+
+
+def _release_pods(world: World, wait: CapacityWait) -> Plan:
+    initial_seconds, max_seconds = RETRY_BACKOFF_SECONDS
+    releases = wait.releases + 1
+    seconds = backoff_seconds(releases, min(initial_seconds, _get_timeout_seconds(world.job)), max_seconds)
+    retry_time = timestamp(world.now + timedelta(seconds=seconds))
+    wait = wait.model_copy(update={"since": timestamp(world.now), "releases": releases, "retry_time": retry_time})
+    return replace(_keep_released(world, wait, f"Waiting until {retry_time}"), urgent=True)
+
+
+# Retrying
+
+
+def wait_for_retry(world: World) -> Plan | None:
+    """Keep a job without pods until its backoff has ended and older jobs have had their turn."""
+    status, wait = world.job.status, world.job.status.capacity_wait
+    if wait is None or wait.retry_time is None:
+        return None
+    if _get_timeout_seconds(world.job):
+        if parse_time(wait.retry_time) > world.now or world.active_pods:
+            return _keep_released(world, wait, f"Waiting until {wait.retry_time}")
+        if (other := _find_job_ahead(world, wait)) is not None:
+            name = f"the older job {other.name}" if other.namespace == world.job.namespace else "an older job"
+            return _keep_released(world, wait, f"Waiting behind {name}")
+    status = update_status(status, capacity_wait=CapacityWait(since=timestamp(world.now), releases=wait.releases))
+    message = f"Requesting {format_count(world.job.nodes, 'pod')} again."
+    return make_plan(
+        world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True, recheck_after=0.0
+    )
+
+
+def _find_job_ahead(world: World, wait: CapacityWait) -> Job | None:
+    """Return an older job that is collecting its pods or is about to, unless this job has waited too long for such jobs."""
+    older = [(other, its_wait) for other, its_wait in _list_competitors(world) if _is_older(other, world.job)]
+    # The limit grows with the job's place in line, so that jobs that reach it do not retry together.
+    limit_seconds = _get_timeout_seconds(world.job) + HEAD_START_SECONDS * min(len(older), MAX_HEAD_STARTS)
+    if seconds_since(wait.retry_time, world.now) >= limit_seconds:
+        return None
+    return next((other for other, its_wait in older if _has_turn(its_wait, world.now)), None)
+
+
+def _has_turn(wait: CapacityWait, now: datetime) -> bool:
+    if wait.retry_time is not None:
+        return parse_time(wait.retry_time) <= now
+    return wait.held_pods > 0 or seconds_since(wait.since, now) < HEAD_START_SECONDS
+
+
+def _keep_released(world: World, wait: CapacityWait, prefix: str) -> Plan:
+    status = update_status(world.job.status, capacity_wait=wait)
+    source = "quota" if wait.refused else "cluster"
+    message = (
+        f"{prefix} to request {format_count(world.job.nodes, 'pod')} again, because the {source} had room for only"
+        f" {min(wait.held_pods, world.job.nodes - 1)}."
+    )
+    cause = "the job cannot get all of its pods"
+    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in world.active_pods)
+    return make_plan(
+        world,
+        status,
+        starting_state(status),
+        Reason.PODS_RELEASED,
+        message,
+        actions=actions,
+        warning=True,
+        recheck_after=5.0,
+    )

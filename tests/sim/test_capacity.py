@@ -1,0 +1,246 @@
+"""Scenarios in which jobs lack nodes or quota, so that they shrink, grow or release their pods."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import State
+from ciuic_operator.alerts.triggers import is_waiting
+from ciuic_operator.planner.lifecycle import capacity, elastic
+from tests.sim.clock import Clock
+from tests.sim.cluster import Cluster, make_spec
+from tests.sim.invariants import Violation
+from tests.sim.pod import SimulatedPod
+from tests.sim.scenarios import describe_minimal_failure, generate_shortage_scenario
+from tests.sim.test_scenarios import NEVER, advance_clock, wait_until
+
+TIMEOUT_SECONDS = 20
+RELEASE: dict[str, Any] = {"scheduling": {"releaseAfterSeconds": TIMEOUT_SECONDS}}
+ELASTIC: dict[str, Any] = {"elastic": {"minNodes": 2, "shrinkAfterSeconds": 5, "growAfterSeconds": 5}}
+
+
+def start_training(nodes: int = 3, peers: int = 1, **spec: Any) -> Cluster:
+    """Start a job whose newest snapshot exists only in memory."""
+    cluster = Cluster(seed=1, spec=make_spec(nodes=nodes, steps=NEVER, peers=peers, **spec))
+    cluster.memory_every, cluster.persist_every = 4, NEVER
+    wait_until(cluster, lambda: cluster.status.highest_step >= 10)
+    return cluster
+
+
+def fail_node(cluster: Cluster, number: int) -> None:
+    cluster.record_fault()
+    cluster.fail_node(f"node{number}")
+
+
+def wait_for_training(cluster: Cluster, nodes: int) -> None:
+    attempt = cluster.status.attempt
+    wait_until(cluster, lambda: cluster.status.attempt > attempt and cluster.status.state is State.RUNNING)
+    assert cluster.size == nodes, cluster.format_log()
+
+
+def get_restored_step(cluster: Cluster) -> int:
+    return cluster.status.restored.step if cluster.status.restored else 0
+
+
+# --- Elastic jobs
+
+
+@pytest.mark.parametrize("lost", [0, 1, 2])
+def test_job_shrinks_from_its_newest_snapshot_and_grows_without_loss(lost: int) -> None:
+    cluster = start_training(**ELASTIC)
+    survivors = {uid for uid, pod in cluster.pods.items() if pod.slot != lost}
+    fail_node(cluster, lost)
+    wait_for_training(cluster, nodes=2)
+    assert survivors <= cluster.pods.keys()
+    assert get_restored_step(cluster) == 8, "the replica of the lost slot must be uploaded"
+    assert cluster.status.message.startswith("All 2 ranks are training on 2 of 3 nodes")
+    assert cluster.status.failure_history[-1].recovered
+    lost_steps = cluster.status.lost_steps
+
+    cluster.failed_nodes.clear()
+    wait_for_training(cluster, nodes=3)
+    assert (cluster.status.lost_steps, cluster.status.restarts.total) == (lost_steps, 1)
+    advance_clock(cluster, 10)
+    assert sorted(pod.slot for pod in cluster.pods.values() if pod.active) == [0, 1, 2]
+
+
+def test_job_does_not_shrink_if_the_node_returns_in_time() -> None:
+    cluster = start_training(elastic={"minNodes": 2})
+    fail_node(cluster, 1)
+    advance_clock(cluster, 30)
+    cluster.failed_nodes.clear()
+    wait_until(cluster, lambda: cluster.status.state is State.RUNNING)
+    assert (cluster.size, cluster.status.attempt, cluster.status.capacity_wait) == (3, 2, None)
+
+
+def test_job_skips_sizes_that_expert_parallelism_forbids() -> None:
+    spec = make_spec(nodes=4, steps=NEVER, **ELASTIC)
+    assert spec.training is not None
+    spec = spec.model_copy(update={"training": spec.training.model_copy(update={"expert_parallel": 2})})
+    cluster = Cluster(seed=1, spec=spec, failed_nodes={"node0"})
+    wait_until(cluster, lambda: cluster.status.state is State.RUNNING)
+    advance_clock(cluster, 20)
+    assert cluster.size == 2 and Reason.GROWING not in cluster.reasons
+
+
+def test_growth_is_abandoned_without_loss_if_the_store_is_down() -> None:
+    cluster = start_training(**ELASTIC)
+    fail_node(cluster, 2)
+    wait_for_training(cluster, nodes=2)
+    lost_steps, cluster.store.up = cluster.status.lost_steps, False
+    cluster.failed_nodes.clear()
+    wait_for_training(cluster, nodes=2)
+    assert cluster.status.lost_steps == lost_steps
+
+
+def test_shrunk_job_resumes_at_full_size_after_a_suspension() -> None:
+    cluster = start_training(**ELASTIC)
+    fail_node(cluster, 2)
+    wait_for_training(cluster, nodes=2)
+    cluster.suspended = True
+    wait_until(cluster, lambda: cluster.status.state is State.SUSPENDED)
+    cluster.suspended, cluster.failed_nodes = False, set()
+    wait_for_training(cluster, nodes=3)
+
+
+# --- Releasing pods
+
+
+def test_job_below_its_minimum_size_saves_its_snapshot_and_releases_its_pods() -> None:
+    cluster = start_training(nodes=4, elastic={"minNodes": 3}, **RELEASE)
+    fail_node(cluster, 0)
+    fail_node(cluster, 2)
+    wait_until(cluster, lambda: not cluster.pods)
+    assert cluster.status.reason == Reason.PODS_RELEASED
+    cluster.failed_nodes.clear()
+    wait_until(cluster, lambda: cluster.status.state is State.RUNNING)
+    assert (get_restored_step(cluster), cluster.status.restarts.total) == (8, 1)
+
+
+def test_job_keeps_its_pods_and_alerts_while_the_upload_fails() -> None:
+    cluster = start_training(**RELEASE)
+    cluster.store.up = False
+    fail_node(cluster, 1)
+    advance_clock(cluster, 90)
+    assert cluster.status.reason == Reason.WAITING_FOR_STORE and is_waiting(cluster.status)
+    assert Reason.PODS_RELEASED not in cluster.reasons
+    cluster.store.up = True
+    wait_until(cluster, lambda: not cluster.pods)
+
+
+def test_pods_are_kept_while_they_pull_their_image() -> None:
+    cluster = Cluster(seed=1, spec=make_spec(nodes=2, steps=NEVER, **RELEASE), failed_nodes={"node1"}, pull_seconds=60)
+    wait_until(cluster, lambda: cluster.status.reason == Reason.PODS_RELEASED)
+    assert cluster.clock.now > 60
+
+
+def test_timeout_restarts_when_an_autoscaler_adds_a_node() -> None:
+    cluster = Cluster(seed=1, spec=make_spec(nodes=4, steps=NEVER, **RELEASE), failed_nodes={"node1", "node2", "node3"})
+    for _ in range(3):
+        advance_clock(cluster, TIMEOUT_SECONDS - 3)
+        cluster.failed_nodes.remove(min(cluster.failed_nodes))
+    wait_until(cluster, lambda: cluster.status.state is State.RUNNING)
+    assert Reason.PODS_RELEASED not in cluster.reasons
+
+
+def test_backoff_doubles_between_retries() -> None:
+    cluster = Cluster(seed=1, spec=make_spec(nodes=2, steps=NEVER, **RELEASE), failed_nodes={"node1"})
+    seconds = []
+    for _ in range(3):
+        wait_until(cluster, lambda: cluster.status.reason == Reason.PODS_RELEASED)
+        released_at = cluster.clock.now
+        wait_until(cluster, lambda: cluster.status.reason != Reason.PODS_RELEASED)
+        seconds.append(cluster.clock.now - released_at)
+    assert seconds == pytest.approx([20, 40, 80], abs=1.5)
+
+
+def start_deadlock(sizes: list[int], capacity: int, *, quota: bool, **spec: Any) -> list[Cluster]:
+    """Start jobs, oldest first, so that each gets one pod and none is left."""
+    clock, jobs = Clock(), list[Cluster]()
+    names = {f"node{number}" for number in range(sum(sizes))}
+    for number, nodes in enumerate(sizes):
+        job_spec = make_spec(nodes=nodes, steps=4, **spec)
+        job = Cluster(seed=number, spec=job_spec, clock=clock, created_seconds=number, pod_quota=0 if quota else None)
+        job.spare_nodes, job.neighbors = len(names) - nodes, list(jobs)
+        for other in jobs:
+            other.neighbors.append(job)
+        jobs.append(job)
+        set_capacity(jobs, names, number + 1, quota=quota)
+        assert job.operator is not None
+        job.reconcile(job.operator)  # The new job asks for the added quota before the others retry.
+        advance_clock(job, 4)
+    set_capacity(jobs, names, capacity, quota=quota)
+    return jobs
+
+
+def set_capacity(jobs: list[Cluster], names: set[str], pods: int, *, quota: bool) -> None:
+    for job in jobs:
+        if quota:
+            job.pod_quota = pods
+        else:
+            job.failed_nodes = set(sorted(names)[pods:])
+
+
+def finish(jobs: list[Cluster]) -> list[int]:
+    """Run until all jobs are complete, and return their numbers in the order of completion."""
+    wait_until(jobs[0], lambda: all(job.status.state is State.COMPLETE for job in jobs))
+    return [job.seed for job in sorted(jobs, key=lambda job: job.status.completion_time or "")]
+
+
+@pytest.mark.parametrize("quota", [False, True])
+@pytest.mark.parametrize("count", [2, 3])
+def test_deadlocked_jobs_finish_oldest_first(count: int, quota: bool) -> None:
+    jobs = start_deadlock([count] * count, count, quota=quota, **RELEASE)
+    assert [len([pod for pod in job.pods.values() if quota or pod.node]) for job in jobs] == [1] * count
+    assert finish(jobs) == list(range(count))
+    assert Reason.PODS_RELEASED not in jobs[0].reasons
+
+
+def test_quota_deadlock_ends_long_before_the_default_timeout() -> None:
+    jobs = start_deadlock([2, 2], 2, quota=True)
+    assert finish(jobs) == [0, 1]
+    assert jobs[0].clock.now < 120
+
+
+def test_oldest_job_that_can_never_fit_does_not_block_the_others() -> None:
+    jobs = start_deadlock([4, 3, 3], 3, quota=False, **RELEASE)
+    assert finish(jobs[1:]) == [1, 2]
+
+
+# --- Invariants
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_seeded_shortage(seed: int) -> None:
+    assert (violation := describe_minimal_failure(seed, generate_shortage_scenario)) is None, violation
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_many_seeded_shortages() -> None:
+    for seed in range(2000):
+        test_seeded_shortage(seed)
+
+
+def shrink_once() -> None:
+    test_job_shrinks_from_its_newest_snapshot_and_grows_without_loss(lost=1)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "broken", "scenario"),
+    [
+        (capacity, "_is_saved", lambda world: True, test_job_keeps_its_pods_and_alerts_while_the_upload_fails),
+        (capacity, "_may_be_pulling", lambda world, pod: False, test_pods_are_kept_while_they_pull_their_image),
+        (elastic, "find_unsaved_snapshot", lambda world: None, shrink_once),
+        (elastic, "next_attempt", lambda world, status: status, shrink_once),
+        (SimulatedPod, "resize", lambda pod, nodes: None, shrink_once),
+    ],
+)
+def test_invariants_detect_mutation(
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, broken: object, scenario: Callable[[], None]
+) -> None:
+    monkeypatch.setattr(owner, name, broken)
+    with pytest.raises(Violation):
+        scenario()

@@ -1,0 +1,133 @@
+"""Planner test cases for releasing pods and for resizing elastic jobs."""
+
+from typing import Any
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import CapacityWait
+from ciuic_api.wire.messages import Report
+from ciuic_operator.core.model import Pod, PromoteSpare, World
+from tests.support.builders import (
+    PODS,
+    State,
+    checkpoint,
+    committed,
+    job,
+    pod,
+    quiesced_report,
+    replace,
+    restarting,
+    status,
+    training_report,
+    world,
+)
+from tests.unit.operator.planner_cases.fixtures import Case, all_of, creates, deletes, message_contains, stopped
+from tests.unit.operator.planner_cases.spares import GPU_LOST, idle_report, spare, with_spare_reports
+
+LONG_AGO = "2026-11-30T11:40:00Z"
+WAIT = CapacityWait(since=LONG_AGO, held_pods=1)
+RELEASED = CapacityWait(since=LONG_AGO, held_pods=1, releases=1, retry_time="2026-11-30T11:59:50Z")
+NO_NODE = "0/2 nodes are available: 2 Insufficient cpu. preemption: 0/2 nodes are available."
+UNSCHEDULED = pod(1, 2, node=None, phase="Pending", unschedulable=NO_NODE)
+ELASTIC: Any = {"elastic": {"minNodes": 1}}
+
+
+def waiting(wait: CapacityWait = WAIT, first: Pod = PODS[0], first_report: Report | None = None, **spec: Any) -> World:
+    """Build a restarting job whose second pod has no node."""
+    subject = job(restarting(capacity_wait=wait, next_incarnation=3), **spec)
+    return world(subject, (first, UNSCHEDULED), {0: first_report or quiesced_report(0, 2)})
+
+
+def with_older_job(base: World, namespace: str) -> World:
+    other = replace(job(restarting(capacity_wait=WAIT)), namespace=namespace, name="first", uid="other")
+    return replace(base, waiting_jobs=(other,))
+
+
+def shrunk(report: Report, **fields: Any) -> World:
+    """Build a job that runs on one of two nodes and has a warm spare."""
+    base = world(job(status(nodes=1, next_incarnation=4, **fields), **ELASTIC), (PODS[0], spare(3)), {0: report})
+    return with_spare_reports(base, n3=idle_report())
+
+
+RETRY_IS_DUE = world(job(restarting(capacity_wait=RELEASED)))
+CASES = (
+    Case(
+        "the pending status is one sentence",
+        waiting(WAIT.model_copy(update={"since": "2026-11-30T11:59:00Z"})),
+        Reason.UNSCHEDULABLE,
+        lambda plan: (
+            plan.message
+            == "Waiting for 1 of 2 pods because pod tiny-1-2 cannot be scheduled: 0/2 nodes are available: 2 Insufficient cpu."
+        ),
+    ),
+    Case("a partial set of pods is released", waiting(), Reason.PODS_RELEASED, deletes("tiny-0-0", "tiny-1-2")),
+    Case("a timeout of 0 keeps the pods", waiting(scheduling={"releaseAfterSeconds": 0}), Reason.UNSCHEDULABLE),
+    Case("pods with old ranks are kept", waiting(first_report=training_report(0)), Reason.UNSCHEDULABLE),
+    Case(
+        "a job without any node keeps its pending pods",
+        replace(waiting(first=replace(UNSCHEDULED, slot=0, uid="first")), agents={}),
+        Reason.UNSCHEDULABLE,
+    ),
+    Case("a released job retries after its backoff", RETRY_IS_DUE, Reason.CREATING_PODS, creates()),
+    Case(
+        "an older job goes first",
+        with_older_job(RETRY_IS_DUE, "team"),
+        Reason.PODS_RELEASED,
+        message_contains("behind the older job first"),
+    ),
+    Case(
+        "a job of another tenant is not named",
+        with_older_job(RETRY_IS_DUE, "other"),
+        Reason.PODS_RELEASED,
+        message_contains("behind an older job to"),
+    ),
+    Case(
+        "an elastic job shrinks instead of releasing its pods",
+        waiting(**ELASTIC),
+        Reason.SHRINKING,
+        lambda plan: (plan.status.nodes, plan.status.attempt, plan.directives["pod-0-0"].nodes) == (1, 3, 1),
+    ),
+    Case(
+        "an elastic job continues without a pod whose GPU is broken",
+        world(
+            job(restarting(capacity_wait=WAIT, highest_step=5), **ELASTIC),
+            PODS,
+            {0: quiesced_report(0, 2), 1: quiesced_report(1, 2, gpu_faults=(GPU_LOST,))},
+        ),
+        Reason.SHRINKING,
+    ),
+    Case(
+        "a surplus pod takes the empty slot",
+        world(job(restarting(nodes=1), **ELASTIC), (PODS[1],), {1: quiesced_report(1, 1)}),
+        Reason.SHRINKING,
+        lambda plan: PromoteSpare(name="tiny-1-1", uid="pod-1-1", slot=0, incarnation=2) in plan.actions,
+    ),
+    Case(
+        "snapshots of the previous size are not counted",
+        world(
+            job(restarting(nodes=1), **ELASTIC),
+            (PODS[0],),
+            {0: quiesced_report(0, 1, nodes=2, local_checkpoints=(checkpoint(7),))},
+        ),
+        Reason.QUIESCING,
+        lambda plan: plan.status.last_checkpoint is None,
+    ),
+    Case(
+        "a shrunk job without pods requests its full size",
+        world(job(restarting(nodes=1), **ELASTIC)),
+        Reason.GROWING,
+        lambda plan: plan.status.nodes is None,
+    ),
+    Case(
+        "a warm spare stops the ranks of a shrunk job",
+        shrunk(training_report(0), state_since=LONG_AGO),
+        Reason.GROWING,
+        all_of(lambda plan: plan.directives["pod-0-0"].stop, message_contains("from 1 to 2 nodes")),
+    ),
+    Case("a job does not grow before growAfterSeconds", shrunk(training_report(0)), Reason.TRAINING),
+    Case(
+        "the job grows without a counted restart once its checkpoint is stored",
+        shrunk(stopped(0, 9.0), growing_since="2026-11-30T11:59:50Z", last_committed=committed(17)),
+        Reason.GROWING,
+        lambda plan: (plan.status.nodes, plan.status.state, plan.status.restarts.total) == (None, State.RESTARTING, 0),
+    ),
+)
