@@ -305,7 +305,8 @@ def section(
 Measured with `python -m tests.benchmarks.scale {agents}` on {datetime.now(UTC):%Y-%m-%d},
 commit {get_commit()}, on {describe_machine()}.
 The load average was {load}. On the same machine, {CLIENTS} processes simulate {agents} agents of {agents // PODS} jobs
-that send heartbeats over TLS. The agent server, authenticator, reconcile loops and planner are real. There is no API server.
+that send heartbeats over TLS. The agent server, authenticator, reconcile loops and planner are real.
+There is no API server, so the cost of writing statuses and of recording curves for the dashboard is not included.
 The measurement begins with the first report of every agent, as after an operator restart. See
 [the design](decisions/0052-operator-headroom.md) for how heartbeats are paced.
 
