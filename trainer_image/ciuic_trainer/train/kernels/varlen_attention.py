@@ -47,7 +47,7 @@ def enable_varlen_attention(engine: Engine) -> None:
     attention for each kind of layer in the model.
     """
     config = engine.model_config
-    _require_plain_attention(engine.module, config)
+    _require_plain_attention(engine.module, config.get_text_config())
     original = config._attn_implementation
     hook = engine.module.register_forward_pre_hook(_add_document_boundaries, with_kwargs=True)
     try:
@@ -146,7 +146,8 @@ def _record_layouts(engine: Engine) -> list[_Layout]:
     engine.eval()
     engine(input_ids=torch.ones(1, 4, dtype=torch.int64, device=engine.device), use_cache=False)
     engine.train()
-    if getattr(engine.model_config, "sliding_window", None) and not getattr(engine.model_config, "layer_types", None):
+    config = engine.model_config.get_text_config()
+    if getattr(config, "sliding_window", None) and not getattr(config, "layer_types", None):
         problems.extend("the model applies its sliding window by a mask" for layout in layouts if not layout.has_window)
     if problems or not layouts:
         raise UnavailableError(next(iter(problems), "the model has its own attention function"))
