@@ -6,6 +6,7 @@ from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.training import memory_estimate
+from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_operator.core.model import Job, Plan, World
 from ciuic_operator.core.plan_builders import make_plan
 from ciuic_operator.core.status import set_condition, transition_condition, update_status
@@ -42,9 +43,14 @@ def update_spec_valid_condition(world: World, plan: Plan) -> Plan:
 def find_spec_error(world: World) -> tuple[Reason, str] | None:
     """Return the first problem that prevents the job from starting. A job that has pods is never refused."""
     job, status = world.job, world.job.status
-    if world.pods or (status.attempt > 0 and not job.pod_error):
+    if world.pods or (status.attempt > 0 and not job.pod_error and not _has_deepspeed_error(job)):
         return None
     return find_spec_problem(job)
+
+
+def _has_deepspeed_error(job: Job) -> bool:
+    """Return whether the ranks would reject the DeepSpeed configuration, which can be edited after the job has started."""
+    return job.spec.training is not None and find_deepspeed_error(job.spec.training, job.spec.world_size) is not None
 
 
 def find_spec_problem(job: Job) -> tuple[Reason, str] | None:

@@ -9,7 +9,7 @@ from ciuic_api.status.job import PendingRollback, RestartBudget, SkippedSamples
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
-from ciuic_operator.core.model import DeletePod, Job, StopPod
+from ciuic_operator.core.model import CreatePod, DeletePod, Job, StopPod
 from ciuic_operator.core.phase_timeouts import hash_timing_fields
 from ciuic_operator.core.revision import compute_revision
 from tests.support.builders import (
@@ -133,6 +133,16 @@ def test_operator_upgrade_that_changes_the_hashes_restarts_nothing() -> None:
 
 def test_status_of_an_earlier_version_is_readable() -> None:
     assert JobStatus.model_validate({"attempt": 3, "internal": {"podTemplateHash": "c776bf9c46b6"}}).attempt == 3
+
+
+def test_resumed_job_waits_while_its_deepspeed_configuration_is_invalid() -> None:
+    resumed = job(
+        status(State.PENDING, attempt=3, ranks_started=False),
+        training={"steps": 9, "deepspeed": {"optimizer": {"type": "Lamb"}}},
+    )
+    invalid = replace(resumed, problems=((Reason.INVALID_SPEC, "optimizer.type is wrong"),))
+    plan = planner.plan(world(invalid, (), {}))
+    assert plan.reason is Reason.INVALID_SPEC and not any(isinstance(action, CreatePod) for action in plan.actions)
 
 
 def test_invalid_edit_is_reported() -> None:
