@@ -169,9 +169,10 @@ async def run_agents(numbers: range, port: int, authority: bytes, pipe: Connecti
     answers.clear()
     reports_before = sum(agent.sequence for agent in agents)
     # The last pods of different jobs: each fails once.
-    for agent in [agent for agent in agents if agent.number % PODS == PODS - 1][: FAILURES // CLIENTS]:
+    failing = [agent for agent in agents if agent.number % PODS == PODS - 1][: FAILURES // CLIENTS]
+    for agent in failing:
         agent.fail()
-        await asyncio.sleep(MEASURED_SECONDS * CLIENTS / FAILURES)
+        await asyncio.sleep(MEASURED_SECONDS / len(failing))
     for task in reports:
         task.cancel()
     # A failure that was never answered counts with its age, so that it cannot improve the result by being left out.
