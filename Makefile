@@ -30,6 +30,10 @@ test-kueue: setup ## queue, preempt and place jobs with the real Kueue controlle
 test-cgroup-v2: setup ## run a node of the local cluster and a real pod on cgroup v2, in a virtual machine
 	$(IN_VENV) python -m pytest tests/vm/test_node.py
 
+.PHONY: test-network-policies
+test-network-policies: setup ## check that the NetworkPolicies block foreign pods under kube-network-policies
+	$(IN_VENV) python -m pytest -m soak tests/component/operator/test_policy_enforcement.py
+
 test-network: setup ## select an interface and find a slow pod on throttled links (needs an idle machine)
 	$(IN_VENV) python -m pytest -m soak tests/component/agent/test_preflight.py
 

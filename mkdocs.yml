@@ -54,12 +54,14 @@ nav:
       - trainer-image.md
   - Operate:
       - Installation:
+          - operations.md
           - releasing.md
           - selftest.md
           - Security: source/SECURITY.md
           - secrets.md
       - Running jobs:
           - recovery.md
+          - updating-jobs.md
           - drains.md
           - scheduling.md
           - elastic.md

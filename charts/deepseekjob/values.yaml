@@ -10,12 +10,33 @@ image:
 imagePullSecrets: []
 
 # The image for jobs that do not set spec.image, for example registry.example.com/ml/deepseek-train:0.1.0. It receives the S3
-# credentials of those jobs, so use a registry that you control. If it is empty, every job must set spec.image.
+# credentials of those jobs, so use a registry that you control. Its USER must be a number other than 0.
+# If it is empty, every job must set spec.image.
 trainerImage: ""
 
 # The image from which the agent is copied into every training pod. It defaults to deepseekjob-agent next to image.repository,
-# with the operator's tag. It is pulled with the job's pull secrets. A job keeps its agent image until it is suspended and resumed.
+# with the operator's tag. It is pulled with the job's pull secrets. A job keeps its agent image until it is updated or resumed.
 agentImage: ""
+
+# With 2, a standby replica takes over when the leader fails, and a PodDisruptionBudget keeps one of them running.
+replicaCount: 1
+
+# Limits the operator and its permissions to these namespaces, which must exist. Default: all namespaces.
+watchNamespaces: []
+
+# These policies need a network plugin that enforces NetworkPolicy. See docs/operations.md.
+networkPolicy:
+  jobs:
+    # Gives each job a policy that allows ingress only from its own pods.
+    enabled: false
+  operator:
+    enabled: false
+    # The peers that may read /metrics, such as Prometheus.
+    metricsFrom:
+      - namespaceSelector:
+          matchLabels: {kubernetes.io/metadata.name: monitoring}
+    # Peers that may connect as agents in addition to training pods. Jobs with hostNetwork need an ipBlock for their nodes.
+    agentsFrom: []
 
 # The CRD and the admission policies are cluster-wide. They are kept on uninstall, so that existing jobs are not deleted.
 crds:

@@ -24,6 +24,8 @@ LABEL_QUOTA_INDEX = "ciuic.io/quota-index"
 """A pod label with the pod's position in the job's Kueue Workload. It does not change when a spare is promoted."""
 ANNOTATION_GROUP_HASH = "ciuic.io/settings-hash"
 """An annotation of a Workload or PodGroup with the hash of the job settings that it was created from."""
+LABEL_LEADER = "ciuic.io/leader"
+"""The operator's Service selects the one replica that has this label."""
 
 JSON_RECORD_PREFIX = re.compile(r'\{"kind": "[a-z-]+", "time": ')
 """Matches the start of a structured JSON record in a rank's output. Rank 0 also logs a human-readable version."""

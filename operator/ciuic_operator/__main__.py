@@ -1,11 +1,12 @@
 """This entry point starts the operator's components in order and shuts them down together.
 
-Startup order: leader election Lease, certificate authority, pod and node caches, agent server, kopf.
+Startup order: leader election Lease, certificate authority, pod and node caches, agent server, leader label, kopf.
 Shutdown order: reconcile loops, agent server, kopf, Lease, alerts.
 Exit codes: 0 stopped by a signal, 1 a component failed, 2 invalid settings, 3 another operator manages this cluster.
 """
 
 import asyncio
+import functools
 import gc
 import logging
 import os
@@ -75,7 +76,9 @@ async def serve(config: Settings) -> int:
     except OperatorError as error:
         log.error("%s", error)
         return 2
-    kube = Kube(transport, lambda: lease.is_held(), write_seconds=config.lease_seconds / 3)
+    kube = Kube(
+        transport, lambda: lease.is_held(), write_seconds=config.lease_seconds / 3, namespaces=config.watch_namespaces
+    )
     lease = Lease(
         kube,
         release=config.release,
@@ -85,7 +88,7 @@ async def serve(config: Settings) -> int:
         seconds=config.lease_seconds,
     )
     try:
-        await run_unless_stopped(stop, lease.acquire())
+        await run_unless_stopped(stop, lease.acquire(on_standby=lambda: probes.set_ready(True)))
         log.info("release %s acquired the leader Lease", config.release)
         return await run_as_leader(config, kube, lease, metrics, probes, stop)
     except StartupInterrupted:
@@ -133,12 +136,14 @@ async def run_as_leader(
         if config.webhook_port is not None:
             webhook = serve_webhook(kube, config.webhook_port, tls, authority.certificate_pem)
             tasks["webhook"] = asyncio.create_task(webhook)
-        tasks["pods"] = asyncio.create_task(components.pods.run())
-        tasks["nodes"] = asyncio.create_task(components.nodes.run())
-        await run_unless_stopped(stop, asyncio.wait_for(components.pods.synced.wait(), None))
-        await run_unless_stopped(stop, asyncio.wait_for(components.nodes.synced.wait(), None))
+        tasks |= {watch.name: asyncio.create_task(watch.run()) for watch in components.watches}
+        for watch in components.watches:
+            await run_unless_stopped(stop, watch.settled.wait())
         await components.agent_server.start(config.agent_server_port, tls)
         await run_unless_stopped(stop, retry_api_call("jobs", kube.list_job_keys))
+        if config.pod_name:
+            label_pod = functools.partial(kube.label_leader, config.release_namespace, config.pod_name)
+            await run_unless_stopped(stop, retry_api_call("the leader label of this pod", label_pod))
         tasks["resync"] = asyncio.create_task(components.resync.run())
         tasks["alerts"] = asyncio.create_task(components.alerts.run())
         tasks["events"] = asyncio.create_task(components.events.run())
@@ -188,9 +193,10 @@ async def watch_jobs(config: Settings, components: Components, stop: asyncio.Eve
     try:
         await kopf.operator(
             registry=handlers.build_registry(config.kubeconfig),
-            settings=handlers.build_settings(),
+            settings=handlers.build_settings(is_namespaced=bool(config.watch_namespaces)),
             memo=kopf.Memo(reconciler=components.reconciler),
-            clusterwide=True,
+            clusterwide=not config.watch_namespaces,
+            namespaces=config.watch_namespaces,
             standalone=True,
             stop_flag=stop_kopf,
             # By default kopf looks up the user name, which may not exist in a container.

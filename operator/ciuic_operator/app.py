@@ -43,8 +43,7 @@ class Components:
     alerts: AlertDispatcher
     events: EventRecorder
     recorder: Recorder
-    pods: Watch[PodRecord]
-    nodes: Watch[NodeRecord]
+    watches: tuple[Watch[PodRecord] | Watch[NodeRecord], ...]
     checks: dict[str, Check]
     """The liveness probe runs these checks, keyed by name."""
 
@@ -135,6 +134,7 @@ def build_components(
         server_identity=platform.server_identity,
         secret=hashlib.sha256(b"peers" + authority.key_pem).digest(),
         now=now,
+        has_listed_pods=lambda namespace: namespace not in pod_watches or pod_watches[namespace].synced.is_set(),
     )
     executor = Executor(
         kube=kube,
@@ -147,6 +147,7 @@ def build_components(
         events=events,
         metrics=metrics,
         persisted=alerts.observe,
+        network_policies=config.job_network_policies,
     )
     reconciler = Reconciler(
         jobs=jobs,
@@ -166,11 +167,25 @@ def build_components(
         on_updated=functools.partial(reconciler.on_job_updated, from_stream=False),
         on_deleted=reconciler.on_job_deleted,
     )
-    pod_watch = Watch("pods", pods, parse_pod, functools.partial(kube.pages, PODS), functools.partial(kube.watch, PODS))
+    pod_watches = {
+        namespace: Watch(
+            f"pods in {namespace}" if namespace else "pods",
+            pods,
+            parse_pod,
+            functools.partial(kube.pages, PODS, namespace),
+            functools.partial(kube.watch, PODS, namespace=namespace),
+            namespace=namespace,
+        )
+        for namespace in kube.namespaces
+    }
     node_watch = Watch(
         "nodes", nodes, parse_node, functools.partial(kube.pages, NODES), functools.partial(kube.watch, NODES)
     )
-    ages = {"pods": pod_watch.age, "nodes": node_watch.age, "jobs": resync.age}
+    ages: dict[str, Callable[[], float]] = {
+        "pods": lambda: max(watch.age() for watch in pod_watches.values()),
+        "nodes": node_watch.age,
+        "jobs": resync.age,
+    }
     metrics.registry.register(GpuSeries(lambda: (parsed.job for parsed in jobs.all()), agent_server.agents))
     metrics.register_sources(jobs=lambda: (p.job for p in jobs.all()), agents=lambda: agent_server.connected, ages=ages)
 
@@ -185,8 +200,7 @@ def build_components(
         alerts=alerts,
         events=events,
         recorder=recorder,
-        pods=pod_watch,
-        nodes=node_watch,
+        watches=(*pod_watches.values(), node_watch),
         checks={
             **{f"watch of {name}": make_progress_check(age) for name, age in ages.items()},
             "loops": check_reconcile_loops,

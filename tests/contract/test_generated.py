@@ -61,7 +61,7 @@ def edit(path: Path, old: str, new: str) -> None:
         ("docs/reasons.md", "# Reasons", "# Causes", "reasons.md"),
         ("deploy/install.yaml", "maxLength: 1024", "maxLength: 1025", "install.yaml"),
         ("deploy/install.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
-        ("charts/deepseekjob/templates/deployment.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
+        ("charts/deepseekjob/templates/deployment.yaml", "periodSeconds: 2", "periodSeconds: 3", "install.yaml"),
         ("charts/deepseekjob/values.yaml", "port: 8443", "port: 8444", "install.yaml"),
     ],
 )

@@ -54,6 +54,7 @@ def needed() -> set[Permission]:
             tuple(CA_SECRET if name.startswith("<") else name for name in rule.names),
         )
         for rule in RULES
+        if not rule.optional
         for verb in rule.verbs
     }
 

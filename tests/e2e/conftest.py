@@ -28,6 +28,7 @@ CHART = ROOT / "charts/deepseekjob"
 RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"
 VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest"
+RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
 
 
@@ -112,6 +113,12 @@ def namespace(kubectl: Command) -> Iterator[str]:
     yield name
     kubectl("delete", "dsj", "--all", "-n", name, "--wait=false", check=False)
     kubectl("delete", "namespace", name, "--wait=false")
+
+
+@pytest.fixture
+def restricted(kubectl: Command, namespace: str) -> None:
+    """Enforce the `restricted` Pod Security Standard in the test's namespace."""
+    kubectl("label", "namespace", namespace, RESTRICTED)
 
 
 @pytest.fixture
@@ -220,6 +227,7 @@ def run_name() -> str:
 def uninterrupted(operator: Operator, kubectl: Command, s3: S3) -> Iterator[jobs.Reference]:
     """Run the tiny job without faults, as the baseline for interrupted jobs."""
     name = fresh_namespace(kubectl)
+    kubectl("label", "namespace", name, RESTRICTED)
     kubectl("apply", "-n", name, "-f", "-", stdin=jobs.SECRET)
     kubectl("apply", "-n", name, "-f", "-", stdin=jobs.tiny("tiny", f"run-{name}"))
     job = TrainingJob(kubectl, name, "tiny", {})

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import yaml
 
+from ciuic_api.names import LABEL_LEADER
 from tests.e2e.conftest import CHART, _binary
 
 pytestmark = pytest.mark.e2e
@@ -115,7 +116,7 @@ def test_optional_resources_can_be_disabled() -> None:
     assert "CustomResourceDefinition" not in kinds(render("crds.install=false"))
     assert not {kind for kind in kinds(render("policies.install=false")) if "Admission" in kind}
     roles = [d for d in render("rbac.aggregate=false") if d["kind"] == "ClusterRole"]
-    assert [role["metadata"]["name"] for role in roles] == ["here.deepseekjob"]
+    assert [role["metadata"]["name"] for role in roles] == ["here.deepseekjob.jobs", "here.deepseekjob"]
 
 
 def test_disabled_webhook_leaves_no_port_or_permission() -> None:
@@ -191,6 +192,19 @@ def test_duplicate_receiver_names_are_rejected() -> None:
     twice = [f"alerts.receivers[{n}].{key}={value}" for n in (0, 1) for key, value in RECEIVER.items()]
     result = helm("template", "deepseekjob", str(CHART), "--set", ",".join(twice))
     assert result.returncode != 0 and "two receivers named oncall" in result.stderr
+
+
+def test_standby_replica_gets_a_disruption_budget_and_no_traffic() -> None:
+    assert not {"PodDisruptionBudget", "NetworkPolicy"} & kinds(render())
+    by_kind = {document["kind"]: document["spec"] for document in render("replicaCount=2") if "spec" in document}
+    assert (by_kind["Deployment"]["replicas"], by_kind["PodDisruptionBudget"]["minAvailable"]) == (2, 1)
+    assert by_kind["Service"]["selector"][LABEL_LEADER] == "true"
+
+
+def test_metrics_port_is_closed_if_no_peer_may_read_it() -> None:
+    documents = render("networkPolicy.operator.enabled=true", "networkPolicy.operator.metricsFrom=null")
+    (policy,) = [document for document in documents if document["kind"] == "NetworkPolicy"]
+    assert [rule["ports"] for rule in policy["spec"]["ingress"]] == [[{"port": 8443}], [{"port": 10250}]]
 
 
 def test_agent_server_address_matches_its_service() -> None:

@@ -2,10 +2,13 @@
 
 import json
 import time
+from contextlib import suppress
 
+import psutil
 import pytest
 
-from tests.e2e.conftest import Apply, Operator
+from ciuic_api.names import LABEL_LEADER
+from tests.e2e.conftest import SELECTOR, Apply, Operator
 from tests.support.cluster.faults import disconnect_agent
 from tests.support.cluster.jobs import TrainingJob, counting, script, tiny, wait_until
 
@@ -78,6 +81,45 @@ def assert_no_restart(job: TrainingJob, seconds: float = 60.0) -> None:
     end = time.monotonic() + seconds
     wait_until("the observation period ends", lambda: time.monotonic() > end or job.status()["attempt"] > 1)
     assert job.status()["attempt"] == 1
+
+
+def test_standby_takes_over_and_restarts_only_the_failed_job(apply: Apply, operator: Operator) -> None:
+    def list_pods(selector: str) -> set[str]:
+        return set(
+            operator.kubectl("get", "pods", *operator.namespace_arguments, "-l", selector, "-o", "name").stdout.split()
+        )
+
+    operator.scale(2)
+    try:
+        failing, healthy = apply(script("failing", ENDLESS, nodes=1)), apply(script("healthy", ENDLESS))
+        failing.wait_state("Running")
+        healthy.wait_state("Running")
+        (leader,), before = list_pods(LABEL_LEADER), healthy.uids()
+        standbys = list_pods(SELECTOR) - {leader}
+        ranks = failing.ranks(0)
+        kill_operator_pod(operator, leader)
+        ranks.send("SIGKILL")
+        failing.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running")
+        assert list_pods(LABEL_LEADER) == standbys
+        healthy.patch({"runPolicy": {"ttlSecondsAfterFinished": 60}})
+        status = healthy.wait(
+            "the standby sees both agents", lambda s: (s["observedGeneration"], s["ready"]) == (2, "2/2")
+        )
+        assert (status["attempt"], status["restarts"]["total"], healthy.uids()) == (1, 0, before)
+    finally:
+        operator.scale(0)  # Scaling down to 1 could remove the leader after `rollout status` has returned.
+        operator.scale(1)
+
+
+def kill_operator_pod(operator: Operator, pod: str) -> None:
+    """Remove a pod as a node failure would. Its process is frozen first, so that it cannot release the Lease."""
+    uid = operator.kubectl("get", pod, *operator.namespace_arguments, "-o", "jsonpath={.metadata.uid}").stdout
+    for process in psutil.process_iter(["cmdline"]):
+        if "ciuic_operator" in (process.info["cmdline"] or ()):
+            with suppress(psutil.NoSuchProcess):
+                if process.environ().get("CIUIC_POD_UID") == uid:
+                    process.suspend()
+    operator.kubectl("delete", pod, *operator.namespace_arguments, "--grace-period=0", "--force")
 
 
 def test_rank_failure_during_operator_outage_is_recovered(apply: Apply, operator: Operator) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import script, wait_until
+from tests.support.cluster.jobs import merge, script, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -71,3 +71,23 @@ def test_user_env_wins(apply: Apply) -> None:
     )
     job.wait_state("Running")
     wait_until("the rank prints the interface", lambda: "IF lo" in job.tail(), job.describe)
+
+
+def test_job_is_corrected_in_place_and_keeps_its_logs_despite_a_sidecar(apply: Apply, deepseek: Command) -> None:
+    sidecar = {
+        "name": "proxy",
+        "image": "ciuic/deepseek-train:latest",
+        "imagePullPolicy": "Never",
+        "command": ["sleep", "999"],
+    }
+    template = {"spec": {"terminationGracePeriodSeconds": 1, "containers": [sidecar]}}
+    body = script("edited", "print('result 42')", nodes=1, podTemplate=template)
+    body["metadata"]["labels"]["team"] = "moe"
+    job = apply(merge(body, {"spec": {"image": "127.0.0.1:1/none:typo"}}))
+    job.wait_reason("ImageUnavailable")
+    apply(body).wait_state("Complete")
+    wait_until(
+        "the sidecar is stopped", lambda: job.pods()[0]["status"]["phase"] in ("Succeeded", "Failed"), job.describe
+    )
+    assert job.pods()[0]["metadata"]["labels"]["team"] == "moe"
+    assert "result 42" in deepseek("logs", job.name, "-n", job.namespace).stdout

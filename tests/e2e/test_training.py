@@ -10,7 +10,7 @@ from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import STEPS, Reference, Run, TrainingJob, counting, restarts, tiny, wait_until
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("restricted")]
 VOCABULARY = 1024
 
 
@@ -180,3 +180,6 @@ def test_job_without_watchdog_fails_with_a_remedy(apply: Apply, run_name: str) -
     status = job.wait_state("Failed")
     assert status["reason"] == "WatchdogOff" and "ciuic.io/watchdog" in status["message"]
     assert status["attempt"] == 1
+    job.kubectl("label", "dsj", job.name, "-n", job.namespace, "ciuic.io/watchdog=true")
+    wait_until("the job is retried", lambda: job.status()["attempt"] == 2, job.describe)
+    assert len(job.wait_state("Running")["failureHistory"]) == 1

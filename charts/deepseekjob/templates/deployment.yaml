@@ -12,10 +12,18 @@ metadata:
   labels:
     {{- include "deepseekjob.labels" . | nindent 4 }}
 spec:
-  # Only the leader, elected through a Lease in kube-system, is active. More replicas would be idle.
-  replicas: 1
+  {{- $replicas := int (dig "replicaCount" 1 .Values.AsMap) }}
+  # Only the leader, elected through a Lease in kube-system, is active. Other replicas are standbys.
+  replicas: {{ $replicas }}
   strategy:
+    {{- if gt $replicas 1 }}
+    type: RollingUpdate
+    rollingUpdate:
+      maxSurge: 0
+      maxUnavailable: 1
+    {{- else }}
     type: Recreate
+    {{- end }}
   selector:
     matchLabels:
       {{- include "deepseekjob.selector" . | nindent 6 }}
@@ -93,6 +101,14 @@ spec:
             - name: CIUIC_MAX_CORRELATED_BACKOFF_SECONDS
               value: {{ .maxBackoffSeconds | int | quote }}
             {{- end }}
+            {{- with .Values.watchNamespaces }}
+            - name: CIUIC_WATCH_NAMESPACES
+              value: {{ join "," . | quote }}
+            {{- end }}
+            {{- if ((.Values.networkPolicy).jobs).enabled }}
+            - name: CIUIC_JOB_NETWORK_POLICIES
+              value: "true"
+            {{- end }}
             {{- if (.Values.chaos).allowed }}
             - name: CIUIC_CHAOS_ALLOWED
               value: "true"
@@ -161,6 +177,15 @@ spec:
       {{- with .Values.affinity }}
       affinity:
         {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- if gt $replicas 1 }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "deepseekjob.selector" . | nindent 14 }}
       {{- end }}
       tolerations:
         # Reschedule quickly after a node failure, because jobs are not monitored while the operator is down.

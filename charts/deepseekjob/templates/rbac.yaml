@@ -1,8 +1,9 @@
 {{- /* The operator's minimal permissions. tests/contract/test_rbac.py compares them with its API calls. */ -}}
+# Access to namespaced resources, in all namespaces or in the watched ones.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ include "deepseekjob.clusterName" . }}
+  name: {{ include "deepseekjob.clusterName" . }}.jobs
   labels:
     {{- include "deepseekjob.labels" . | nindent 4 }}
 rules:
@@ -18,9 +19,6 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, create, patch, delete]
-  - apiGroups: [""]
-    resources: [nodes]
-    verbs: [list, watch]
   # Queues and gang scheduling. These rules have no effect unless the scheduler is installed.
   - apiGroups: [kueue.x-k8s.io]
     resources: [workloads]
@@ -31,15 +29,66 @@ rules:
   - apiGroups: [scheduling.volcano.sh, scheduling.k8s.io]
     resources: [podgroups]
     verbs: [list, watch, create, patch, delete]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create, list]
+  {{- if ((.Values.networkPolicy).jobs).enabled }}
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [create]
+  {{- end }}
+{{- range .Values.watchNamespaces }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ include "deepseekjob.clusterName" $ }}.jobs
+  namespace: {{ . | quote }}
+  labels:
+    {{- include "deepseekjob.labels" $ | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ include "deepseekjob.clusterName" $ }}.jobs
+subjects:
+  - kind: ServiceAccount
+    name: {{ include "deepseekjob.fullname" $ }}
+    namespace: {{ $.Release.Namespace | quote }}
+{{- else }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ include "deepseekjob.clusterName" $ }}.jobs
+  labels:
+    {{- include "deepseekjob.labels" $ | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ include "deepseekjob.clusterName" $ }}.jobs
+subjects:
+  - kind: ServiceAccount
+    name: {{ include "deepseekjob.fullname" $ }}
+    namespace: {{ $.Release.Namespace | quote }}
+{{- end }}
+---
+# Access to cluster-scoped resources.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ include "deepseekjob.clusterName" $ }}
+  labels:
+    {{- include "deepseekjob.labels" $ | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list, watch]
   - apiGroups: [kueue.x-k8s.io]
     resources: [resourceflavors, workloadpriorityclasses]
     verbs: [list]
   - apiGroups: [scheduling.k8s.io]
     resources: [priorityclasses]
     verbs: [list]
-  - apiGroups: [""]
-    resources: [events]
-    verbs: [create, list]
   - apiGroups: [authentication.k8s.io]
     resources: [tokenreviews]
     verbs: [create]
@@ -59,17 +108,17 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: {{ include "deepseekjob.clusterName" . }}
+  name: {{ include "deepseekjob.clusterName" $ }}
   labels:
-    {{- include "deepseekjob.labels" . | nindent 4 }}
+    {{- include "deepseekjob.labels" $ | nindent 4 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
-  name: {{ include "deepseekjob.clusterName" . }}
+  name: {{ include "deepseekjob.clusterName" $ }}
 subjects:
   - kind: ServiceAccount
-    name: {{ include "deepseekjob.fullname" . }}
-    namespace: {{ .Release.Namespace | quote }}
+    name: {{ include "deepseekjob.fullname" $ }}
+    namespace: {{ $.Release.Namespace | quote }}
 ---
 # Access to the leader election Lease. RBAC cannot restrict `create` to a resource name.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -113,6 +162,10 @@ metadata:
   labels:
     {{- include "deepseekjob.labels" . | nindent 4 }}
 rules:
+  # The leader labels its pod, and a standby checks whether the leader's pod still exists.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [get, list, patch]
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]

@@ -9,6 +9,8 @@ metadata:
 spec:
   selector:
     {{- include "deepseekjob.selector" . | nindent 4 }}
+    # The leader adds this label to its pod. A standby is Ready but does not listen on these ports.
+    ciuic.io/leader: "true"
   ports:
     - name: agent-server
       port: {{ .Values.agentServer.port }}

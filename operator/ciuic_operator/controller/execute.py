@@ -5,6 +5,7 @@ If the status write conflicts with a newer version of the job, the rest of the p
 """
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections import deque
@@ -44,6 +45,7 @@ from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.flow_control import FairSemaphore
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import PodRecord
+from ciuic_operator.pods.network_policy import build_network_policy
 from ciuic_operator.pods.security import explain_privileges
 from ciuic_operator.telemetry.metrics import Metrics
 
@@ -97,6 +99,7 @@ class ExecutorClient(Protocol):
     async def get_pod(self, namespace: str, name: str) -> PodRecord: ...
     async def create_pod(self, namespace: str, body: PodBody, wait_for_admission: bool) -> PodRecord: ...
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord: ...
+    async def create_network_policy(self, namespace: str, body: JsonObject) -> None: ...
     async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord: ...
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None: ...
 
@@ -115,6 +118,9 @@ class _CreationBatch:
     pending: deque[CreatePod]
     deadline: float
     refused: bool = False
+    is_isolated: bool = False
+    """Whether the job's NetworkPolicy is known to exist."""
+    isolating: asyncio.Lock = field(default_factory=asyncio.Lock)
     errors: list[KubeError] = field(default_factory=list)
 
 
@@ -132,8 +138,10 @@ class Executor:
         events: EventRecorder,
         metrics: Metrics,
         persisted: Callable[[Job], None],
+        network_policies: bool = False,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._network_policies = network_policies
         self._kube = kube
         self._jobs = jobs
         self._pods = pods
@@ -286,6 +294,7 @@ class Executor:
         try:
             if job.schedulers:
                 body = await self._groups.add_pod(job, action, body)
+            await self._ensure_network_policy(job, batch)
             record = await self._kube.create_pod(job.namespace, body, wait_for_admission=action.slot != SPARE)
         except AlreadyExists:
             record = await self._kube.get_pod(job.namespace, name)
@@ -310,6 +319,14 @@ class Executor:
             self._creation_errors.set_rejection(job.uid, "")
         # Cache the pod now, or the next pass would create a duplicate.
         self._pods.update_from_response(record)
+
+    async def _ensure_network_policy(self, job: Job, batch: _CreationBatch) -> None:
+        """Create the job's NetworkPolicy once per batch, so that no pod starts unprotected."""
+        async with batch.isolating:
+            if self._network_policies and not batch.is_isolated:
+                with contextlib.suppress(AlreadyExists):
+                    await self._kube.create_network_policy(job.namespace, build_network_policy(job))
+                batch.is_isolated = True
 
     async def _promote_spare(self, job: Job, action: PromoteSpare) -> None:
         """Promote a spare pod by updating its slot and incarnation labels, before its agent receives the slot."""

@@ -22,6 +22,7 @@ from ciuic_operator.core.groups import ChangeGroup, GroupOperation, SchedulerSta
 from ciuic_operator.core.model import CreatePod, Job, PodBody
 from ciuic_operator.kube import groups as records
 from ciuic_operator.kube.client import (
+    ALL_NAMESPACES,
     PRIORITY_CLASSES,
     RESOURCE_FLAVORS,
     WORKLOAD_PRIORITY_CLASSES,
@@ -51,7 +52,8 @@ NOT_INSTALLED = {
 class GroupCache:
     """The groups of one scheduler, kept up to date by a watch that tolerates a missing API."""
 
-    def __init__(self, scheduler: Scheduler, kube: Kube, wake: Callable[[str], None]) -> None:
+    def __init__(self, scheduler: Scheduler, kube: Kube, wake: Callable[[str], None], namespace: str) -> None:
+        self._namespace = namespace
         self._scheduler = scheduler
         self._resource = RESOURCES[scheduler]
         self._kube = kube
@@ -85,7 +87,7 @@ class GroupCache:
 
     async def _list(self) -> AsyncIterator[Page]:
         try:
-            async for page in self._kube.pages(self._resource):
+            async for page in self._kube.pages(self._resource, self._namespace):
                 yield page
             self.error = ""
         except NotFound:
@@ -100,7 +102,9 @@ class GroupCache:
 
     async def _watch(self, version: str, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         try:
-            async with contextlib.aclosing(self._kube.watch(self._resource, version, idle_timeout_seconds)) as lines:
+            async with contextlib.aclosing(
+                self._kube.watch(self._resource, version, idle_timeout_seconds, self._namespace)
+            ) as lines:
                 async for line in lines:
                     yield line
         except (NotFound, Forbidden) as error:
@@ -122,7 +126,7 @@ class GroupController:
         self._wake = wake
         self._now = now
         self._clock = clock
-        self._caches: dict[Scheduler, GroupCache] = {}
+        self._caches: dict[tuple[Scheduler, str], GroupCache] = {}
         self._write_errors: dict[tuple[str, Scheduler], tuple[str, float]] = {}
         """The message and time of the last failed change, by job UID and scheduler."""
         self._flavors: dict[str, tuple[JsonObject, float]] = {}
@@ -132,9 +136,7 @@ class GroupController:
         """Return the state of each scheduler that a job uses now or may still have a group in."""
         states = {}
         for scheduler in dict.fromkeys((*job.schedulers, *job.status.schedulers)):
-            if scheduler not in self._caches:
-                self._caches[scheduler] = GroupCache(scheduler, self._kube, self._wake)
-            cache = self._caches[scheduler]
+            cache = self._get_cache(job, scheduler)
             await cache.wait_until_listed()
             record = None if cache.error else cache.find(job)
             write_error, _ = self._write_errors.get((job.uid, scheduler), ("", 0.0))
@@ -142,6 +144,13 @@ class GroupController:
                 group=record.group if record else None, api_error=cache.error, write_error=write_error
             )
         return states
+
+    def _get_cache(self, job: Job, scheduler: Scheduler) -> GroupCache:
+        """Return the cache that holds a job's group, starting its watch if necessary."""
+        namespace = job.namespace if job.namespace in self._kube.namespaces else ALL_NAMESPACES
+        if (scheduler, namespace) not in self._caches:
+            self._caches[scheduler, namespace] = GroupCache(scheduler, self._kube, self._wake, namespace)
+        return self._caches[scheduler, namespace]
 
     def forget(self, job_uid: str) -> None:
         for scheduler in Scheduler:
@@ -153,7 +162,7 @@ class GroupController:
             if scheduler is not Scheduler.KUEUE:
                 pod = manifests.join_pod_group(job, scheduler, pod)
                 continue
-            record = self._caches[scheduler].find(job)
+            record = self._get_cache(job, scheduler).find(job)
             if record is None or not record.group.admitted or action.quota_index is None:
                 raise Conflict(f"job {job.namespace}/{job.name} is no longer admitted")
             flavors = [
@@ -186,7 +195,7 @@ class GroupController:
             self._write_errors.pop(key, None)
 
     async def _change(self, job: Job, action: ChangeGroup) -> None:
-        scheduler, cache = action.scheduler, self._caches[action.scheduler]
+        scheduler, cache = action.scheduler, self._get_cache(job, action.scheduler)
         resource, record = RESOURCES[scheduler], cache.find(job)
         if action.operation is GroupOperation.CREATE:
             body = {"apiVersion": resource.api_version, **await self._build_group(job, scheduler)}

@@ -12,7 +12,7 @@ from datetime import datetime
 
 from ciuic_api.spec.scheduling import Scheduler
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.core.errors import KubeError, NotFound
+from ciuic_operator.core.errors import KubeError, NotFound, Unavailable
 from ciuic_operator.core.groups import SchedulerState
 from ciuic_operator.core.model import Agent, Job, NamespaceHealth, Node, Pod, World
 from ciuic_operator.core.receivers import Receiver
@@ -80,8 +80,10 @@ class Observer:
         server_identity: str,
         secret: bytes,
         now: Callable[[], datetime],
+        has_listed_pods: Callable[[str], bool] = lambda namespace: True,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._has_listed_pods = has_listed_pods
         self._jobs = jobs
         self._pods = pods
         self._nodes = nodes
@@ -112,6 +114,8 @@ class Observer:
         parsed = self._jobs.get(uid)
         if parsed is None:
             return None
+        if not self._has_listed_pods(parsed.job.namespace):  # An empty cache would look as if all pods were lost.
+            raise Unavailable(f"the pods of namespace {parsed.job.namespace} have not been listed yet")
         schedulers = await self._schedulers(parsed.job)
         labeled = self._pods.by_index("job", (parsed.job.namespace, parsed.job.name))
         owned = (record.pod for record in labeled if record.belongs_to(parsed.job))

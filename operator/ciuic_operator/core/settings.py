@@ -51,6 +51,10 @@ class Settings:
     """Each alert receiver's Secret is mounted in a subdirectory of this path, as the files `url` and `secret`."""
     max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
     """The chart value correlatedFailures.maxBackoffSeconds; 0 turns the backoff off."""
+    watch_namespaces: tuple[str, ...] = ()
+    """The operator manages jobs only in these namespaces. If it is empty, it manages all namespaces."""
+    job_network_policies: bool = False
+    """Whether each job gets a NetworkPolicy that allows ingress only from its own pods."""
     chaos_allowed: bool = False
     """True if CIUIC_CHAOS_ALLOWED permits fault injection in new pods."""
 
@@ -94,6 +98,8 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         max_correlated_backoff_seconds=_parse_limit_seconds(
             environ, "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", MAX_CORRELATED_BACKOFF_SECONDS
         ),
+        watch_namespaces=_parse_namespaces(environ, "CIUIC_WATCH_NAMESPACES"),
+        job_network_policies=_parse_bool(environ, "CIUIC_JOB_NETWORK_POLICIES"),
         chaos_allowed=_parse_bool(environ, "CIUIC_CHAOS_ALLOWED"),
     )
 
@@ -117,6 +123,14 @@ def _parse_limit_seconds(environ: Mapping[str, str], name: str, default: int) ->
     if not text.isdecimal():
         raise SettingsError(f"{name} is {text!r}; use a whole number of seconds, or 0 to turn it off")
     return int(text)
+
+
+def _parse_namespaces(environ: Mapping[str, str], name: str) -> tuple[str, ...]:
+    text = environ.get(name)
+    namespaces = tuple(dict.fromkeys(part.strip() for part in text.split(","))) if text else ()
+    if not all(re.fullmatch(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", namespace) for namespace in namespaces):
+        raise SettingsError(f"{name} is {text!r}; use namespace names without wildcards, as in team-a,team-b")
+    return namespaces
 
 
 def _parse_bool(environ: Mapping[str, str], name: str) -> bool:

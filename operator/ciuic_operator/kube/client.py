@@ -4,6 +4,7 @@ Each write first checks that this process still holds the leader Lease. Tests co
 and with the chart's roles.
 """
 
+import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -12,9 +13,9 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from ciuic_api import GROUP, PLURAL, VERSION
-from ciuic_api.names import LABEL_JOB
+from ciuic_api.names import LABEL_JOB, LABEL_LEADER
 from ciuic_api.records import RECORD_PLURAL
-from ciuic_operator.core.errors import LeaseLost, NotFound
+from ciuic_operator.core.errors import Forbidden, LeaseLost, NotFound
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 
 from .objects import STOP_DEADLINE_SECONDS, PodRecord, parse_pod
@@ -22,6 +23,7 @@ from .transport import CALL_SECONDS, Query, Transport
 
 JsonObject = dict[str, Any]
 PAGE_SIZE = 500
+ALL_NAMESPACES = ""
 WATCH_SECONDS = 290
 """The API server closes a watch after this many seconds. The client then resumes from the last resourceVersion."""
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
@@ -51,6 +53,7 @@ EVENTS = Resource("", "v1", "events")
 NAMESPACES = Resource("", "v1", "namespaces")
 SECRETS = Resource("", "v1", "secrets")
 LEASES = Resource("coordination.k8s.io", "v1", "leases")
+NETWORK_POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies")
 TOKEN_REVIEWS = Resource("authentication.k8s.io", "v1", "tokenreviews")
 WEBHOOKS = Resource("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations")
 WORKLOADS = Resource("kueue.x-k8s.io", "v1beta2", "workloads")
@@ -75,6 +78,8 @@ class Rule:
     """The scope selects a ClusterRole, a Role in the release namespace, or a Role in the Lease's namespace."""
     names: tuple[str, ...] = ()
     """The rule is limited to these resourceNames. `<agent server CA secret>` stands for the Secret name that the chart sets."""
+    optional: bool = False
+    """Whether the chart grants the rule only if a feature that is off by default is turned on."""
 
 
 RULES = (
@@ -96,6 +101,8 @@ RULES = (
     # RBAC cannot restrict create by name, because the name is not known at authorization time.
     Rule(group="coordination.k8s.io", resource="leases", verbs=("create",), scope="lease"),
     Rule(group="coordination.k8s.io", resource="leases", verbs=("get", "update"), scope="lease", names=(LEASE_NAME,)),
+    Rule(group=NETWORK_POLICIES.group, resource=NETWORK_POLICIES.plural, verbs=("create",), optional=True),
+    Rule(group="", resource="pods", verbs=("get", "list", "patch"), scope="release"),
     Rule(group="", resource="secrets", verbs=("create",), scope="release"),
     Rule(group="", resource="secrets", verbs=("get",), scope="release", names=("<agent server CA secret>",)),
 )
@@ -182,15 +189,21 @@ ADMISSION_SECONDS = 35.0
 
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 _decode_page = msgspec.json.Decoder(Page).decode
-_decode_jobs = msgspec.json.Decoder(_JobPage).decode
+_decode_metadata_list = msgspec.json.Decoder(_JobPage).decode
 _decode_events = msgspec.json.Decoder(_EventPage).decode
 _decode_review = msgspec.json.Decoder(_Review).decode
 
 
 class Kube:
     def __init__(
-        self, transport: Transport | HttpTransport, may_write: Callable[[], bool], write_seconds: float
+        self,
+        transport: Transport | HttpTransport,
+        may_write: Callable[[], bool],
+        write_seconds: float,
+        namespaces: tuple[str, ...] = (),
     ) -> None:
+        self.namespaces = namespaces or (ALL_NAMESPACES,)
+        """Namespaced resources are listed and watched once for each of these."""
         self._transport = transport
         self._may_write = may_write
         self._write_seconds = write_seconds
@@ -225,11 +238,23 @@ class Kube:
         return _decode_object(await self._transport.call("GET", JOBS.path(namespace, name)))
 
     async def list_job_keys(self) -> tuple[int, tuple[JobKey, ...]]:
-        """List the metadata of all jobs. Return the list's resourceVersion and the identity of each job."""
+        """List the metadata of all jobs. Return the oldest resourceVersion of the lists and the identity of each job."""
+        lists = []
+        for namespace in self.namespaces:
+            try:
+                lists.append(await self._list_job_keys(namespace))
+            except Forbidden:  # A watched namespace may have been deleted. Its pod watch logs the error.
+                if namespace == ALL_NAMESPACES:
+                    raise
+        return min((version for version, _ in lists), default=0), tuple(key for _, keys in lists for key in keys)
+
+    async def _list_job_keys(self, namespace: str) -> tuple[int, tuple[JobKey, ...]]:
         keys: list[JobKey] = []
         query = [("limit", str(PAGE_SIZE))]
         while True:
-            page = _decode_jobs(await self._transport.call("GET", JOBS.path(), query, accept=METADATA_LIST))
+            page = _decode_metadata_list(
+                await self._transport.call("GET", JOBS.path(namespace), query, accept=METADATA_LIST)
+            )
             keys += [item.metadata for item in page.items or ()]
             if not page.metadata.next_page:
                 return int(page.metadata.resource_version), tuple(keys)
@@ -266,17 +291,19 @@ class Kube:
 
     # ---- pods and nodes
 
-    async def pages(self, resource: Resource) -> AsyncIterator[Page]:
+    async def pages(self, resource: Resource, namespace: str = ALL_NAMESPACES) -> AsyncIterator[Page]:
         """List all objects of a resource page by page. Raises Gone if the continue token expires."""
         query = [("limit", str(PAGE_SIZE)), *_selector(resource)]
         while True:
-            page = _decode_page(await self._transport.call("GET", resource.path(), query, seconds=60.0))
+            page = _decode_page(await self._transport.call("GET", resource.path(namespace), query, seconds=60.0))
             yield page
             if not page.metadata.next_page:
                 return
             query = [("limit", str(PAGE_SIZE)), ("continue", page.metadata.next_page), *_selector(resource)]
 
-    def watch(self, resource: Resource, version: str, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
+    def watch(
+        self, resource: Resource, version: str, idle_timeout_seconds: float, namespace: str = ALL_NAMESPACES
+    ) -> AsyncGenerator[bytes]:
         query = [
             ("watch", "true"),
             ("allowWatchBookmarks", "true"),
@@ -284,7 +311,7 @@ class Kube:
             ("timeoutSeconds", str(WATCH_SECONDS)),
             *_selector(resource),
         ]
-        return self._transport.lines(resource.path(), query, idle_timeout_seconds)
+        return self._transport.lines(resource.path(namespace), query, idle_timeout_seconds)
 
     async def get_pod(self, namespace: str, name: str) -> PodRecord:
         return parse_pod(await self._transport.call("GET", PODS.path(namespace, name)))
@@ -359,6 +386,23 @@ class Kube:
 
     async def create_event(self, namespace: str, body: JsonObject) -> None:
         await self._write("POST", EVENTS.path(namespace), body)
+
+    async def create_network_policy(self, namespace: str, body: JsonObject) -> None:
+        await self._write("POST", NETWORK_POLICIES.path(namespace), body)
+
+    async def label_leader(self, namespace: str, name: str) -> None:
+        """Move the leader label to the operator's pod with this name, which routes the Service to it."""
+        label, kind = f"/metadata/labels/{LABEL_LEADER.replace('/', '~1')}", "application/json-patch+json"
+        await self._write("PATCH", PODS.path(namespace, name), [{"op": "add", "path": label, "value": "true"}], kind)
+        query = [("labelSelector", LABEL_LEADER), ("fieldSelector", f"metadata.name!={name}")]
+        others = _decode_metadata_list(
+            await self._transport.call("GET", PODS.path(namespace), query, accept=METADATA_LIST)
+        )
+        for other in others.items or ():
+            with contextlib.suppress(NotFound):
+                await self._write(
+                    "PATCH", PODS.path(namespace, other.metadata.name), [{"op": "remove", "path": label}], kind
+                )
 
     async def cluster_uid(self) -> str:
         body = _decode_object(await self._transport.call("GET", NAMESPACES.path(name="kube-system")))

@@ -1,7 +1,7 @@
 """Informers keep local caches of the cluster's pods and nodes up to date with list and watch.
 
 A Store holds the latest version of each object, from the watch or from the response to a write, so the operator always
-sees its own writes. Each Watch updates one Store.
+sees its own writes. Each Watch updates one Store, either for the whole cluster or for one namespace.
 """
 
 import asyncio
@@ -16,9 +16,9 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from ciuic_operator.core.backoff import backoff_seconds
-from ciuic_operator.core.errors import Gone, KubeError, Unavailable, WatchTimeout
+from ciuic_operator.core.errors import Forbidden, Gone, KubeError, Unavailable, WatchTimeout
 
-from .client import Page
+from .client import ALL_NAMESPACES, Page
 
 log = logging.getLogger(__name__)
 
@@ -32,6 +32,8 @@ class Record(Protocol):
     def uid(self) -> str: ...
     @property
     def version(self) -> int: ...
+    @property
+    def namespace(self) -> str: ...
 
 
 R = TypeVar("R", bound=Record)
@@ -46,8 +48,12 @@ class Store(Generic[R]):
         self._on_change = on_change
         self._by_uid: dict[str, R] = {}
         self._by_key: dict[str, dict[Hashable, dict[str, R]]] = {name: defaultdict(dict) for name in keys}
-        self.version = 0
-        """The watch has delivered all changes up to this resourceVersion."""
+        self._versions: dict[str, int] = {}
+        """The resourceVersion up to which each watch has delivered all changes, by its namespace or ALL_NAMESPACES."""
+
+    def get_version(self, namespace: str = ALL_NAMESPACES) -> int:
+        """Return the resourceVersion up to which the cache has all changes in a namespace."""
+        return self._versions.get(namespace) or self._versions.get(ALL_NAMESPACES, 0)
 
     def get(self, uid: str) -> R | None:
         return self._by_uid.get(uid)
@@ -61,39 +67,40 @@ class Store(Generic[R]):
     def __len__(self) -> int:
         return len(self._by_uid)
 
-    def update_from_watch(self, record: R) -> None:
+    def update_from_watch(self, record: R, namespace: str = ALL_NAMESPACES) -> None:
         """Cache an object from a watch event and advance the cache's resourceVersion."""
-        self.version = max(self.version, record.version)
+        self.advance(record.version, namespace)
         self._put(record)
 
     def update_from_response(self, record: R) -> None:
         """Cache an object from an API response, unless the watch has already reported its deletion."""
-        if record.uid in self._by_uid or record.version > self.version:
+        if record.uid in self._by_uid or record.version > self.get_version(record.namespace):
             self._put(record)
 
-    def remove(self, uid: str, version: int = 0) -> None:
+    def remove(self, uid: str, version: int = 0, namespace: str = ALL_NAMESPACES) -> None:
         """Remove a deleted object from the cache."""
-        self.version = max(self.version, version)
+        self.advance(version, namespace)
         before = self._by_uid.pop(uid, None)
         if before is not None:
             self._unlink(before)
             self._notify(before, None)
 
-    def replace(self, records: Collection[R], version: int) -> int:
+    def replace(self, records: Collection[R], version: int, namespace: str = ALL_NAMESPACES) -> int:
         """Replace the cache contents with a list result, keeping objects that were created after the list.
 
         Return the number of objects that were added, updated or removed.
         """
         listed = {record.uid for record in records}
         changes = sum([self._put(record) for record in records])
-        deleted = [r for r in self._by_uid.values() if r.uid not in listed and r.version <= version]
+        in_scope = (r for r in self._by_uid.values() if namespace in (ALL_NAMESPACES, r.namespace))
+        deleted = [r for r in in_scope if r.uid not in listed and r.version <= version]
         for old in deleted:
             self.remove(old.uid)
-        self.version = max(self.version, version)
+        self.advance(version, namespace)
         return changes + len(deleted)
 
-    def advance(self, version: int) -> None:
-        self.version = max(self.version, version)
+    def advance(self, version: int, namespace: str = ALL_NAMESPACES) -> None:
+        self._versions[namespace] = max(self._versions.get(namespace, 0), version)
 
     def _put(self, record: R) -> bool:
         """Cache an object if it is newer than the cached version, and return whether it was."""
@@ -155,12 +162,16 @@ class Watch(Generic[R]):
         pages: Callable[[], AsyncIterator[Page]],
         stream: Callable[[str, float], AsyncGenerator[bytes]],
         *,
+        namespace: str = ALL_NAMESPACES,
         backoff_seconds: tuple[float, float] = BACKOFF_SECONDS,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.name = name
         self.synced = asyncio.Event()
         """This event is set after the first list. Until then, an object that is missing from the cache may still exist."""
+        self.settled = asyncio.Event()
+        """This event is set after the first list, or once access to the watch's namespace has been denied."""
+        self._namespace = namespace
         self._store = store
         self._parse = parse
         self._pages = pages
@@ -200,7 +211,11 @@ class Watch(Generic[R]):
                     await asyncio.sleep(self._retry_delay_seconds(error))
             except (KubeError, msgspec.DecodeError) as error:
                 # Resume from the last event that reached the cache.
-                version = None if version is None else str(max(int(version), self._store.version))
+                version = None if version is None else str(max(int(version), self._store.get_version(self._namespace)))
+                if isinstance(error, Forbidden) and self._namespace != ALL_NAMESPACES:
+                    # Deleting a namespace also deletes the operator's RoleBinding. Other namespaces must not be affected.
+                    self._progress_at = self._clock()
+                    self.settled.set()
                 self._failures += 1
                 if not self._interrupted:
                     self._interrupted = True
@@ -217,12 +232,13 @@ class Watch(Generic[R]):
         async for page in self._pages():
             records += [record for raw in page.items or () if (record := self._try_parse(raw)) is not None]
             version = page.metadata.resource_version
-        changes = self._store.replace(records, int(version))
+        changes = self._store.replace(records, int(version), self._namespace)
         if after_timeout and changes:
             log.warning(f"watch of {self.name} missed {changes} changes; the cache was refreshed with a list")
         else:
             self._record_progress()
         self.synced.set()
+        self.settled.set()
         return version
 
     async def _follow(self, version: str) -> str:
@@ -237,11 +253,11 @@ class Watch(Generic[R]):
                     raise Unavailable(f"the watch returned error {error.code}: {error.message}")
                 meta = _decode_bookmark(event.object).metadata
                 if event.type == "BOOKMARK":
-                    self._store.advance(int(meta.resource_version))
+                    self._store.advance(int(meta.resource_version), self._namespace)
                 elif event.type == "DELETED":
-                    self._store.remove(meta.uid, int(meta.resource_version))
+                    self._store.remove(meta.uid, int(meta.resource_version), self._namespace)
                 elif (record := self._try_parse(event.object)) is not None:
-                    self._store.update_from_watch(record)
+                    self._store.update_from_watch(record, self._namespace)
                 version = meta.resource_version
                 self._failures = 0
                 self._record_progress()

@@ -78,8 +78,11 @@ class Lease:
         """Return the timeout in seconds for Lease requests, which can be slow during an API server or etcd restart."""
         return self._seconds / 6
 
-    async def acquire(self) -> None:
-        """Wait until this process is the leader. Raises LeaseRefused if another release's operator is renewing the Lease."""
+    async def acquire(self, on_standby: Callable[[], None] = lambda: None) -> None:
+        """Wait until this process is the leader. Raises LeaseRefused if another release's operator is renewing the Lease.
+
+        `on_standby` is called each time another replica of this release is seen to renew the Lease.
+        """
         seen: tuple[str, str] | None = None
         seen_at = self._clock()
         last_logged = ""
@@ -92,8 +95,10 @@ class Lease:
                     if await self._try_acquire(body):
                         return
                 elif (holder, renewed) != seen:
-                    if seen is not None and seen[0] == holder and release != self._release:
-                        raise LeaseRefused(_describe_conflict(holder, release))
+                    if seen is not None and seen[0] == holder:
+                        if release != self._release:
+                            raise LeaseRefused(_describe_conflict(holder, release))
+                        on_standby()
                     seen, seen_at = (holder, renewed), self._clock()
                     message = f"waiting for the Lease held by {holder}"
                 elif await self._is_abandoned(body, self._clock() - seen_at, duration_seconds):

@@ -159,6 +159,7 @@ class NodeRecord:
     uid: str
     version: int
     node: Node
+    namespace: str = ""
 
 
 _decode_pod = msgspec.json.Decoder(_Pod).decode

@@ -32,7 +32,7 @@ class Probes:
         self._liveness_checks = dict(checks)
 
     def set_ready(self, ready: bool) -> None:
-        """Set the result of the readiness probe, which controls whether agents are routed to this process."""
+        """Set the result of the readiness probe, which succeeds in a leader that serves jobs and in a standby."""
         self._ready = ready
 
     async def start(self, port: int, host: str | None = None) -> int:

@@ -117,6 +117,9 @@ class Cluster:
         slot, incarnation = int(labels["ciuic.io/slot"]), int(labels["ciuic.io/incarnation"])
         return parse_pod(msgspec.json.encode(pod_body(name, 99, "u", slot=slot, incarnation=incarnation)))
 
+    async def create_network_policy(self, namespace: str, body: dict[str, Any]) -> None:
+        self._do("create network policy", "create_network_policy")
+
     async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord:
         self._do(f"stop {name} {uid}", "stop_pod")
         return parse_pod(msgspec.json.encode(pod_body(name, 99, "u")))

@@ -302,3 +302,15 @@ def test_error_in_a_change_handler_does_not_stop_the_store() -> None:
     store: Store[PodRecord] = Store({}, changed)
     store.replace([record("bad", 1), record("good", 2)], 2)
     assert len(store) == changed.call_count == 2
+
+
+def test_watches_of_different_namespaces_do_not_affect_each_other() -> None:
+    store: Store[PodRecord] = Store({}, lambda before, after: None)
+    record = parse_pod(msgspec.json.encode(body("p", 5)))
+    store.advance(9, "other")
+    store.update_from_response(record)
+    store.replace([], 9, "other")
+    assert len(store) == 1
+    store.replace([], 9, record.namespace)
+    store.update_from_response(record)
+    assert len(store) == 0

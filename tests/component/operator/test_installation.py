@@ -21,8 +21,9 @@ from tests.support import ROOT
 from tests.support.documentation import SAMPLES, complete_spec
 from tests.support.processes import api_server
 from tests.support.processes.api_server import ESTABLISHED, ApiServer, free_ports
+from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 EXAMPLES = ROOT / "deploy/examples"
 LABEL_EXAMPLE = EXAMPLES / "checkpoint-label.yaml"
@@ -92,6 +93,40 @@ def assert_documented_jobs_are_accepted(server: ApiServer) -> None:
     options = ["--dry-run=server", "--validate=strict", "-n", "documentation", *files, "-f", "-"]
     result = server.run("apply", *options, stdin={"apiVersion": "v1", "kind": "List", "items": jobs})
     assert (result.returncode, result.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("server", VERSIONS[-1:], indirect=True)
+async def test_operator_works_with_access_to_watched_namespaces_only(server: ApiServer, tmp_path: Path) -> None:
+    for namespace in ("team", "removed"):
+        server.kubectl("create", "namespace", namespace)
+        server.kubectl("create", "serviceaccount", "default", "-n", namespace)
+    server.kubectl("label", "namespace", "team", "pod-security.kubernetes.io/enforce=restricted")
+    values = f"webhook.port={free_ports(1)[0]},networkPolicy.jobs.enabled=true,trainerImage=trainer:2"
+    run_helm(server, "install", "--create-namespace", f"--set={values},watchNamespaces={{default,removed,team}}")
+    wait_for_admission(server)
+    server.kubectl("delete", "rolebindings", "--all", "-n", "removed")
+    account = f"--as=system:serviceaccount:{RELEASE_NAMESPACE}:deepseekjob"
+    assert server.run("auth", "can-i", "create", "pods", "-n", "kube-public", account).stdout.strip() == "no"
+    unwatched = ("create", "--dry-run=server", "-n", "kube-public", "-f", str(EXAMPLES / "tiny.yaml"))
+    until(lambda: "does not watch namespace kube-public" in server.run(*unwatched).stderr)
+
+    async with run_installed_operator(server, tmp_path):
+        job = LiveJob(server, "team")
+        job.apply(image="custom:1")
+        refused = await job.wait_for_status("the pods are refused", reason="PodConfigError")
+        assert "set podTemplate.spec.securityContext.runAsUser" in refused["message"]
+        job.apply(image="trainer:1")
+        await eventually("the corrected job has pods", lambda: len(job.pods()) == 2)
+        (policy,) = server.get("networkpolicies", "-n", "team")["items"]
+        selector = policy["spec"]["podSelector"]["matchLabels"]
+        assert all(pod["metadata"]["labels"].items() >= selector.items() for pod in job.pods().values())
+        old_pods = set(job.pods())
+        job.kubectl("delete", "pod", min(old_pods))
+        await eventually("the watch reports the deleted pod", lambda: set(job.pods()) - old_pods)
+        queued = LiveJob(server, "default")
+        queued.apply(scheduling={"gangScheduler": "Volcano"})
+        await eventually("the scheduler is looked up", lambda: queued.status().get("reason"))
+        assert "Volcano is not installed" in queued.status()["message"]
 
 
 def assert_label_moves_to_spec(server: ApiServer, namespace: str, commands: list[str]) -> None:

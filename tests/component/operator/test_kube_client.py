@@ -97,6 +97,8 @@ async def all_calls(kube: Kube) -> None:
     await kube.stop_pod("team", "p", "u")
     await kube.delete_pod("team", "p", "u", 0)
     await kube.create_event("team", {})
+    await kube.create_network_policy("team", {})
+    await kube.label_leader("system", "p")
     await kube.cluster_uid()
     await kube.review_token("token", "audience")
     await kube.get_secret("system", "ca")
@@ -115,7 +117,7 @@ async def test_rbac_rules_match_the_api_calls() -> None:
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
     public = {name for name in vars(Kube) if not name.startswith("_")}
-    assert len(public) == 27, f"a call was added: name it in all_calls as well ({sorted(public)})"
+    assert len(public) == 29, f"a call was added: name it in all_calls as well ({sorted(public)})"
 
 
 WRITES: dict[str, tuple[Any, ...]] = {
@@ -123,6 +125,7 @@ WRITES: dict[str, tuple[Any, ...]] = {
     "delete_job": ("team", "tiny", "uid"),
     "create_pod": ("team", {}, False),
     "label_pod": ("team", "p", "u", {}),
+    "create_network_policy": ("team", {}),
     "stop_pod": ("team", "p", "u"),
     "delete_pod": ("team", "p", "u", None),
     "create_group": (client.WORKLOADS, "team", {}),

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from ciuic_api.names import token_audience
+from ciuic_api.names import LABEL_LEADER, token_audience
 from ciuic_api.wire.messages import AgentState
 from ciuic_cli.client import kube
 from ciuic_cli.client.records import read_failures, read_history, read_ranks
@@ -93,6 +93,36 @@ async def test_a_failure_while_the_operator_is_down_is_recovered(operator: Opera
     await job.wait_for_status("a new attempt", state="Running", attempt=2)
     assert set(job.pods()) == {"tiny-0-0", "tiny-1-1"}
     await job.stop_agents()
+
+
+async def test_standby_takes_over_and_restarts_only_the_failed_job(
+    operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
+) -> None:
+    def list_leaders() -> list[str]:
+        return api.kubectl("get", "pods", "-n", RELEASE_NAMESPACE, "-l", LABEL_LEADER, "-o", "name").split()
+
+    api.run("create", "serviceaccount", "default", "-n", RELEASE_NAMESPACE)
+    for name in ("first", "second"):
+        api.kubectl("run", name, "--image=operator", "-n", RELEASE_NAMESPACE)
+    healthy = LiveJob(api, f"{job.namespace}-healthy")
+    api.kubectl("create", "namespace", healthy.namespace)
+    healthy.kubectl("create", "serviceaccount", "default")
+    with operator_process(operator.kubeconfig, tmp_path / "standby") as standby:
+        standby.agent_server_port = operator.agent_server_port  # Only the leader listens, as behind the Service.
+        await operator.start(CIUIC_POD_NAME="first")
+        await asyncio.gather(
+            standby.start(CIUIC_POD_NAME="second", CIUIC_POD_UID="other"), job.start(), healthy.start()
+        )
+        assert list_leaders() == ["pod/first"]
+        await operator.kill()
+        job.agents["tiny-1-1"].lose_rank()
+        for agent in healthy.agents.values():
+            agent.step = 9
+        await job.wait_for_status("a new attempt", state="Running", attempt=2)
+        status = await healthy.wait_for_status("both agents are back", highestStep=9, ready="2/2")
+        assert (status["attempt"], status["restarts"]["total"], list_leaders()) == (1, 0, ["pod/second"])
+        await asyncio.gather(job.stop_agents(), healthy.stop_agents())
+    healthy.kubectl("delete", "dsj,pods", "--all", "--grace-period=0", "--force")
 
 
 async def test_operator_exits_without_acting_if_the_api_server_freezes(
