@@ -10,12 +10,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ciuic_api import PLURAL
 from ciuic_api.names import LABEL_JOB, LABEL_JOB_UID, LABEL_SLOT
 from ciuic_api.records import History, Incident
 from ciuic_cli.client import records
 from ciuic_cli.client.job_summary import summarize_job
-from ciuic_cli.client.kube import JOBS, Cluster, Json
+from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
 
 from . import advice
@@ -37,7 +36,7 @@ def list_jobs(cluster: Cluster) -> Json:
 
 
 def list_all_jobs(cluster: Cluster) -> Json:
-    return {"jobs": [summarize_job(job, ()) for job in cluster.list_objects(f"{JOBS}/{PLURAL}")]}
+    return {"jobs": [summarize_job(job, ()) for job in cluster.list_jobs(all_namespaces=True)]}
 
 
 def describe_job(cluster: Cluster, name: str) -> Json:
