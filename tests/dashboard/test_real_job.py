@@ -58,8 +58,8 @@ def viewer(operator: e2e.Operator, kubectl: Command, tmp_path: Path) -> Iterator
 @contextmanager
 def run_dashboard(config: Path, *arguments: str) -> Iterator[str]:
     """Run `kubectl deepseek dashboard` and yield the link that it prints."""
-    command = [sys.executable, "-m", "ciuic_cli", "dashboard", "--no-browser", f"--kubeconfig={config}", *arguments]
-    environment = os.environ | {"PYTHONPATH": str(ROOT / "operator")}
+    command = [sys.executable, "-m", "ciuic_cli", "dashboard", "--no-browser", *arguments]
+    environment = os.environ | {"PYTHONPATH": str(ROOT / "operator"), "KUBECONFIG": str(config)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
         try:
             assert process.stdout is not None
@@ -107,7 +107,7 @@ def test_hang_is_found_within_two_clicks(
         for chart in ("loss", "learningRate", "gradientNorm", "tokensPerSecond"):
             expect(page.locator(f"#chart-{chart} canvas")).to_be_visible()
         page.mouse.move(0, 0)
-        page.screenshot(path=screenshots / "dashboard-job.png")
+        page.screenshot(path=screenshots / "dashboard-job.png", full_page=True)
 
         operator.scale(0)
         operator.scale(1)
