@@ -59,6 +59,10 @@ test-finetune: setup ## fine-tune SmolLM2-135M-Instruct on the local cluster and
 test-elastic: setup ## take the real trainer from 3 nodes to 2 and back, and check that each sample is used once
 	$(IN_VENV) python -m pytest -m soak -s tests/component/operator/test_elastic.py
 
+.PHONY: test-trl
+test-trl: setup ## compare chat preprocessing with TRL, and fine-tuning with a plain loop (downloads TRL and a model)
+	$(IN_VENV) python -m pytest -m soak tests/component/train/test_trl_parity.py
+
 gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen
 
