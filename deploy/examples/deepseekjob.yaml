@@ -24,7 +24,7 @@ spec:
       preset: DeepSeek-V2-Lite # you can override any size, for example numHiddenLayers: 12
       scoringFunc: sigmoid # DeepSeek-V3 routing, which balances the experts with a bias
     data:
-      path: s3://my-bucket/tokens # created by `ciuic-tokenize`; shards are prefetched to the cache
+      path: s3://my-bucket/tokens # created by `ciuic-tokenize`, or raw data; see docs/data.md
     sequenceLength: 4096
     microBatchSize: 4
     gradientAccumulation: 16 # 64 ranks x 4 samples x 16 micro-steps x 4096 tokens = 16.8M tokens per step

@@ -1,7 +1,9 @@
 """CEL transition rules that define which fields of an existing job can change, and when."""
 
+from pydantic.alias_generators import to_camel
+
 from ciuic_api.schema import cel
-from ciuic_api.training.spec import IMMUTABLE_FIELDS, Training
+from ciuic_api.training.spec import IMMUTABLE_FIELDS, RAW_DATA_FIELDS, Training
 
 _IS_NOT_COMPLETE = "!has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'"
 
@@ -9,11 +11,11 @@ _IS_NOT_COMPLETE = "!has(oldSelf.status) || !has(oldSelf.status.state) || oldSel
 def _build_immutability_rule(dotted: str, once_complete: bool = False) -> dict[str, str]:
     """Build a CEL rule that forbids changing a field. It is evaluated at the root, so it also catches adding or removing
     the field."""
-    parent = dotted.rpartition(".")[0]
+    names = dotted.split(".")
     present = {}
     for side in ("self", "oldSelf"):
-        has = f"has({side}.spec.{dotted})"
-        present[side] = f"(has({side}.spec.{parent}) && {has})" if parent else has
+        tests = " && ".join(f"has({side}.spec.{'.'.join(names[:depth])})" for depth in range(1, len(names) + 1))
+        present[side] = f"({tests})" if len(names) > 1 else tests
     rule = (
         f"{present['self']} == {present['oldSelf']}"
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
@@ -53,12 +55,15 @@ def _describe_resume(dotted: str) -> str:
 
 
 DATA_PATH_FIELD = "training.data.path"
-COMPATIBILITY_FIELDS = tuple(f"training.{name}" for name in IMMUTABLE_FIELDS)
+COMPATIBILITY_FIELDS = (
+    *(f"training.{name}" for name in IMMUTABLE_FIELDS),
+    *(f"training.data.{to_camel(name)}" for name in (*RAW_DATA_FIELDS, "overlong_records")),
+)
 """The fields whose values must match a checkpoint for a job to resume from it."""
 
 IMMUTABLE = (
     *("nodes", "ranksPerNode", "accelerator", "customAccelerator"),
-    *(DATA_PATH_FIELD, *(f"training.{name}" for name in IMMUTABLE_FIELDS)),
+    *(DATA_PATH_FIELD, *COMPATIBILITY_FIELDS),
     *(f"checkpoint.{name}" for name in ("path", "run", "directory", "resume", "s3")),
 )
 """The fields that cannot change after a job is created."""

@@ -28,6 +28,8 @@ def build_compatibility_key(training: "Training") -> str:
         "sequence_length": training.sequence_length,
         "seed": training.seed,
     }
+    if "overlong_records" in training.data.model_dump(exclude_defaults=True):  # It changes the samples, not the digest.
+        key["overlong_records"] = training.data.overlong_records.value
     return json.dumps(key, sort_keys=True, separators=(",", ":"))
 
 

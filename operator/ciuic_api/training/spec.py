@@ -49,6 +49,10 @@ class OverlongRecords(enum.StrEnum):
     SKIP = "Skip"
 
 
+RAW_DATA_FIELDS = ("tokenizer", "chat_template", "text_field", "prompt_format", "held_out_every")
+"""The attributes of `Data` that determine how raw data is tokenized."""
+
+
 class Data(Schema):
     """The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize` command in the
     trainer image.

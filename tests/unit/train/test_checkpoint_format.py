@@ -39,6 +39,15 @@ def test_key_of_a_pretrained_transformers_model_is_stable() -> None:
     }
 
 
+def test_key_depends_on_the_handling_of_overlong_records() -> None:
+    """The setting changes what the data cursor refers to."""
+    default, truncate, skip = (
+        build_compatibility_key(Training.model_validate({"data": data}))
+        for data in ({}, {"overlongRecords": "Truncate"}, {"overlongRecords": "Skip"})
+    )
+    assert default == truncate != skip
+
+
 def test_checksums_use_the_block_size_of_the_manifest() -> None:
     record = read_manifest(MANIFEST, CHECKPOINT).shards[0]
     blocks = [record.block_range(index) for index in range(len(record.crc32s))]

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import torch.distributed
 
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import RAW_DATA_FIELDS, Training
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.storage.data_requests import RUN_SCHEME, DataFile, Operation
@@ -30,7 +30,6 @@ from .raw_files import RawFile, find_local_files, find_remote_files
 
 PREPARATION_VERSION = 1
 """Raising this makes jobs tokenize their data again. A run cannot resume if the result differs."""
-RAW_DATA_FIELDS = ("tokenizer", "chat_template", "text_field", "prompt_format", "held_out_every")
 REPORT_SECONDS = 30.0
 HASH_BLOCK_BYTES = 16 * 1024**2
 TRANSFER_FILES = 8
