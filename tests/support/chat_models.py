@@ -28,6 +28,11 @@ TEMPLATES = {
         "[[{{ m.content | trim }}<|end|>]]{% else %}{{ m.content | trim }}<|end|>{% endif %}{% endfor %}"
         "{% if add_generation_prompt %}<|start|>assistant\n\n{% endif %}"
     ),
+    # It always appends the prompt for another answer.
+    "llama3 with prompt": (
+        "{% for m in messages %}<|start|>{{ m.role }}\n{% if m.role == 'assistant' %}[[{{ m.content }}<|end|>]]"
+        "{% else %}{{ m.content }}<|end|>{% endif %}{% endfor %}<|start|>assistant\n{{ '' }}"
+    ),
     # The prompt ends with a <think> that the conversation lacks, and user turns have no end token.
     "deepseek": (
         "{{ bos_token }}{% for m in messages %}{% if m.role == 'assistant' %}<|start|>"

@@ -3045,6 +3045,48 @@ spec:
           message: 'training.seed cannot be changed; delete the job and apply it again with another checkpoint.run: existing
             checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.tokenizer)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.tokenizer)) && (!(has(self.spec.training)
+            && has(self.spec.training.data) && has(self.spec.training.data.tokenizer)) || self.spec.training.data.tokenizer
+            == oldSelf.spec.training.data.tokenizer)
+          message: 'training.data.tokenizer cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.chatTemplate)) ==
+            (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.chatTemplate))
+            && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.chatTemplate)) ||
+            self.spec.training.data.chatTemplate == oldSelf.spec.training.data.chatTemplate)
+          message: 'training.data.chatTemplate cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.textField)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.textField)) && (!(has(self.spec.training)
+            && has(self.spec.training.data) && has(self.spec.training.data.textField)) || self.spec.training.data.textField
+            == oldSelf.spec.training.data.textField)
+          message: 'training.data.textField cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.promptFormat)) ==
+            (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.promptFormat))
+            && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.promptFormat)) ||
+            self.spec.training.data.promptFormat == oldSelf.spec.training.data.promptFormat)
+          message: 'training.data.promptFormat cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.heldOutEvery)) ==
+            (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.heldOutEvery))
+            && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.heldOutEvery)) ||
+            self.spec.training.data.heldOutEvery == oldSelf.spec.training.data.heldOutEvery)
+          message: 'training.data.heldOutEvery cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
+            == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.overlongRecords))
+            && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
+            || self.spec.training.data.overlongRecords == oldSelf.spec.training.data.overlongRecords)
+          message: 'training.data.overlongRecords cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path)
           message: checkpoint.path cannot be changed; delete the job and apply it again (it resumes from checkpoints at the

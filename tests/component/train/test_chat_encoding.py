@@ -61,6 +61,22 @@ def test_reasoning_that_the_template_removes_is_kept(tmp_path: Path) -> None:
     )
 
 
+def test_repeated_reasoning_is_kept_in_every_turn(tmp_path: Path) -> None:
+    """This template keeps the reasoning of the last answer only."""
+    template = get_template("qwen3").replace(
+        "{{ m.content }}", "{{ m.content if loop.last else m.content.split('>')[-1] }}", 1
+    )
+    record = {"messages": make_messages("a", "<think>b</think>c", "a", "<think>b</think>c")}
+    assert show(write_tokenizer(tmp_path, template), record).count("assistant\n[<think>b</think>c<|end|>\n]") == 2
+
+
+def test_tool_arguments_become_a_string_if_the_template_needs_one(tmp_path: Path) -> None:
+    template = get_template("qwen2").replace("m.tool_calls | tojson", "'' + m.tool_calls[0].function.arguments")
+    call = {"role": "assistant", "tool_calls": [{"function": {"arguments": {"a": 1}}}]}
+    text = show(write_tokenizer(tmp_path, template), {"messages": [*make_messages("a"), call]})
+    assert text.endswith('[<call>{"a": 1}<|end|>\n]')
+
+
 TURNS = make_messages("a", "b", "c", "d")
 BOTH, LAST = "<s>(INST)a(/INST)[b</s>](INST)c(/INST)[d</s>]", "<s>(INST)a(/INST)b</s>(INST)c(/INST)[d</s>]"
 SHAREGPT = [{"from": ("human", "gpt")[number % 2], "value": value} for number, value in enumerate("abcd")]

@@ -41,7 +41,8 @@ FORMATS: dict[str, list[dict[str, Any]]] = {
     "strings": [{"prompt": "The sky is", "completion": " blue."}, {"prompt": "The sky is bl", "completion": "ue."}],
     "text": [{"text": "<|im_start|>user\n2 plus 2?<|im_end|>\n"}],
 }
-KNOWN_DIFFERENCES: dict[str, set[str]] = {}
+KNOWN_DIFFERENCES = {"qwen3": {"several turns", "message lists"}}
+"""TRL replaces the published template with one that adds an empty reasoning block to earlier answers."""
 
 
 @pytest.fixture(scope="module")
