@@ -56,7 +56,7 @@ def references(model: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     (directory / "records.json").write_text(json.dumps(FORMATS))
     script = Path(__file__).parents[2] / "support/workloads/trl_preprocessing.py"
     python = environments.install("trl", sys.executable) / "bin/python"
-    arguments = [model, directory / "records.json", directory, *TEMPLATES]
+    arguments = [model, str(directory / "records.json"), str(directory), *TEMPLATES]
     subprocess.run([python, "-P", script, *arguments], check=True, env=os.environ | {"PYTHONPATH": ""})
     return directory
 
