@@ -58,6 +58,8 @@ def restart_job(
         return
     if summary.state == State.COMPLETE:
         raise CliError(f"{name} has finished ({summary.state}); there is nothing to restart")
+    if summary.reason in (Reason.QUEUED, Reason.PREEMPTED, Reason.REQUEUING):
+        raise CliError(f"{name} is waiting for its scheduler ({summary.reason}); its ranks start when it is admitted")
     if summary.reason == Reason.UPDATING:
         raise CliError(f"{name} is being updated, which restarts its ranks")
     if summary.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):

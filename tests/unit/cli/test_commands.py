@@ -170,6 +170,10 @@ def test_restart_retries_a_failed_job(monkeypatch: pytest.MonkeyPatch) -> None:
     ("status", "message"),
     [
         ({"state": "Complete"}, "tiny has finished (Complete); there is nothing to restart"),
+        (
+            {"state": "Suspended", "reason": "Queued"},
+            "tiny is waiting for its scheduler (Queued); its ranks start when it is admitted",
+        ),
         ({"state": "Suspended"}, "tiny is suspended; `kubectl deepseek resume tiny -n x` starts it"),
         (
             {"state": "Pending", "reason": "Unschedulable", "ranksStarted": False},
