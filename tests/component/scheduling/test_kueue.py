@@ -31,7 +31,7 @@ GPU = "example.com/gpu"
 TAINT = {"key": "pool", "value": "gpu", "effect": "NoSchedule"}
 NODES = ("a-1", "a-2", "b-1", "b-2", "b-3", "b-4")
 """The first letter is the rack. The quota is for three GPUs."""
-STEPS = 80
+STEPS = 120
 TRAINING_SECONDS = 900.0
 
 
@@ -166,11 +166,11 @@ async def test_queueing_placement_and_replacement(team: Team, operator: Operator
 
     def is_replaced() -> bool:
         assert len(first.pods()) <= 3, "the pods exceed the quota"
-        return first.status()["attempt"] == 2 and "first-1-1" not in first.pods() and first.status()["spares"] == "1/1"
+        return list_nodes(first) == ["b-1", "b-3", "b-2"]
 
     await eventually("the spare takes over and is replaced", is_replaced, pause=0.1)
-    await first.wait_for_status("it runs again", state="Running", attempt=2)
-    assert (list_nodes(first), team.get_condition(first, "Admitted")) == (["b-1", "b-3", "b-2"], admitted)
+    await first.wait_for_status("it runs again", state="Running", attempt=2, spares="1/1")
+    assert team.get_condition(first, "Admitted") == admitted
 
     first.kubectl("patch", "dsj", "first", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
     await second.wait_for_status("it gets the quota", state="Running", highestStep=13)
@@ -209,6 +209,7 @@ async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -
         "model": {"numHiddenLayers": 2},
         "sequenceLength": 32,
         "gradientAccumulation": 1,
+        "trackers": ["JsonStdout"],
     }
     low = team.submit("low", training=training)
     await eventually("it trains", lambda: len(team.read_losses(low)) >= 3, TRAINING_SECONDS, pause=0.2)

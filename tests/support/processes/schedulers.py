@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,6 +22,7 @@ KUEUE = go_build.Target("kueue", "0.17.0", (f"{KUEUE_MODULE}/cmd/kueue",))
 KUEUE_API = "kueue.x-k8s.io/v1beta2"
 KUEUE_NAMESPACE, KUEUE_SERVICE, KUEUE_SECRET = "kueue-system", "kueue-webhook-service", "kueue-webhook-server-cert"
 KUEUE_WEBHOOKS = ("clusterqueue.kb.io", "pod.kb.io", "resourceflavor.kb.io", "workload.kb.io")
+KUEUE_CONVERSIONS = ("clusterqueues", "cohorts", "localqueues", "multikueueclusters", "workloads")
 RACK = "example.com/rack"
 
 
@@ -65,11 +67,12 @@ def run_kueue(api: ApiServer, directory: Path) -> Iterator[None]:
     binary = binaries.install(Layout.from_environment(), KUEUE) / "kueue"
     components = go_build.download_source((KUEUE_MODULE, KUEUE.version), directory) / "config/components"
     webhook_port, health_port = free_ports(2)
-    api.kubectl("create", "-f", str(components / "crd/bases"))
+    service = {"name": KUEUE_SERVICE, "namespace": KUEUE_NAMESPACE, "port": webhook_port}
+    _install_crds(api, components / "crd/bases", service)
     api.kubectl("create", "namespace", KUEUE_NAMESPACE)
     api.kubectl("create", "secret", "generic", KUEUE_SECRET, "-n", KUEUE_NAMESPACE)
     api.kubectl("create", "service", "clusterip", KUEUE_SERVICE, f"--tcp={webhook_port}", "-n", KUEUE_NAMESPACE)
-    _install_webhooks(api, components / "webhook/manifests.yaml", webhook_port)
+    _install_webhooks(api, components / "webhook/manifests.yaml", service)
     config = {
         "apiVersion": "config.kueue.x-k8s.io/v1beta2",
         "kind": "Configuration",
@@ -91,6 +94,7 @@ def run_kueue(api: ApiServer, directory: Path) -> Iterator[None]:
     with run_process(command, directory / "kueue.log") as process:
 
         def is_ready() -> bool:
+            time.sleep(1.0)  # Each check starts kubectl.
             assert process.poll() is None, (directory / "kueue.log").read_text()[-3000:]
             if not (directory / "tls.crt").exists():  # In a pod, the kubelet mounts this Secret.
                 data = api.get("secret", KUEUE_SECRET, "-n", KUEUE_NAMESPACE).get("data", {})
@@ -103,10 +107,19 @@ def run_kueue(api: ApiServer, directory: Path) -> Iterator[None]:
         yield
 
 
-def _install_webhooks(api: ApiServer, manifests: Path, port: int) -> None:
+def _install_crds(api: ApiServer, directory: Path, service: dict[str, Any]) -> None:
+    webhook = {"clientConfig": {"service": service | {"path": "/convert"}}, "conversionReviewVersions": ["v1"]}
+    crds = [yaml.load(path.read_text(), yaml.CSafeLoader) for path in directory.glob("*.yaml")]
+    for crd in crds:
+        if crd["spec"]["names"]["plural"] in KUEUE_CONVERSIONS:
+            crd["spec"]["conversion"] = {"strategy": "Webhook", "webhook": webhook}
+    create_objects(api, *crds)
+
+
+def _install_webhooks(api: ApiServer, manifests: Path, service: dict[str, Any]) -> None:
     for configuration in filter(None, yaml.safe_load_all(manifests.read_text())):
         configuration["metadata"]["name"] = f"kueue-{configuration['metadata']['name']}"
         configuration["webhooks"] = [hook for hook in configuration["webhooks"] if hook["name"][1:] in KUEUE_WEBHOOKS]
         for hook in configuration["webhooks"]:
-            hook["clientConfig"]["service"] |= {"name": KUEUE_SERVICE, "namespace": KUEUE_NAMESPACE, "port": port}
+            hook["clientConfig"]["service"] |= service
         create_objects(api, configuration)
