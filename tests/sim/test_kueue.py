@@ -18,6 +18,7 @@ from tests.sim.cluster import make_spec
 from tests.sim.invariants import Violation
 from tests.sim.kueue import QueuedCluster, delete_workload, preempt_job
 from tests.sim.scenarios import FAULTS_UNTIL_SECONDS, find_violation, generate_scenario, shrink
+from tests.sim.test_capacity import ELASTIC, fail_node, wait_for_training
 from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "500")) // 20
@@ -119,6 +120,16 @@ def test_change_is_admitted_again(change: str) -> None:
         cluster.queue = QueueRequest(name="other") if change == "queue" else None
     assert_resumes_without_loss(cluster, admissions=1 + bool(cluster.queue), restarts=0)
     assert (cluster.workload is None) == (cluster.queue is None) == (not cluster.status.schedulers)
+
+
+def test_elastic_job_shrinks_and_grows_within_one_admission() -> None:
+    cluster = QueuedCluster(seed=1, spec=make_spec(nodes=3, steps=NEVER, peers=1, **ELASTIC))
+    wait_until(cluster, lambda: cluster.status.highest_step >= 10)
+    fail_node(cluster, 1)
+    wait_for_training(cluster, nodes=2)
+    cluster.failed_nodes.clear()
+    wait_for_training(cluster, nodes=3)
+    assert cluster.admissions == 1
 
 
 def test_simulation_detects_a_replacement_above_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:

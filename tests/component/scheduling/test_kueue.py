@@ -28,7 +28,6 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.component, pytest.mark.soak]
 
 GPU = "example.com/gpu"
-TAINT = {"key": "pool", "value": "gpu", "effect": "NoSchedule"}
 NODES = ("a-1", "a-2", "b-1", "b-2", "b-3", "b-4")
 """The first letter is the rack. The quota is for three GPUs."""
 STEPS = 120
@@ -44,7 +43,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     directory = tmp_path_factory.mktemp("kueue")
     with api_server.running(directory) as api, run_kube_scheduler(api, directory), run_kueue(api, directory):
         for name in NODES:
-            add_node(api, name, rack=name[0], taints=(TAINT,))
+            add_node(api, name, rack=name[0])
         quotas = [{"name": GPU, "nominalQuota": 3}, {"name": "memory", "nominalQuota": "100Gi"}]
         queue = {
             "namespaceSelector": {},
@@ -53,7 +52,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
                 {"coveredResources": [GPU, "memory"], "flavors": [{"name": "gpu", "resources": quotas}]}
             ],
         }
-        flavor = {"nodeLabels": {"pool": "gpu"}, "tolerations": [TAINT], "topologyName": "racks"}
+        flavor = {"nodeLabels": {"pool": "gpu"}, "topologyName": "racks"}
         levels = [{"nodeLabel": RACK}, {"nodeLabel": "kubernetes.io/hostname"}]
         create_objects(
             api,
@@ -209,7 +208,6 @@ async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -
         "model": {"numHiddenLayers": 2},
         "sequenceLength": 32,
         "gradientAccumulation": 1,
-        "trackers": ["JsonStdout"],
     }
     low = team.submit("low", training=training)
     await eventually("it trains", lambda: len(team.read_losses(low)) >= 3, TRAINING_SECONDS, pause=0.2)

@@ -85,7 +85,7 @@ class Pods:
         """Force-delete a pod and its memory tier."""
         agent = self.agents.pop(name)
         agent.kill()
-        shutil.rmtree(agent.memory)
+        shutil.rmtree(agent.memory, ignore_errors=True)  # An agent that is stopped early has not created it.
         self._job.kubectl("delete", "pod", name, "--grace-period=0", "--force")
 
     def lose_memory(self) -> None:

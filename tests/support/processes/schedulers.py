@@ -1,7 +1,6 @@
 """The real kube-scheduler and Kueue controller for a private API server, and nodes that exist only as API objects."""
 
 import base64
-import json
 import os
 import subprocess
 import time
@@ -30,14 +29,14 @@ def create_objects(api: ApiServer, *objects: dict[str, Any]) -> None:
     api.kubectl("create", "-f", "-", stdin={"apiVersion": "v1", "kind": "List", "items": objects})
 
 
-def add_node(api: ApiServer, name: str, rack: str, taints: tuple[dict[str, str], ...] = ()) -> None:
+def add_node(api: ApiServer, name: str, rack: str) -> None:
     """Add a ready node with one GPU."""
     amounts = {"cpu": "8", "memory": "64Gi", "pods": "110", "example.com/gpu": "1"}
     status = {"capacity": amounts, "allocatable": amounts, "conditions": [{"type": "Ready", "status": "True"}]}
     metadata = {"name": name, "labels": {"kubernetes.io/hostname": name, RACK: rack, "pool": "gpu"}}
     create_objects(api, {"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status})
-    # This also removes the not-ready taint, for which no controller is running.
-    api.kubectl("patch", "node", name, "--type=merge", "-p", json.dumps({"spec": {"taints": taints}}))
+    # Remove the not-ready taint, for which no controller is running.
+    api.kubectl("patch", "node", name, "--type=merge", "-p", '{"spec": {"taints": null}}')
 
 
 @contextmanager
