@@ -46,6 +46,7 @@ nav:
       - custom-scripts/compatibility.md
   - Train:
       - fine-tuning.md
+      - fine-tuning.md
       - pre-training.md
       - data.md
       - Trainer settings: training.md
