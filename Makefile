@@ -74,7 +74,7 @@ release:    ## push the images, the chart and the wheel to REGISTRY, such as reg
 	@python3 -m tools.release
 
 docs: setup ## build the documentation site into site/ and check its links
-	$(IN_VENV) mkdocs build --strict
+	$(IN_VENV) NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
 demo:       ## start a cluster, train a small model, kill a rank and watch the job recover
 	@python3 -m tools.demo

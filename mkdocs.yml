@@ -1,4 +1,4 @@
-# Build the site with `make docs`, and open site/index.html.
+# Build the site with `make docs`, or preview it with `mkdocs serve`.
 site_name: DeepSeekJob
 site_description: A Kubernetes operator that runs distributed training and keeps it alive.
 hooks: [tools/docs_site.py]
@@ -46,27 +46,27 @@ nav:
       - custom-scripts/compatibility.md
   - Train:
       - fine-tuning.md
-      - fine-tuning.md
       - pre-training.md
       - data.md
       - Trainer settings: training.md
       - deepspeed.md
+      - elastic.md
       - managing-checkpoints.md
       - trainer-image.md
   - Operate:
       - Installation:
-          - operations.md
+          - Install and upgrade: operations.md
           - releasing.md
           - selftest.md
           - Security: source/SECURITY.md
           - secrets.md
       - Running jobs:
-          - recovery.md
-          - updating-jobs.md
-          - drains.md
           - scheduling.md
-          - elastic.md
+          - updating-jobs.md
+          - recovery.md
+          - drains.md
       - Monitoring:
+          - dashboard.md
           - monitoring.md
           - alerts.md
           - gpu-metrics.md
