@@ -352,9 +352,8 @@ class Trainer:
         state = self.state
         self.export.run(self.engine, state.step, self.device, self.progress, self.log)
         self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
-        self.log.info(
-            f"complete: {state.step} steps, held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
-        )
+        evaluation = f", held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
+        self.log.info(f"complete: {state.step} steps{evaluation if state.eval_loss is not None else ''}")
         self.progress.enter(Phase.EXIT)
 
     def _seed_epoch(self) -> None:

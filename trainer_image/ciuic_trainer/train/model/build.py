@@ -93,7 +93,7 @@ def build_model(config: Any) -> Any:
     Without recomputation, autograd would keep views of the gathered expert weights alive from forward to backward.
     """
     model = AutoModelForCausalLM.from_config(config)
-    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False})
     return model
 
 
