@@ -46,7 +46,7 @@ def fine_tune(apply: Apply, s3: S3, run_name: str, tmp_path: Path) -> FineTune:
                 "podTemplate": {"spec": {"containers": [{"name": "trainer", "env": env}]}},
             }
             job = apply(jobs.merge(EXAMPLE, {"spec": changes}))
-            job.reach(3, signal="SIGKILL")
+            job.reach(5, signal="SIGKILL")  # By now, the snapshot of step 2 is complete.
             status = job.wait_state("Complete")
         log = job.log()
         print(log)

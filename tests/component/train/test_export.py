@@ -162,6 +162,7 @@ def test_transformers_4_computes_the_same_logits(tmp_path: Path, data: Path) -> 
             **rope,
             "intermediate_size": 8,
             "initializer_range": 0.5,
+            "head_dim": 4,
             "moe_intermediate_size": 8,
         }
         models[name] = Model.model_validate({"config": config, "parameters": 10**6})
