@@ -65,7 +65,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.RANK_STOPPED: Remediation(_FAILED_LOG),
     Reason.AGENT_RESTARTED: Remediation(_FAILED_LOG),
     Reason.POD_FAILED: Remediation(_DESCRIBE),
-    Reason.GRACE_PERIOD_TOO_SHORT: Remediation(_SUSPEND),
+    Reason.GRACE_PERIOD_TOO_SHORT: Remediation("kubectl {n}edit dsj {job}"),
     Reason.POD_EVICTED: Remediation(_NODE),
     Reason.STORAGE_EXCEEDED: Remediation("kubectl {n}get events --field-selector reason=Evicted"),
     Reason.CORRELATED_FAILURE: Remediation("kubectl {n}get dsj"),

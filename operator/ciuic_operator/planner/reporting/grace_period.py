@@ -38,8 +38,8 @@ def check_grace_period(world: World, status: JobStatus) -> Notice:
     suggested_seconds = max(TERMINATION_GRACE_SECONDS, 2 * (needed_seconds + step_seconds))
     return Notice(
         f"A drain may lose steps. It must finish a step ({step_seconds:.0f} s) within {rank_grace_seconds(world)} s, and up to"
-        f" {UPLOADS_PER_DRAIN} uploads ({seconds:.0f} s each) within the grace period of {period_seconds} s. Suspend the job,"
-        f" and set {FIELD} to {suggested_seconds:.0f}."
+        f" {UPLOADS_PER_DRAIN} uploads ({seconds:.0f} s each) within the grace period of {period_seconds} s. To avoid this,"
+        f" set {FIELD} to {suggested_seconds:.0f}."
     )
 
 
