@@ -41,8 +41,13 @@ FORMATS: dict[str, list[dict[str, Any]]] = {
     "strings": [{"prompt": "The sky is", "completion": " blue."}, {"prompt": "The sky is bl", "completion": "ue."}],
     "text": [{"text": "<|im_start|>user\n2 plus 2?<|im_end|>\n"}],
 }
-KNOWN_DIFFERENCES = {"qwen3": {"several turns", "message lists"}}
-"""TRL replaces the published template with one that adds an empty reasoning block to earlier answers."""
+KNOWN_DIFFERENCES = {
+    # TRL replaces the published template with one that adds an empty reasoning block to earlier answers.
+    "qwen3": {"several turns"},
+    # The test's tokenizer merges the prompt's two final newlines only at the end of a text, so TRL counts them as answer.
+    "llama3": {"message lists"},
+    "llama3_1": {"message lists"},
+}
 
 
 @pytest.fixture(scope="module")
