@@ -1,5 +1,6 @@
 """Compares the token IDs and loss masks of conversations with those of transformers."""
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -96,6 +97,19 @@ SHAREGPT = [{"from": ("human", "gpt")[number % 2], "value": value} for number, v
 )
 def test_record_formats(tmp_path: Path, record: dict[str, Any], expected: str) -> None:
     assert show(write_tokenizer(tmp_path, get_template("mistral")), record) == expected
+
+
+def test_bos_token_is_added_if_only_the_tokenizer_config_asks_for_it(tmp_path: Path) -> None:
+    """DeepSeek's tokenizers are published in this form."""
+    write_tokenizer(tmp_path, get_template("deepseek"))
+    byte_level = {"type": "ByteLevel", "add_prefix_space": True, "trim_offsets": False, "use_regex": True}
+    for name, fields in {
+        "tokenizer.json": {"post_processor": byte_level},
+        "tokenizer_config.json": {"tokenizer_class": "LlamaTokenizerFast", "add_bos_token": True},
+    }.items():
+        (tmp_path / name).write_text(json.dumps(json.loads((tmp_path / name).read_text()) | fields))
+    assert show(tmp_path, {"text": "a b"}) == show(tmp_path, {"text": "<s>a b"}) == "<s>[a b</s>]"
+    assert show(tmp_path, {"messages": make_messages("a", "b")}) == "<s><user>a<|start|>[b</s>]"
 
 
 def test_plain_prompts_are_joined_with_their_completions(tmp_path: Path) -> None:

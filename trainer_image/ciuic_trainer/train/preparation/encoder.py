@@ -1,5 +1,6 @@
 """Loads a tokenizer and converts examples to flagged tokens, with the same token IDs as transformers and TRL."""
 
+import json
 import shutil
 import zlib
 from pathlib import Path
@@ -148,6 +149,11 @@ def _load_from_model(directory: Path, trust_remote_code: bool) -> Any:
     tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=trust_remote_code)
     if not tokenizer.is_fast:
         raise ValueError(f"it has no {TOKENIZER}; convert it to the format of the tokenizers library")
+    # transformers 5 ignores add_bos_token if there is a tokenizer.json. DeepSeek's models state it nowhere else.
+    settings = directory / TOKENIZER_CONFIG
+    needs_bos = settings.is_file() and json.loads(settings.read_bytes()).get("add_bos_token")
+    if needs_bos and tokenizer.encode("")[:1] != [tokenizer.bos_token_id]:
+        tokenizer.add_bos_token = True
     return tokenizer
 
 
