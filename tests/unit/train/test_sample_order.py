@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from ciuic_api.training.spec import OverlongRecords, Training
-from ciuic_trainer.train.data.epochs import count_total_steps
+from ciuic_trainer.train.data.epochs import count_total_steps, describe_short_run
 from ciuic_trainer.train.data.mixture import Mixture
 from ciuic_trainer.train.data.packing import RECORD_DTYPE, pack_shard
 from ciuic_trainer.train.data.sampler import OrderVersion, SourceSampler, build_sample_order
@@ -87,3 +87,12 @@ def test_epochs_are_converted_to_steps(
         trained_samples=trained_samples,
     )
     assert steps == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "shortest"),
+    [({}, 10), ({"learningRate": {"warmupSteps": 0}, "deepspeed": {"scheduler": {"type": "WarmupLR"}}}, 3)],
+)
+def test_a_run_that_ends_during_the_warmup_is_reported(fields: dict[str, Any], shortest: int) -> None:
+    assert describe_short_run(Training.model_validate(fields | {"steps": shortest})) is None
+    assert "may learn little" in str(describe_short_run(Training.model_validate(fields | {"steps": shortest - 1})))

@@ -34,7 +34,7 @@ from ciuic_trainer.train.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.train.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.train.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.train.data.dataset import Split, TokenSplit
-from ciuic_trainer.train.data.epochs import count_total_steps
+from ciuic_trainer.train.data.epochs import count_total_steps, describe_short_run
 from ciuic_trainer.train.data.packing import describe_overlong_records, describe_packing
 from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import compute_data_digest
@@ -246,6 +246,8 @@ class Trainer:
         self.progress.set_total_steps(steps)
         if self.training.epochs is not None:
             self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
+            if self.env.rank == 0 and (warning := describe_short_run(self.training)):
+                self._warn("WarmupTooLong", warning)
 
     def _setup_model(self) -> None:
         model = self.training.model

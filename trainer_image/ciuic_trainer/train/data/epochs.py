@@ -25,3 +25,16 @@ def count_total_steps(
         count = min([-(-remaining // batch_size), *stage_ends])
         step, remaining = step + count, remaining - count * batch_size
     return step
+
+
+def describe_short_run(training: Training) -> str | None:
+    """Return a warning if training ends before the warmup does. Packing often leaves fewer steps than users expect."""
+    steps, warmup = training.get_steps(), training.learning_rate.warmup_steps
+    if training.deepspeed_config().settings.scheduler.type is not None:
+        warmup = max(2, warmup) + 1  # DeepSpeed's schedulers start late, with two steps at the lowest rate.
+    if steps >= warmup:
+        return None
+    return (
+        f"Training ends at step {steps:,}, but the warmup takes {warmup:,} steps, so the model may learn little. Lower"
+        " learningRate.warmupSteps, the batch size or sequenceLength, or raise epochs."
+    )
