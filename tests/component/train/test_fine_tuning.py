@@ -9,13 +9,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tokenizers import Tokenizer
 
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
+from ciuic_trainer.commands import checkpoints
+from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
+from tests.component.train.test_pretrained import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
 from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
 from tests.support.processes.s3_server import S3Server
@@ -147,6 +151,17 @@ def test_export_has_the_template_and_stops_after_an_answer(finished: tuple[Job, 
     assert json.loads((export / "generation_config.json").read_text())["eos_token_id"] == [1, STOP_TOKEN]
 
 
+def test_checkpoint_export_equals_the_export_on_completion(finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    directory = finished[0].directory.parent
+    commit_snapshot(finished[0], CheckpointId(3, 1), directory / "run")
+    checkpoints.main(["export", str(directory / "run"), str(directory / "offline")])
+    first, second = (
+        {file.name: file.read_bytes() for file in (directory / name).iterdir() if file.name != "ciuic_export.json"}
+        for name in ("export", "offline")
+    )
+    assert first == second
+
+
 def test_new_pod_resumes_with_the_tokens_in_the_store(finished: tuple[Job, Attempt, StoreConfig]) -> None:
     running, first, store = finished
     shutil.rmtree(running.directory / "datasets")
@@ -156,7 +171,7 @@ def test_new_pod_resumes_with_the_tokens_in_the_store(finished: tuple[Job, Attem
     assert resumed.losses() == {3: first.losses()[3]}
 
 
-def open_data(directory: Path, data: dict[str, Any]) -> tuple[str, str, int]:
+def open_data(directory: Path, data: dict[str, Any], model: Path | None = None) -> tuple[str, str, int]:
     """Open a job's data on one rank. Return the log or error, the dataset's digest and the number of heartbeats."""
     from dataclasses import replace
 
@@ -174,12 +189,13 @@ def open_data(directory: Path, data: dict[str, Any]) -> tuple[str, str, int]:
         def enter(self, phase: Phase) -> None:
             phases.append(phase)
 
+    fields = {"data": data, "model": {"pretrained": str(model), "vocabSize": VOCABULARY_SIZE} if model else {}}
     try:
-        opened = JobData(
-            Training.model_validate({"data": data}), None, env, Recorder(env.progress_file, 1), lines.append
-        )
+        opened = JobData(Training.model_validate(fields), model, env, Recorder(env.progress_file, 1), lines.append)
     except ConfigurationError as error:
         return str(error), "", 0
+    if model and opened.overrides_tokenizer:
+        lines.append("the export gets the tokenizer of the data")
     return "\n".join(lines), opened.sources[0].manifest.digest(), phases.count(Phase.DATA)
 
 
@@ -204,3 +220,37 @@ def test_raw_data_is_tokenized_again_only_after_a_change(
     assert call(context, open_data, tmp_path, data)[0].startswith(
         f"training.data.path: {data['path']} line 41 is not valid"
     )
+
+
+def test_tokenizer_may_have_unused_tokens_that_the_model_lacks(context: ForkServerContext, tmp_path: Path) -> None:
+    """The text-only Gemma 3 models have such a token."""
+    model, file = write_tokenizer(tmp_path / "model", TEMPLATE), tmp_path / "chat.jsonl"
+    tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
+    tokenizer.add_special_tokens(["<image>"])
+    tokenizer.save(str(model / "tokenizer.json"))
+    file.write_text(LINES)
+    log, digest, _ = call(context, open_data, tmp_path, {"path": str(file)}, model)
+    assert digest and "the export gets" not in log, log
+    file.write_text(LINES + json.dumps({"messages": make_messages("<image>", "A cat.")}))
+    assert "has token IDs up to 260" in call(context, open_data, tmp_path, {"path": str(file)}, model)[0]
+
+
+def test_data_that_was_tokenized_in_advance_must_fit_the_model(
+    context: ForkServerContext, tmp_path: Path, s3: S3Server
+) -> None:
+    base, instruct = write_tokenizer(tmp_path / "base", None), write_tokenizer(tmp_path / "instruct", TEMPLATE)
+    (tmp_path / "chat.jsonl").write_text(LINES)
+    (tmp_path / "text.txt").write_text(LINES)
+    tokenize([tmp_path / "chat.jsonl"], tmp_path / "chat", Options(tokenizer=instruct))
+    tokenize([tmp_path / "text.txt"], s3.bucket_path / "bytes", Options(vocabulary=257))
+    (tmp_path / "requests").mkdir()
+    Prefetcher(s3.config(), None).serve_directory(tmp_path / "requests")
+
+    def open_path(path: object) -> str:
+        return str(call(context, open_data, tmp_path, {"path": str(path)}, base)[0])
+
+    assert open_path(tmp_path / "chat") == "the export gets the tokenizer of the data"
+    for path in (s3.bucket_path / "bytes", "s3://checkpoints/bytes"):
+        assert f"{path} was not tokenized with the tokenizer of {base}" in open_path(path)
+    (s3.bucket_path / "bytes/tokenizer.json").unlink()
+    assert open_path(s3.bucket_path / "bytes") == ""

@@ -310,7 +310,7 @@ class Trainer:
             data_digest=compute_data_digest(self.sources),
             sequence_length=self.training.get_sequence_length(),
             data_paths=tuple(self.data.locations),
-            overrides_tokenizer=self.training.data.overrides_tokenizer(),
+            overrides_tokenizer=self.data.overrides_tokenizer,
             stop_token=self.data.stop_token,
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
         )

@@ -72,6 +72,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """If set, the data consists of records that must not be split. This file lists them in the order of `shards`."""
     stop_token: int | None = None
     """The ID of the token with which the chat template ends an answer."""
+    highest_token: int | None = None
+    """The highest token ID that occurs. Only FLAGGED_FORMAT records it."""
 
     def all_files(self) -> tuple[Shard, ...]:
         return self.shards if self.record_index is None else (*self.shards, self.record_index)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ciuic_api.training.model import Model
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.storage import data_requests
 from ciuic_trainer.storage.data_requests import DataFile
@@ -19,11 +20,19 @@ from .dataset import DTYPE, MANIFEST, Manifest, Shard, Split, TokenFiles, Tokens
 FIELD = "training.data.path"
 
 
-def require_compatible_sources(sources: Sequence[TokenFiles], vocabulary_size: int) -> None:
-    """Raise ConfigurationError unless all sources share a tokenizer that fits `vocabulary_size`."""
-    first = sources[0]
+def require_compatible_sources(sources: Sequence[TokenFiles], model: Model) -> None:
+    """Raise ConfigurationError unless all sources share a tokenizer that fits the model's vocabulary."""
+    first, vocabulary_size = sources[0], model.dimensions().vocabulary_size
     for files in sources:
-        if files.manifest.vocabulary_size > vocabulary_size:
+        if model.pretrained is not None:
+            # A published tokenizer can have more tokens than its model, such as the image token of Gemma 3.
+            highest = files.manifest.highest_token or files.manifest.vocabulary_size - 1
+            if highest >= vocabulary_size:
+                raise ConfigurationError(
+                    f"{FIELD}: {files.name} has token IDs up to {highest}, but {model.pretrained} has only"
+                    f" {vocabulary_size} tokens; use the model's tokenizer, and remove tokens that the model lacks"
+                )
+        elif files.manifest.vocabulary_size > vocabulary_size:
             raise ConfigurationError(
                 f"training.model.vocabSize is {vocabulary_size}, but the tokens of {files.name} need"
                 f" {files.manifest.vocabulary_size}; raise it"

@@ -54,7 +54,7 @@ class CompletionExport:
         weights = list(_list_weights(engine, description.dtype, device, progress))
         if self._env.rank == 0:
             log.info(f"exporting the model to {export.path}")
-            if self._training.data.overrides_tokenizer() or not description.has_tokenizer():
+            if self._data.overrides_tokenizer or not description.has_tokenizer():
                 self._add_data_tokenizer(description, log)
             description.add_stop_token(self._data.stop_token)
             provenance = {"job": self._env.job, "step": step, "pretrained": model.pretrained}

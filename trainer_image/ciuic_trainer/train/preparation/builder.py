@@ -20,6 +20,7 @@ from ciuic_trainer.train.data.dataset import (
     FORMAT,
     MANIFEST,
     NO_LOSS,
+    TOKEN_MASK,
     Manifest,
     Shard,
     Split,
@@ -87,6 +88,7 @@ def build_dataset(
     if not any(shard.split is Split.TRAIN for shard in shards):
         raise ConfigurationError(f"{files[0].name} has no records for training; add some, or hold out fewer")
     index = b"".join(part for writer in writers.values() for part in writer.index)
+    highest_token = max(encoder.end_token, *(writer.highest_token for writer in writers.values()))
     return Manifest(
         format=FLAGGED_FORMAT if is_flagged else FORMAT,
         dtype=DTYPE,
@@ -96,6 +98,7 @@ def build_dataset(
         shards=shards,
         record_index=_write_shard(directory / RECORD_INDEX, Split.TRAIN, index) if has_records else None,
         stop_token=encoder.chat.find_stop_token() if has_records and encoder.chat is not None else None,
+        highest_token=highest_token if is_flagged else None,
     )
 
 
@@ -168,6 +171,7 @@ class _ShardWriter:
         self._shards: list[Shard] = []
         self.index: list[bytes] = []
         """The record index of each finished shard."""
+        self.highest_token = 0
 
     def write(self, document: Tokens) -> None:
         self._documents.append(document)
@@ -185,9 +189,9 @@ class _ShardWriter:
         entries = [(len(tokens), np.argmin(tokens & NO_LOSS)) for tokens in documents if self._has_records]
         self.index.append(np.array(entries, RECORD_DTYPE).tobytes())
         path = self._directory / f"{self._split}-{len(self._shards):05d}.bin"
-        self._shards.append(
-            _write_shard(path, self._split, np.concatenate(documents).astype(DTYPE).tobytes(), len(entries))
-        )
+        joined = np.concatenate(documents).astype(DTYPE)
+        self.highest_token = max(self.highest_token, int((joined & TOKEN_MASK).max()))
+        self._shards.append(_write_shard(path, self._split, joined.tobytes(), len(entries)))
 
 
 def _write_shard(path: Path, split: Split, data: bytes, records: int = 0) -> Shard:

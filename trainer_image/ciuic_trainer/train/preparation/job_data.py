@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 import torch.distributed
+from tokenizers import Tokenizer
 
 from ciuic_api.training.spec import RAW_DATA_FIELDS, Training
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
@@ -20,7 +21,7 @@ from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.storage.data_requests import RUN_SCHEME, DataFile, Operation
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data import remote_files
-from ciuic_trainer.train.data.dataset import MANIFEST, TokenFiles
+from ciuic_trainer.train.data.dataset import MANIFEST, TOKENIZER, TokenFiles
 from ciuic_trainer.train.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
 from ciuic_trainer.train.pretrained.source import open_tokenizer
 
@@ -34,6 +35,8 @@ REPORT_SECONDS = 30.0
 HASH_BLOCK_BYTES = 16 * 1024**2
 TRANSFER_FILES = 8
 """This many files are requested from the agent at a time."""
+MIN_SHARED_TOKENS = 0.9
+"""Two tokenizers are the same if this fraction of the tokens has equal IDs. Variants of a model differ in special tokens."""
 _STAMP = ".stamp"
 
 
@@ -76,7 +79,14 @@ class JobData:
             self.sources: tuple[TokenFiles, ...] = tuple(
                 files or self._open_raw(index) for index, files in enumerate(opened)
             )
-        require_compatible_sources(self.sources, training.model.dimensions().vocabulary_size)
+            tokenized = [files for files in opened if files is not None]
+            if tokenized and self._tokenizer_dir is not None and env.rank == 0 and env.restore is None:
+                self._require_same_vocabulary(tokenized[0].name, self._tokenizer_dir / TOKENIZER)
+        require_compatible_sources(self.sources, training.model)
+        # `ciuic-tokenize` may have rendered the conversations with a template that the model lacks.
+        has_own_template = opened[0] is not None and opened[0].manifest.stop_token is not None
+        self.overrides_tokenizer = training.data.overrides_tokenizer() or has_own_template
+        """Whether an export needs the first dataset's tokenizer and chat template instead of the model's."""
 
     @property
     def stop_token(self) -> int | None:
@@ -91,6 +101,24 @@ class JobData:
             raise ConfigurationError(
                 f"training.data.{next(iter(changed))} applies only to raw data, but {self.locations[0]} is already"
                 " tokenized; remove the field, or pass the setting to `ciuic-tokenize`"
+            )
+
+    def _require_same_vocabulary(self, path: str, model_file: Path) -> None:
+        """Raise ConfigurationError if the dataset at `path` has a tokenizer that is not the one in `model_file`."""
+        if path.startswith(remote_files.S3):
+            request = DataFile(name="", url=f"{path}/{TOKENIZER}", optional=True)
+            (content,) = remote_files.run_requests(self._request_dir(path), [request], FIELD)
+        else:
+            content = Path(path, TOKENIZER).read_bytes() if Path(path, TOKENIZER).is_file() else b""
+        try:
+            used, expected = (Tokenizer.from_buffer(text).get_vocab() for text in (content, model_file.read_bytes()))
+        except (OSError, ValueError):  # Both files are optional.
+            return
+        if len(used.items() & expected.items()) < MIN_SHARED_TOKENS * len(used):
+            name = self._training.data.tokenizer or self._training.model.pretrained
+            raise ConfigurationError(
+                f"{FIELD}: {path} was not tokenized with the tokenizer of {name}; name the raw files instead, or pass the"
+                " model's directory to `ciuic-tokenize --tokenizer`"
             )
 
     def _open_raw(self, index: int) -> TokenFiles:
