@@ -49,15 +49,23 @@ def hash_group_settings(job: Job, scheduler: Scheduler) -> str:
     Only the user's input is hashed, so an operator upgrade that builds pods differently does not stop running jobs.
     """
     topology = _get_topology(job, scheduler)
-    placement = _select_placement_fields(_get_template_spec(job), ("resources", "restartPolicy"))
+    placement = _select_placement_fields(_get_template_spec(job), ("name", "resources", "restartPolicy"))
     for key in ("containers", "initContainers"):
         placement[key] = [container for container in placement.get(key, ()) if container.get("resources")]
     settings: list[Any] = [job.spec.nodes, job.spec.ranks_per_node, topology and topology.to_json(), placement]
+    settings += _list_added_resources(job)
     if scheduler is Scheduler.KUEUE and job.queue is not None:
         settings += [job.queue.name, job.queue.max_seconds, job.queue.annotations]
     else:
         settings.append(job.spec.scheduling.queue)
     return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()[:12]
+
+
+def _list_added_resources(job: Job) -> list[Any]:
+    """List the editable settings outside podTemplate that change a pod's requests: RDMA devices and the memory tier."""
+    rdma, checkpoint = job.spec.network.rdma, job.spec.checkpoint
+    tier = checkpoint and (checkpoint.memory.size_limit or [checkpoint.memory.peers, job.spec.min_world_size])
+    return [rdma.resource_name, rdma.count, rdma.resource_claim_template_name, tier]
 
 
 def get_pod_priority_class(job: Job) -> str:

@@ -63,6 +63,25 @@ def test_only_placement_changes_need_a_new_admission() -> None:
     assert hash_settings() != hash_settings(podTemplate={"spec": {"nodeSelector": {"pool": "b"}}})
 
 
+@pytest.mark.parametrize(
+    "edit",
+    [
+        {"network": {"rdma": {"mode": "SharedDevice", "resourceName": "nvidia.com/gpu", "count": 8}}},
+        {"network": {"rdma": {"mode": "DRA", "resourceClaimTemplateName": "nics"}}},
+        {"checkpoint": {"path": "s3://ckpt", "memory": {"sizeLimit": "500Gi"}}},
+        {"checkpoint": {"path": "s3://ckpt", "memory": {"peers": 1}}},
+        {"elastic": {"minNodes": 1}},
+        {"podTemplate": make_template(name="sidecar", image="x", resources={"limits": {"cpu": 1}})},
+    ],
+)
+def test_edit_cannot_raise_the_requests_of_an_admitted_job(edit: dict[str, Any]) -> None:
+    base = {"podTemplate": make_template(resources={"limits": {"cpu": 1}})}
+    jobs = make_job("team", **base), make_job("team", **base | edit)
+    before, after = (groups.build_workload(job, build_rank_pod(job, 0, 0, PLATFORM), {}) for job in jobs)
+    assert before["spec"] != after["spec"]
+    assert before["metadata"]["annotations"] != after["metadata"]["annotations"]
+
+
 def test_assigned_nodes_are_decoded() -> None:
     slices = [
         {"valuesPerLevel": [{"individual": {"prefix": "gpu-", "roots": ["1", "2"]}}]},
