@@ -13,11 +13,35 @@ from .model import Job
 SUSPEND_FIELD = "runPolicy.suspend"
 LIMIT_FIELDS = ("watchdog", "runPolicy.activeDeadlineSeconds", "runPolicy.startupDeadlineSeconds", SUSPEND_FIELD)
 """Changing one of these fields needs no new pods, but retries a failed job."""
+OPTIONAL_COLLECTIONS = frozenset(
+    (
+        *("metadata", "labels", "annotations", "spec", "containers", "initContainers", "imagePullSecrets", "volumes"),
+        *("affinity", "nodeSelector", "tolerations", "topologySpreadConstraints", "securityContext"),
+        *("env", "envFrom", "ports", "volumeMounts", "resources", "requests", "limits"),
+    )
+)
+"""These pod fields mean the same whether they are empty or missing. Others, such as a label selector, do not."""
+
+
+def normalize_template(value: Any, key: str = "") -> Any:
+    """Remove the differences between pod templates that come only from the tool that wrote them.
+
+    These are nulls, empty collections and quotes around quantities. The template does not have to be valid.
+    """
+    if isinstance(value, list):
+        return [normalize_template(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    items = {name: normalize_template(item, name) for name, item in value.items() if item is not None}
+    if key in ("requests", "limits"):
+        return {name: str(amount) for name, amount in items.items()}
+    return {name: item for name, item in items.items() if name not in OPTIONAL_COLLECTIONS or item not in ({}, [])}
 
 
 def compute_revision(spec: JobSpec, generation: int) -> Revision:
     """Hash each editable field that differs from its default. `spec` must be as the user wrote it."""
     values = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    values |= {"podTemplate": normalize_template(spec.pod_template) or None, "args": spec.args or None}
     hashes = []
     for field in (*REPLACES_PODS, *LIMIT_FIELDS):
         value: Any = values

@@ -18,6 +18,7 @@ from ciuic_api.spec.scheduling import (
     find_topology,
 )
 from ciuic_operator.core.model import Job, PodBody
+from ciuic_operator.core.revision import normalize_template
 
 from .template_merge import merge_template
 
@@ -167,7 +168,7 @@ def _build_metadata(job: Job, scheduler: Scheduler, pod: PodBody) -> Manifest:
 
 
 def _get_template_spec(job: Job) -> Manifest:
-    return {} if job.pod_error else (job.spec.pod_template or {}).get("spec") or {}
+    return {} if job.pod_error else normalize_template(job.spec.pod_template or {}).get("spec", {})
 
 
 def _get_topology(job: Job, scheduler: Scheduler) -> Topology | None:

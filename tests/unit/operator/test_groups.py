@@ -59,7 +59,9 @@ def test_only_placement_changes_need_a_new_admission() -> None:
         return groups.hash_group_settings(make_job("team", **spec), Scheduler.KUEUE)
 
     assert hash_settings() == hash_settings(image="other", podTemplate=make_template(env=[{"name": "A"}]))
-    assert hash_settings() != hash_settings(podTemplate=make_template(resources={"limits": {"cpu": 1}}))
+    limited = hash_settings(podTemplate=make_template(resources={"limits": {"cpu": 1}}))
+    assert limited != hash_settings()
+    assert limited == hash_settings(podTemplate=make_template(resources={"limits": {"cpu": "1"}, "requests": {}}))
     assert hash_settings() != hash_settings(podTemplate={"spec": {"nodeSelector": {"pool": "b"}}})
 
 

@@ -131,6 +131,21 @@ def test_operator_upgrade_that_changes_the_hashes_restarts_nothing() -> None:
     assert plan.reason is Reason.TRAINING and plan.status.revision == upgraded.revision
 
 
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        (spec().to_json(), Reason.TRAINING),
+        ({"args": [], "podTemplate": {}}, Reason.TRAINING),
+        ({"podTemplate": {"metadata": {"labels": {}}, "spec": {"hostname": None, "tolerations": []}}}, Reason.TRAINING),
+        ({"podTemplate": {"spec": {"automountServiceAccountToken": False}}}, Reason.UPDATING),
+        ({"cache": {}}, Reason.UPDATING),
+    ],
+)
+def test_defaults_and_empty_values_restart_nothing(fields: dict[str, Any], reason: Reason) -> None:
+    reports = {slot: training_report(slot) for slot in (0, 1)}
+    assert planner.plan(world(edited(status(), **fields), PODS, reports)).reason is reason
+
+
 def test_status_of_an_earlier_version_is_readable() -> None:
     assert JobStatus.model_validate({"attempt": 3, "internal": {"podTemplateHash": "c776bf9c46b6"}}).attempt == 3
 
