@@ -156,6 +156,15 @@ def test_backoff_doubles_between_retries() -> None:
     assert seconds == pytest.approx([20, 40, 80], abs=1.5)
 
 
+def test_edit_ends_the_backoff() -> None:
+    cluster = Cluster(seed=1, spec=make_spec(nodes=2, steps=NEVER, **RELEASE), failed_nodes={"node1"})
+    wait_until(cluster, lambda: cluster.status.reason == Reason.PODS_RELEASED)
+    advance_clock(cluster, 7)
+    cluster.edit(podTemplate={"spec": {"nodeSelector": {"pool": "larger"}}})
+    advance_clock(cluster, 2)
+    assert len(cluster.pods) == 2
+
+
 def start_deadlock(sizes: list[int], capacity: int, *, quota: bool, **spec: Any) -> list[Cluster]:
     """Start jobs, oldest first, so that each gets one pod and none is left."""
     clock, jobs = Clock(), list[Cluster]()

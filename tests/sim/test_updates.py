@@ -73,6 +73,24 @@ def test_invalid_edit_neither_stops_training_nor_reaches_a_pod() -> None:
     wait_for_image(cluster, "new")
 
 
+@pytest.mark.parametrize("interruption", ["lost pod", "suspension"])
+def test_edit_that_is_invalid_outside_the_pod_template_is_never_applied(interruption: str) -> None:
+    cluster = start_training(spare_nodes=0, upload_seconds=1)
+    checkpoint = cluster.spec.to_json()["checkpoint"]
+    cluster.edit(image="wrong", checkpoint=checkpoint | {"memory": {"sizeLimit": "1Mi"}})
+    if interruption == "lost pod":
+        delete_pod(cluster, 1)
+    else:
+        cluster.suspended = True
+        wait_until(cluster, lambda: cluster.status.state is State.SUSPENDED)
+        cluster.suspended = False
+    wait_until(cluster, lambda: cluster.status.reason == Reason.MEMORY_TIER_TOO_SMALL or "wrong" in list_images(cluster))
+    advance_clock(cluster, 5)
+    assert "wrong" not in cluster.pod_images.values()
+    cluster.edit(image="new", checkpoint=checkpoint)
+    wait_for_image(cluster, "new")
+
+
 def test_update_waits_until_uploads_work_again() -> None:
     cluster = start_training(spare_nodes=0, upload_seconds=1)
     pods, cluster.store.up = set(cluster.pods), False

@@ -29,6 +29,8 @@ def apply_update(world: World) -> Plan | None:
         plan := release_pods(world, Reason.UPDATING, f"Replacing all pods to apply the change to {names}.")
     ) is not None:
         return plan
+    if find_spec_problem(world.job) is not None:
+        return None  # The job is refused until the edit is corrected or undone.
     return _adopt_spec(world, resume_job(world, Reason.UPDATED, f"Applied the change to {names}."))
 
 
@@ -126,5 +128,6 @@ def _adopt_spec(world: World, plan: Plan) -> Plan:
         handled_restart_request=world.job.restart_request,
         launch_mode=None,
         preflight=None,
+        capacity_wait=None,
     )
     return replace(plan, status=status)

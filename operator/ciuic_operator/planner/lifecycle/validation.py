@@ -9,6 +9,7 @@ from ciuic_api.training import memory_estimate
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_operator.core.model import Job, Plan, World
 from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.revision import list_outdated_fields
 from ciuic_operator.core.status import set_condition, transition_condition, update_status
 from ciuic_operator.pods.builder import find_memory_tier_error
 
@@ -41,8 +42,10 @@ def update_spec_valid_condition(world: World, plan: Plan) -> Plan:
 
 
 def find_spec_error(world: World) -> tuple[Reason, str] | None:
-    """Return the first problem that prevents the job from starting. A job that has pods is never refused."""
+    """Return the first problem that prevents the job from starting. A job that has active pods is never refused."""
     job, status = world.job, world.job.status
+    if not world.active_pods and list_outdated_fields(job):  # No pod may be built from an invalid edit.
+        return find_spec_problem(job)
     if world.pods or (status.attempt > 0 and not job.pod_error and not _has_deepspeed_error(job)):
         return None
     return find_spec_problem(job)
