@@ -26,6 +26,7 @@ from ciuic_operator.kube.client import NODES, PODS, Kube
 from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.informer import Store, Watch
 from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_node, parse_pod
+from ciuic_operator.planner.lifecycle.admission import evict_unreadable_job
 from ciuic_operator.pods.builder import Platform, build_rank_pod
 from ciuic_operator.records.recorder import Recorder
 from ciuic_operator.telemetry.gpu_metrics import GpuSeries
@@ -153,6 +154,7 @@ def build_components(
         jobs=jobs,
         observe=observer,
         plan=planner.plan,
+        plan_unreadable=evict_unreadable_job,
         execute=executor,
         events=events,
         metrics=metrics,

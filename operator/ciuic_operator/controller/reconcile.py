@@ -67,12 +67,14 @@ class Reconciler:
         metrics: Metrics,
         read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]],
         forget: Callable[[str], None],
+        plan_unreadable: Callable[[World], Plan | None] = lambda world: None,
         on_reconciled: Callable[[World, JobStatus], None] = lambda world, status: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._jobs = jobs
         self._observe = observe
         self._plan = plan
+        self._plan_unreadable = plan_unreadable
         self._execute = execute
         self._events = events
         self._metrics = metrics
@@ -216,6 +218,8 @@ class Reconciler:
                 )
             message = f"The operator cannot manage this job: {observation.unreadable}."
             self._events.emit(job, Reason.INVALID_SPEC, message, warning=True)
+            if (eviction := self._plan_unreadable(observation.world)) is not None:
+                return await self._execute(observation.world, observation.version, eviction)
             return UNREADABLE_SECONDS
         started_at = time.thread_time()  # Time during which the process was not scheduled must not delay the job.
         plan = self._plan(observation.world)

@@ -198,6 +198,22 @@ async def test_queueing_placement_and_replacement(team: Team, operator: Operator
     await third.wait_for_status("its new priority preempts the other job", state="Running")
 
 
+async def test_unreadable_spec_does_not_prevent_preemption(team: Team) -> None:
+    low = team.submit("low")
+    await low.wait_for_status("it runs", state="Running", highestStep=13)
+    patch = {"spec": {"args": ["x" * 50_000] * 2}}
+    low.kubectl("patch", "dsj", "low", "--type=merge", "-p", json.dumps(patch))
+    await eventually("it cannot be parsed", lambda: "InvalidSpec" in dict(low.events()), pause=0.2)
+    high = team.submit("high", priority_class="urgent")
+    await high.wait_for_status("it preempts the other job", state="Running")
+    assert not low.pods()
+
+    low.kubectl("patch", "dsj", "low", "--type=merge", "-p", '{"spec": {"args": null}}')
+    high.kubectl("patch", "dsj", "high", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
+    status = await low.wait_for_status("it resumes", state="Running", attempt=2)
+    assert (status["checkpoints"]["restored"]["step"], status["restarts"]["total"]) == (13, 0)
+
+
 async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -> None:
     (tmp_path / "manual.txt").write_text("\n".join(pydoc_data.topics.topics.values()))
     tokenize([tmp_path / "manual.txt"], tmp_path / "tokens", Options(held_out_every=10))

@@ -10,8 +10,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.scheduling import KUEUE_PREFIX, Scheduler
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_operator.core.groups import PREEMPTED, ChangeGroup, Group, GroupOperation, Readiness
-from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan
+from ciuic_operator.core.model import DeletePod, Plan, World
+from ciuic_operator.core.plan_builders import keep_state, make_blocked_plan, make_plan
 from ciuic_operator.core.status import seconds_since, update_status
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.pods import pod_age_seconds
@@ -76,6 +76,22 @@ def wait_for_admission(world: World) -> Plan:
     recheck_seconds = 60.0 if reason is Reason.QUEUED else RECHECK_SECONDS
     plan = make_plan(world, status, state, reason, message, warning=not is_normal, recheck_after=recheck_seconds)
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start at the admission.
+
+
+def evict_unreadable_job(world: World) -> Plan | None:
+    """Carry out Kueue's eviction of a job that cannot be parsed, or an invalid edit would let it keep its quota forever.
+
+    The status is left unchanged. SIGTERM makes the agents save a final checkpoint.
+    """
+    workload = world.get_group(Scheduler.KUEUE)
+    if workload is None or not workload.reserved or not workload.eviction_reason:
+        return None
+    holders = list_quota_holders(world)
+    if not holders:
+        return keep_state(world, actions=(ChangeGroup(scheduler=Scheduler.KUEUE, operation=GroupOperation.RELEASE),))
+    remaining = (pod for pod in holders if not pod.deleting)
+    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="Kueue evicted the job") for pod in remaining)
+    return keep_state(world, actions=actions, recheck_after=RECHECK_SECONDS)
 
 
 def _explain_wait(world: World) -> tuple[Reason, str]:
