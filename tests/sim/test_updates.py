@@ -84,7 +84,9 @@ def test_edit_that_is_invalid_outside_the_pod_template_is_never_applied(interrup
         cluster.suspended = True
         wait_until(cluster, lambda: cluster.status.state is State.SUSPENDED)
         cluster.suspended = False
-    wait_until(cluster, lambda: cluster.status.reason == Reason.MEMORY_TIER_TOO_SMALL or "wrong" in list_images(cluster))
+    wait_until(
+        cluster, lambda: cluster.status.reason == Reason.MEMORY_TIER_TOO_SMALL or "wrong" in list_images(cluster)
+    )
     advance_clock(cluster, 5)
     assert "wrong" not in cluster.pod_images.values()
     cluster.edit(image="new", checkpoint=checkpoint)
