@@ -95,7 +95,8 @@ def show_diagnostics(
         for file, data in files.items():
             (save / file).write_bytes(data)
     if output is OutputFormat.TABLE:
-        out.print(render_diagnostics(failure, parse_diagnostics(files), location, job["spec"]["nodes"]), crop=False)
+        nodes = job["status"].get("nodes") or job["spec"]["nodes"]  # An elastic job may run on fewer nodes.
+        out.print(render_diagnostics(failure, parse_diagnostics(files), location, nodes), crop=False)
     else:
         print_data({"failure": failure, "pods": parse_diagnostics(files)}, output)
     if save is not None:
