@@ -22,7 +22,19 @@ MIN_SECRET_CHARACTERS = 6
 MIN_ACCESS_KEY_ID_CHARACTERS = 16
 """Shorter S3 access key IDs are not masked. They are user names such as `deepseek`, which occur in ordinary text."""
 REPORT_TEXT_FIELDS = frozenset(
-    {"message", "remedy", "error", "value", "cause", "fingerprint", "line", "problem", "refused", "resource_pressure"}
+    {
+        "message",
+        "remedy",
+        "error",
+        "value",
+        "cause",
+        "fingerprint",
+        "line",
+        "lines",
+        "problem",
+        "refused",
+        "resource_pressure",
+    }
 )
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""
 
