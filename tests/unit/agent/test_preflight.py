@@ -42,7 +42,7 @@ def test_nccl_syntax_resolves_to_usable_interfaces(pattern: str, nccl: str, gloo
 @pytest.mark.parametrize(
     ("pattern", "code", "expected"),
     [
-        ("ib0", "InterfaceDown", "is down; interfaces that are up: eth0, eth1, ib1, ib10, lo; delete the job"),
+        ("ib0", "InterfaceDown", "is down; interfaces that are up: eth0, eth1, ib1, ib10, lo; apply the job again"),
         ("=ib", "InterfaceMissing", "does not exist in the pod; available interfaces: eth0, eth1, ib0, ib1"),
         ("eth1", "InterfaceWithoutAddress", "has no IP address"),
         ("ib1", "OverlappingSubnets", "ib1, ib10 share the subnet 10.2.0.0/24"),

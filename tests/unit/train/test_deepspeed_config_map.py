@@ -13,7 +13,7 @@ from ciuic_trainer.train.__main__ import read_training
 from ciuic_trainer.train.base.errors import ConfigurationError
 from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 
-ENV: Any = SimpleNamespace(world_size=2, full_world_size=2)
+ENV: Any = SimpleNamespace(world_size=2, full_world_size=2, elastic_world_sizes=None)
 
 
 def read(directory: Path, text: str | None) -> Training:
