@@ -6,6 +6,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable
+from datetime import UTC, datetime
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -251,6 +252,15 @@ def test_rejections_include_a_remedy(
     client = make_fake_store(monkeypatch, lambda request: response(request.url, status, body))
     with pytest.raises(StoreRejectedError, match=re.escape(expected)):
         client.put("a", b"1")
+
+
+def test_upload_without_a_start_time_ages_from_its_first_listing(
+    credentials: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body, start = "<R><Upload><Key>a</Key><UploadId>u</UploadId></Upload></R>", datetime.now(UTC)
+    client = make_fake_store(monkeypatch, lambda request: response(request.url, 200, body))
+    (upload,) = client.list_incomplete_uploads("")
+    assert upload.initiated >= start and client.list_incomplete_uploads("") == (upload,)
 
 
 def test_proxy_404_does_not_mean_a_missing_object(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,8 +26,9 @@ from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
 from ciuic_trainer.checkpointing.claims import AmbiguousOwnerError
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.commands.run_options import list_current_checkpoints
-from ciuic_trainer.storage.base import Store, call_with_retries
+from ciuic_trainer.storage.base import PART_BYTES, Store, call_with_retries
 from ciuic_trainer.storage.factory import open_store, parse_url
+from ciuic_trainer.storage.s3 import S3Store
 from tests.support.builders import agent_config
 from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
 from tests.support.processes.agents import attempt_link
@@ -239,3 +240,18 @@ def test_retention_stops_while_the_owner_is_ambiguous(run: Run) -> None:
     assert oldest in repository.list_checkpoints()
     run.store.delete(rival_key)
     assert run.apply_retention("job", FIRST) == [oldest]
+
+
+def test_multipart_upload_is_read_back_and_an_interrupted_one_is_aborted(run: Run) -> None:
+    if run.backend in DIALECTS:  # The stand-ins store only small objects.
+        return
+    repository, checkpoint, data = run.claim("job", 1), CheckpointId(10, 1), os.urandom(PART_BYTES + 17)
+    put_data(repository, checkpoint, 0, data)
+    put(repository, checkpoint, 1)
+    assert repository.commit(checkpoint, (FIRST,)) == []
+    if isinstance(run.store, S3Store):
+        run.store._call("create_multipart_upload", Key=f"{run.prefix}/steps/20.a1.job/rank-00000")
+    run.claim("job", 2)
+    run.apply_retention("job", FIRST, attempt_link(2, 1, checkpoint))
+    assert run.store.list_incomplete_uploads(f"{run.prefix}/steps/") == ()
+    assert read(repository, checkpoint, 0) == data

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -86,6 +87,7 @@ class S3Store(Store):
         self._client.meta.events.register("before-parameter-build.s3.PutObject", _extract_extra_headers)
         self._client.meta.events.register("before-call.s3.PutObject", _add_extra_headers)
         self._create_headers: dict[str, str] = {}
+        self._upload_first_seen: dict[str, datetime] = {}
         self._uploader = self._create_client(session, config, SEND_SECONDS)
         self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
         self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
@@ -210,7 +212,14 @@ class S3Store(Store):
             uploads = self._call("list_multipart_uploads", Prefix=prefix).get("Uploads", ())
         except StoreError:
             return ()
-        return tuple(IncompleteUpload(entry["Key"], entry["UploadId"], entry["Initiated"]) for entry in uploads)
+        # SeaweedFS omits the start time. An upload is at least as old as the first listing that showed it.
+        now = datetime.now(UTC)
+        seen = {entry["UploadId"]: self._upload_first_seen.get(entry["UploadId"], now) for entry in uploads}
+        self._upload_first_seen = seen
+        return tuple(
+            IncompleteUpload(entry["Key"], entry["UploadId"], entry.get("Initiated", seen[entry["UploadId"]]))
+            for entry in uploads
+        )
 
     def abort(self, upload: IncompleteUpload) -> None:
         self._call("abort_multipart_upload", Key=upload.key, UploadId=upload.upload_id)
