@@ -263,6 +263,21 @@ def test_upload_without_a_start_time_ages_from_its_first_listing(
     assert upload.initiated >= start and client.list_incomplete_uploads("") == (upload,)
 
 
+@pytest.mark.parametrize(
+    ("status", "body", "error", "expected"),
+    [
+        (201, '{"name": "a"}', StoreUnreachableError, "not its web console"),
+        (404, "<Error><Code>NoSuchKey</Code></Error>", StoreRejectedError, "remove the bucket name"),
+    ],
+)
+def test_wrong_endpoint_is_explained(
+    credentials: None, monkeypatch: pytest.MonkeyPatch, status: int, body: str, error: type[Exception], expected: str
+) -> None:
+    client = make_fake_store(monkeypatch, lambda request: response(request.url, status, body))
+    with pytest.raises(error, match=expected):
+        client.list("a/")
+
+
 def test_proxy_404_does_not_mean_a_missing_object(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint that is reported missing would be abandoned permanently."""
     client = make_fake_store(monkeypatch, lambda request: response(request.url, 404, "404 page not found"))

@@ -103,7 +103,8 @@ class CheckpointRepository:
             if key not in [entry.key for entry in self._store.list(key)]:
                 raise StoreRejectedError(
                     f"{self._store.location} does not list objects written under {self._prefix}; use a store with"
-                    " read-after-write consistency, and a checkpoint.path that has no empty, '.' or '..' segments"
+                    " read-after-write consistency, an endpoint without the bucket name, and a checkpoint.path that has no"
+                    " empty, '.' or '..' segments"
                 )
             self._store.detect_create_if_absent(key)
         finally:

@@ -16,6 +16,7 @@ from botocore.exceptions import (
     PartialCredentialsError,
     SSLError,
 )
+from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
 from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
@@ -252,6 +253,11 @@ class S3Store(Store):
             return getattr(self._client, name)(Bucket=self.bucket, **arguments)
         except (ClientError, BotoCoreError, OSError) as error:
             raise self._translate_error(error, str(arguments.get("Key", ""))) from error
+        except ResponseParserError as error:  # A proxy can also cause this during an outage.
+            raise StoreUnreachableError(
+                f"{self.location} did not return an S3 response: check that checkpoint.s3.endpoint is the store's S3 API"
+                " and not its web console"
+            ) from error
 
     def _translate_error(self, error: Exception, key: str) -> StoreError:
         if isinstance(error, (NoCredentialsError, PartialCredentialsError)):
@@ -271,6 +277,10 @@ class S3Store(Store):
         if code == "NoSuchBucket":
             return StoreRejectedError(
                 f"{self.location} does not exist: create it, or recreate the job with another {self._field}"
+            )
+        if code == "NoSuchKey" and error.operation_name == "ListObjectsV2":
+            return StoreRejectedError(
+                f"{self.location} cannot be listed: remove the bucket name or path from checkpoint.s3.endpoint"
             )
         if code == "NoSuchKey":  # A bare 404 can also come from a proxy whose backend is down.
             return ObjectNotFoundError(f"{key} is not in {self.location}")
