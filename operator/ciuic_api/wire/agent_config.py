@@ -29,7 +29,6 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The location of a run's checkpoints.
 
     Credentials come from the directory named by STORE_KEYS_ENV, or else from the standard AWS environment variables.
-    The agent removes both from the ranks' environment.
     """
 
     bucket: str
@@ -66,6 +65,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     training: dict[str, Any] | None = None
     """The job's `spec.training` as camelCase JSON, with defaults filled in."""
     store: StoreConfig | None = None
+    hidden_variables: tuple[str, ...] = ()
+    """The variables that hold the keys from `checkpoint.secretName`. Ranks do not receive them."""
     checkpoint_directory: str | None = None
     """The directory in which the script saves checkpoints. It is empty if it must be discovered, and None if unused."""
     checkpoint_every_steps: int = 0

@@ -49,7 +49,7 @@ def build_store_pod(job: Json, command: Sequence[str], claims: dict[str, str], *
         "image": status["image"],
         "imagePullPolicy": "IfNotPresent",
         "command": list(command),
-        "env": [*_build_credentials(job), *trainer.get("env", ())],
+        "env": _build_environment(job, trainer),
         "volumeMounts": mounts,
         "resources": _build_resources(trainer),
         "securityContext": defaults | trainer.get("securityContext", {}),
@@ -104,13 +104,16 @@ def inherit_user(manifest: Json, job_pods: Sequence[Json]) -> None:
         manifest["spec"]["containers"][0]["securityContext"] = context
 
 
-def _build_credentials(job: Json) -> list[Json]:
+def _build_environment(job: Json, trainer: Json) -> list[Json]:
+    """Return the trainer's variables. As for the agent, `checkpoint.secretName` takes precedence over a script's own keys."""
     secret = (job["spec"].get("checkpoint") or {}).get("secretName")
-    return [
+    own = [entry for entry in trainer.get("env", ()) if not secret or entry["name"] not in STORE_KEYS]
+    credentials = [
         {"name": key, "valueFrom": {"secretKeyRef": {"name": secret, "key": key, "optional": key == SESSION_TOKEN}}}
         for key in STORE_KEYS
         if secret
     ]
+    return [*credentials, *own]
 
 
 def _build_resources(trainer: Json) -> Json:

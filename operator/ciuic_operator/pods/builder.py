@@ -13,6 +13,7 @@ from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.security import build_security_defaults
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
+from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
@@ -277,6 +278,14 @@ def _store_secret(job: Job) -> str | None:
     return job.spec.checkpoint.secret_name if job.spec.checkpoint else None
 
 
+def _list_hidden_variables(job: Job) -> tuple[str, ...]:
+    """Return the variables that `checkpoint.secretName` sets. A script may need the user's own keys to read its data."""
+    if _store_secret(job) is None:
+        return ()
+    own = {entry.get("name") for entry in find_trainer_container(job.spec.pod_template or {}).get("env", ())}
+    return tuple(name for name in STORE_KEYS if name not in own)
+
+
 def _add_store_keys(job: Job, pod: PodBody) -> None:
     """Mount the S3 credentials as files, which follow Secret rotation. Environment variables make missing keys fail early."""
     secret = _store_secret(job)
@@ -511,6 +520,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         command=spec.full_command,
         training=spec.training.to_json() if spec.training else None,
         store=store_config(job.namespace, job.name, checkpoint),
+        hidden_variables=_list_hidden_variables(job),
         checkpoint_directory=(checkpoint.directory or "") if checkpoint and spec.uses_checkpoint_directory else None,
         checkpoint_every_steps=checkpoint.every_steps if checkpoint else 0,
         memory_every_steps=checkpoint.memory.every_steps if checkpoint else 0,

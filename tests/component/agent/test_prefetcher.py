@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from botocore.stub import Stubber
 
+from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_trainer.agent.data.cache import CacheFullError, ShardCache
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
@@ -216,6 +217,7 @@ async def test_rank_receives_data_without_credentials(
     agent = new_agent(
         environment=s3.environment() | {"CIUIC_CACHE_DIR": str(tmp_path)},
         store=s3.config(),
+        hidden_variables=STORE_KEYS,
         command=rank_command("data", file.url, file.size_bytes, file.crc32),
     )
     await request_start(agent_server, agent)

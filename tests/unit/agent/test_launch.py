@@ -17,18 +17,17 @@ from tests.support.builders import agent_config
 CONTAINER_ENV = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
 
 
-def build_environ(directory: Path, store: StoreConfig | None) -> dict[str, str]:
-    config = agent_config(store=store)
+def build_environ(directory: Path, hidden: tuple[str, ...]) -> dict[str, str]:
+    config = agent_config(store=StoreConfig(bucket="b", prefix="p"), hidden_variables=hidden)
     return Launcher(
         config, CONTAINER_ENV | {"CIUIC_AGENT_CONFIG": "x"}, directory, directory / "scratch"
     ).build_environ()
 
 
-@pytest.mark.parametrize("store", [None, StoreConfig(bucket="b", prefix="p")])
-def test_store_credentials_are_hidden_from_ranks(tmp_path: Path, store: StoreConfig | None) -> None:
-    environ = build_environ(tmp_path, store)
+@pytest.mark.parametrize("hidden", [(), ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")])
+def test_only_store_credentials_are_hidden_from_ranks(tmp_path: Path, hidden: tuple[str, ...]) -> None:
+    environ = build_environ(tmp_path, hidden)
     inherited = {name: value for name, value in environ.items() if name in CONTAINER_ENV}
-    hidden = set() if store is None else {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
     assert inherited == {name: value for name, value in CONTAINER_ENV.items() if name not in hidden}
     assert "CIUIC_AGENT_CONFIG" not in environ
 

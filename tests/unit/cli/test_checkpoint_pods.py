@@ -3,6 +3,7 @@
 import pytest
 
 from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB_UID
+from ciuic_cli.client.store_pod import build_store_pod
 from tests.unit.cli.test_commands import PODS, TINY, FakeApi, run
 
 TRAINER = {
@@ -62,3 +63,10 @@ def test_invalid_argument_creates_no_pod(monkeypatch: pytest.MonkeyPatch, comman
     api = create_api()
     assert repr(command.split()[-1]) in str(run(monkeypatch, api, "checkpoints", *command.split()).exception)
     assert all(method == "GET" for method, _, _ in api.requests)
+
+
+def test_checkpoint_secret_takes_precedence_over_the_keys_of_the_script() -> None:
+    trainer = {"name": "trainer", "env": [{"name": "AWS_ACCESS_KEY_ID", "value": "for-data"}]}
+    spec = {"checkpoint": {"secretName": "s3"}, "podTemplate": {"spec": {"containers": [trainer]}}}
+    (container,) = build_store_pod({**JOB, "spec": spec}, [], {}, mount_data=False)["spec"]["containers"]
+    assert [entry["valueFrom"]["secretKeyRef"]["name"] for entry in container["env"]] == ["s3"] * 3

@@ -108,6 +108,22 @@ def environment(**fields: Any) -> dict[str, Any]:
     return {entry["name"]: entry for entry in pod["spec"]["containers"][0]["env"]}
 
 
+@pytest.mark.parametrize(
+    ("secret", "own", "hidden"),
+    [
+        (None, (), ()),
+        ("s3", (), agent_config.STORE_KEYS),
+        ("s3", ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), ("AWS_SESSION_TOKEN",)),
+    ],
+)
+def test_script_keeps_its_own_s3_keys(secret: str | None, own: tuple[str, ...], hidden: tuple[str, ...]) -> None:
+    template = {"spec": {"containers": [{"name": "trainer", "env": [{"name": name, "value": "x"} for name in own]}]}}
+    spec = job(podTemplate=template, checkpoint={"path": "pvc://shared/runs", "secretName": secret})
+    env = build_rank_pod(spec, 0, 0, PLATFORM)["spec"]["containers"][0]["env"]
+    config = agent_config.decode(next(entry["value"] for entry in env if entry["name"] == agent_config.ENV))
+    assert config.hidden_variables == hidden
+
+
 def test_secret_backed_variables_are_marked_for_redaction() -> None:
     reference = {"secretKeyRef": {"name": "huggingface", "key": "token"}}
     env = [{"name": "TOKEN", "valueFrom": reference}, {"name": "PLAIN", "value": "text"}]

@@ -16,7 +16,7 @@ import psutil
 
 from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
-from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS, STORE_KEYS_ENV, AgentConfig
+from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
 from ciuic_trainer.agent.prefork.fork_client import SINGLE_THREAD_ENV, ForkServer, plan_preload
@@ -33,8 +33,6 @@ from .variables import RANK_VARIABLES, expand_command, prepare_launcher_variable
 
 logger = logging.getLogger(__name__)
 
-CREDENTIALS = frozenset({STORE_KEYS_ENV, *STORE_KEYS})
-"""The S3 credential variables, which are hidden from the ranks if the job has a checkpoint store."""
 RENDEZVOUS_PORTS = range(20000, 30000)
 """Rendezvous ports are chosen below the NodePort range (from 30000) and Linux's ephemeral range (from 32768)."""
 MAX_PORT_TRIES = 100
@@ -336,9 +334,8 @@ class Launcher:
         base = {
             name: value
             for name, value in self._environ.items()
-            if name != CONFIG_ENV
+            if name not in (CONFIG_ENV, STORE_KEYS_ENV, *self._config.hidden_variables)
             and not name.startswith(REDACT_ENV_PREFIX)
-            and not (self._config.store is not None and name in CREDENTIALS)
         }
         base["PYTHONPATH"] = build_python_path(base)
         base |= {variable.name: variable.value for variable in self.list_variables()}
