@@ -27,7 +27,7 @@ def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str
     body["spec"]["podTemplate"]["spec"]["containers"][0]["env"][0] = {"name": "STEPS", "value": "300"}
     job = apply(body)
     job.wait_state("Running")
-    wait_until("the script has saved its state", lambda: "step 50 loss" in job.log(), job.describe)
+    job.wait_committed(50)
     job.signal_ranks(1)
     status = job.wait_state("Complete")
     assert (status["attempt"], status["restarts"]["total"]) == (2, 1)
