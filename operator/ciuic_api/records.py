@@ -140,7 +140,7 @@ class RankLines(msgspec.Struct, frozen=True):
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """What the agents collected for a failure or stall. The suspect rank comes first in both lists."""
+    """The stacks and output that the agents collected for a failure or stall. The suspect rank comes first in both lists."""
 
     stalled: bool
     """Whether the ranks were inspected while they were still running."""

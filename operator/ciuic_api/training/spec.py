@@ -102,7 +102,7 @@ class Data(Schema):
     """One in this many raw records is held out for evaluation. With 0, all records are used for training, and there is
     no evaluation."""
     overlong_records: OverlongRecords = OverlongRecords.TRUNCATE
-    """What happens to a conversation with more tokens than `sequenceLength`. `Truncate` keeps its beginning, and `Skip`
+    """The policy for a conversation with more tokens than `sequenceLength`. `Truncate` keeps its beginning, and `Skip`
     leaves it out. The job reports how many are affected."""
 
     def overrides_tokenizer(self) -> bool:

@@ -52,7 +52,7 @@ class Group:
 
 @dataclass(frozen=True, kw_only=True)
 class SchedulerState:
-    """What the operator knows about one scheduler for one job."""
+    """The observed state of one scheduler for one job."""
 
     group: Group | None = None
     api_error: str = ""
