@@ -3,9 +3,8 @@
 import re
 from typing import Any
 
-import yaml
-
 from ciuic_api import KIND
+from ciuic_api.spec.loader import load_documents
 from ciuic_api.training.spec import Training
 from tests.support import ROOT
 
@@ -15,19 +14,24 @@ SAMPLES = [
     (page, sample)
     for page, text in TEXTS.items()
     for block in re.findall(r"```yaml\n(.*?)```", text, re.S)
-    for sample in yaml.safe_load_all(block)
+    for sample in load_documents(block)
     if "receivers" not in sample.get("alerts", ())  # test_alerts.py checks the chart values.
     and "monitoring" not in sample  # test_monitoring.py renders the chart with these values.
     and sample.get("kind", KIND) == KIND
 ]
-BASE: dict[str, Any] = {"nodes": 2, "training": {"steps": 9}, "checkpoint": {"path": "s3://my-bucket/ckpts"}}
 
 
 def complete_spec(sample: dict[str, Any]) -> dict[str, Any]:
-    """Expand a partial YAML sample into a complete job spec."""
+    """Expand a partial YAML sample into a complete job spec, by adding only the fields that it omits."""
     spec = sample.get("spec", sample)
     if {"apiVersion", "command"} & {*sample, *spec}:
         return dict(spec)
     if set(spec) <= {field.alias for field in Training.model_fields.values()}:
         spec = {"training": spec}
-    return {**BASE, **spec, "training": {**BASE["training"], **spec.get("training", {})}}
+    checkpoint = {"path": "s3://my-bucket/ckpts"} | spec.get("checkpoint", {})
+    job = {"nodes": 2, "cache": {}} | spec | {"checkpoint": checkpoint}
+    if "directory" in checkpoint:
+        return {**job, "command": ["python", "train.py"]}
+    training = spec.get("training", {})
+    length = {} if "epochs" in training else {"steps": 9}
+    return {**job, "training": {"data": {"path": "/data"}} | length | training}
