@@ -10,7 +10,9 @@ import time
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
+from inspect import signature
 from pathlib import Path
+from typing import Any
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
@@ -61,7 +63,10 @@ class Pod:
 
     async def use_agent(self) -> None:
         run = new_run(self.s3, world_size=SHARDS)
-        uploader = Uploader(repository=run, claim=lambda: True, owns=bool, on_commit=lambda: None, deletion_seconds=0)
+        older: dict[str, Any] = {"world_size": SHARDS} if "world_size" in signature(Uploader).parameters else {}
+        uploader = Uploader(
+            repository=run, claim=lambda: True, owns=bool, on_commit=lambda: None, deletion_seconds=0, **older
+        )
         uploader.set_context(UploadContext(attempt=1, slot=0, lineage=(FIRST,), tiers=self.tiers))
 
         def upload() -> None:
