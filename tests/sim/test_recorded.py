@@ -13,6 +13,7 @@ from tests.support.recorded_traces import DIRECTORY, assert_matches_trace, load_
 def suspended_and_resumed(cluster: Cluster) -> None:
     cluster.suspended = True
     wait_until(cluster, lambda: cluster.status.state == "Suspended")
+    cluster.edit(image="trainer:2")
     cluster.suspended = False
 
 
