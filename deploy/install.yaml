@@ -635,7 +635,7 @@ spec:
                           rule: self >= 0 && self <= 1000000000
                       overlongRecords:
                         type: string
-                        description: What happens to a conversation with more tokens than `sequenceLength`. `Truncate` keeps
+                        description: The policy for a conversation with more tokens than `sequenceLength`. `Truncate` keeps
                           its beginning, and `Skip` leaves it out. The job reports how many are affected.
                         default: Truncate
                         enum:

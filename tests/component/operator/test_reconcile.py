@@ -97,7 +97,8 @@ class Harness:
 
 
 @pytest.fixture
-async def harness() -> AsyncIterator[Harness]:
+async def harness(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Harness]:
+    monkeypatch.setattr(reconcile, "PLANNING_SLEEP_FACTOR", 0.0)  # `wait_until_idle` does not wait for timers.
     instance = Harness()
     sending = asyncio.create_task(instance.sender.run())
     yield instance
