@@ -18,7 +18,8 @@ SNAPSHOT_BYTES_PER_PARAMETER = 12
 
 def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEnv, device: Device) -> Training:
     """Replace `auto` sizes with values that fit in memory, or raise ConfigurationError. All ranks must call this."""
-    if not env.memory_tier_bytes and (env.checkpoint_every_steps or env.memory_every_steps):
+    takes_snapshots = env.checkpoint_every_steps or env.memory_every_steps
+    if training.model.pretrained and takes_snapshots and not env.memory_tier_bytes:
         # The operator does not know the size of a pretrained model, so it has reserved no memory for snapshots.
         shard_bytes = SNAPSHOT_BYTES_PER_PARAMETER * training.model.dimensions().parameters // env.world_size
         env = replace(env, memory_tier_bytes=BUFFERS * shard_bytes * env.local_world_size)
