@@ -40,7 +40,8 @@ def test_deepseek_v3_matches_the_published_config() -> None:
         DeepseekV3Config().to_dict(),
     )
     differing = {name for name in actual if actual[name] != published.get(name)}
-    assert differing <= {"use_cache", "num_nextn_predict_layers"}, differing
+    assert differing <= {"use_cache", "num_nextn_predict_layers", "initializer_range"}, differing
+    assert actual["initializer_range"] == 0.006, "the preset uses the paper's initialization"
 
 
 @pytest.mark.parametrize("fields", [{"scoringFunc": "sigmoid"}, {"scoringFunc": "softmax"}, LIKE_V2_LITE])
