@@ -96,4 +96,6 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, model: str, refer
     marked = (references / "smollm2_training.jinja").read_text()
     expected = call(context, train_with_plain_loop, running.training, marked, tmp_path / "datasets/0", 3, 3)
     print("trainer:", attempt.losses(), "plain loop:", expected)
-    assert list(attempt.losses().values()) == pytest.approx(expected, abs=1e-5)
+    assert attempt.losses()[1] == pytest.approx(expected[0], abs=1e-5)
+    # After an update, the measured difference is up to 8e-5. See docs/data.md.
+    assert list(attempt.losses().values()) == pytest.approx(expected, abs=2e-4)
