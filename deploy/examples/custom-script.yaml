@@ -45,7 +45,7 @@ data:
         loss.backward()
         optimizer.step()
         if rank == 0 and step % 50 == 0:
-            checkpoint = pathlib.Path(f"/tmp/output/step-{step}")
+            checkpoint = pathlib.Path(f"/output/step-{step}")
             checkpoint.mkdir(parents=True, exist_ok=True)
             torch.save({"step": step, "model": model.module.state_dict()}, checkpoint / "state.pt")
             (checkpoint / ".complete").touch()  # This marker tells the agent to upload the checkpoint.
@@ -64,7 +64,7 @@ spec:
   accelerator: cpu
   command: [python, /scripts/train.py]
   checkpoint:
-    directory: /tmp/output # where the script saves
+    directory: /output # where the script saves
     path: s3://ckpt/demo # where the checkpoints are uploaded
     secretName: tiny-s3
     s3: {endpoint: "http://10.88.0.1:7070", region: us-east-1}

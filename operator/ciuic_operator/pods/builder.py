@@ -24,7 +24,7 @@ from ciuic_operator.core.model import Job, PodBody
 
 from .agent_injection import inject_agent
 from .labels import select_pod_labels
-from .security import add_scratch_volume
+from .security import add_output_volume, add_scratch_volume
 from .template_merge import merge_template
 
 GRACE_SECONDS = 30
@@ -224,6 +224,8 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
     _request_memory_tier(job, pod)
     _mark_secret_env(_get_trainer_container(pod))
     pod["spec"] = inject_agent(pod["spec"], _get_trainer_container(pod), job.agent_image)
+    directory = job.spec.checkpoint.directory if job.spec.checkpoint else None
+    add_output_volume(pod["spec"], _get_trainer_container(pod), directory)
     _set_managed_fields(job, pod, slot, incarnation, platform)
     return pod
 

@@ -1,5 +1,6 @@
 """Makes a read-only root file system usable, and explains which settings of a job need extra privileges."""
 
+from pathlib import PurePosixPath
 from typing import Any
 
 from ciuic_api.spec.pod.rdma import selects_non_root_user
@@ -7,6 +8,7 @@ from ciuic_api.spec.pod.settings import CacheMedium, RdmaMode
 from ciuic_operator.core.model import Job
 
 SCRATCH_VOLUME = "ciuic-scratch"
+OUTPUT_VOLUME = "ciuic-output"
 TMP_PATH = "/tmp"
 CACHE_VARIABLES = {
     "XDG_CACHE_HOME": f"{TMP_PATH}/.cache",
@@ -29,6 +31,17 @@ def add_scratch_volume(pod_spec: dict[str, Any], trainer: dict[str, Any], redire
         trainer["env"] += [
             {"name": name, "value": path} for name, path in CACHE_VARIABLES.items() if name not in defined
         ]
+
+
+def add_output_volume(pod_spec: dict[str, Any], trainer: dict[str, Any], directory: str | None) -> None:
+    """Mount a volume at `checkpoint.directory` if it would otherwise be on a read-only root file system."""
+    if directory is None or not trainer.get("securityContext", {}).get("readOnlyRootFilesystem"):
+        return
+    if any(PurePosixPath(directory).is_relative_to(mount["mountPath"]) for mount in trainer["volumeMounts"]):
+        return
+    trainer["volumeMounts"].append({"name": OUTPUT_VOLUME, "mountPath": directory})
+    if all(volume["name"] != OUTPUT_VOLUME for volume in pod_spec["volumes"]):
+        pod_spec["volumes"].append({"name": OUTPUT_VOLUME, "emptyDir": {}})
 
 
 def explain_privileges(job: Job) -> str:

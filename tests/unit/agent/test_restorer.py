@@ -1,5 +1,6 @@
 """Tests of how delayed checkpoint restores are reported."""
 
+import errno
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -46,3 +47,13 @@ async def test_slow_restore_is_reported_as_a_delay() -> None:
         arrived.set()
         await eventually("the restore finishes", lambda: restore.restored is not None)
         assert restore.get_delay(time.monotonic() + 610.0) is None
+
+
+async def test_read_only_directory_is_reported_with_a_remedy() -> None:
+    error = OSError(errno.EROFS, "Read-only file system", "/output")
+    with ThreadPoolExecutor(1) as threads:
+        restore = Restorer(threads, lambda: None)
+        restore.start(None, lambda: error, lambda: True)
+        await eventually("the restore fails", lambda: restore.pod_failure is not None)
+    assert restore.pod_failure is not None
+    assert "cannot write to /output: Read-only file system; mount a writable volume" in restore.pod_failure.message

@@ -429,3 +429,25 @@ def test_read_only_root_gets_writable_temporary_and_cache_directories() -> None:
     assert {"name": "XDG_CACHE_HOME", "value": "/tmp/.cache"} in trainer["env"]
     own = build_trainer(False, {}, securityContext=context, volumeMounts=[{"name": "own", "mountPath": "/tmp"}])
     assert [mount["name"] for mount in own["volumeMounts"] if mount["mountPath"] == "/tmp"] == ["own"]
+
+
+@pytest.mark.parametrize(
+    ("is_read_only", "directory", "is_mounted"),
+    [
+        (True, "/output", True),
+        (True, "/database", True),
+        (True, "/tmp/out", False),
+        (True, "/data/out", False),
+        (False, "/output", False),
+    ],
+)
+def test_checkpoint_directory_is_writable_on_a_read_only_root(
+    is_read_only: bool, directory: str, is_mounted: bool
+) -> None:
+    container = {"name": "trainer", "volumeMounts": [{"name": "data", "mountPath": "/data/"}]}
+    template = {"spec": {"containers": [container], "volumes": [{"name": "data", "emptyDir": {}}]}}
+    checkpoint = {"path": "s3://bucket/runs", "directory": directory}
+    script = job(training=None, command=["python", "train.py"], checkpoint=checkpoint, podTemplate=template)
+    pod = build_rank_pod(replace(script, is_trainer_repository=is_read_only), 0, 0, PLATFORM)["spec"]
+    assert ({"name": "ciuic-output", "mountPath": directory} in pod["containers"][0]["volumeMounts"]) is is_mounted
+    assert ({"name": "ciuic-output", "emptyDir": {}} in pod["volumes"]) is is_mounted

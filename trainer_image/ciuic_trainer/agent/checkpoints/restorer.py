@@ -1,6 +1,7 @@
 """Background loading of the checkpoint that an attempt resumes from."""
 
 import asyncio
+import errno
 import logging
 import math
 import time
@@ -97,6 +98,13 @@ class Restorer:
         elif isinstance(outcome, pod_tier.InsufficientMemoryError):
             logger.error("%s", outcome)
             self.pod_failure = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
+        elif isinstance(outcome, OSError) and outcome.errno in (errno.EACCES, errno.EROFS):
+            message = (
+                f"the agent cannot write to {outcome.filename}: {outcome.strerror}; mount a writable volume there with"
+                " podTemplate, or set checkpoint.directory to a directory that the container's user can write to"
+            )
+            logger.error("%s", message)
+            self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
         elif isinstance(outcome, Exception):
             logger.error("restoring the checkpoint failed with an unexpected error", exc_info=outcome)
             action = f"load checkpoint {checkpoint}" if checkpoint else "prepare checkpoint.directory"
