@@ -253,3 +253,14 @@ def test_invariants_detect_mutation(
     monkeypatch.setattr(owner, name, broken)
     with pytest.raises(Violation):
         scenario()
+
+
+@pytest.mark.parametrize("lost", [0, 1, 2])
+@pytest.mark.parametrize("delay_seconds", [0, 5, 9, 30])
+def test_suspension_after_a_node_loss_uploads_the_replicated_snapshot(lost: int, delay_seconds: int) -> None:
+    cluster = start_training()
+    fail_node(cluster, lost)
+    advance_clock(cluster, delay_seconds)
+    cluster.suspended = True
+    wait_until(cluster, lambda: cluster.status.state is State.SUSPENDED)
+    assert cluster.status.last_committed is not None and cluster.status.last_committed.step >= 8, cluster.format_log()

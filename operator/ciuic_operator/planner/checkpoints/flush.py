@@ -9,7 +9,7 @@ from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import Tier
+from ciuic_api.wire.messages import Report, Tier
 from ciuic_operator.core.model import Agent, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
 from ciuic_operator.core.status import seconds_since
@@ -18,7 +18,7 @@ from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
 from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from ciuic_operator.pods.builder import GRACE_SECONDS, termination_grace_seconds
 
-from .selection import find_usable_snapshots, get_quarantined, merge_attempts
+from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 
 FAILED_JOB_UPLOAD_SECONDS = 300
 STALE_SECONDS = 60.0
@@ -52,6 +52,24 @@ def find_uploadable_snapshot(world: World) -> CheckpointId | None:
     return newest if is_complete else None
 
 
+def find_replicated_snapshot(world: World) -> CheckpointId | None:
+    """Return the newest memory-only snapshot if it can be uploaded only with the help of peer replicas."""
+    newest = find_unsaved_snapshot(world)
+    if newest is None or find_uploadable_snapshot(world) is not None:
+        return None
+    return newest if newest in find_complete_snapshots(_get_reachable_reports(world), world.job.nodes) else None
+
+
+def _get_reachable_reports(world: World) -> dict[int, Report]:
+    agents = world.slot_agents.items()
+    return {slot: agent.report for slot, agent in agents if agent.heartbeat_age_seconds < UNREACHABLE_SECONDS}
+
+
+def find_final_snapshot(world: World) -> CheckpointId | None:
+    """Return the snapshot that must be uploaded before all pods are deleted."""
+    return find_uploadable_snapshot(world) or find_replicated_snapshot(world)
+
+
 def select_snapshot_to_flush(world: World, status: JobStatus) -> CheckpointId | None:
     """Return the snapshot that agents should upload to S3 now, given the status that is about to be persisted."""
     if find_unsaved_snapshot(world) in get_quarantined(status):
@@ -64,7 +82,7 @@ def select_snapshot_to_flush(world: World, status: JobStatus) -> CheckpointId | 
             else None
         )
     if status.state is State.SUSPENDING:
-        return find_uploadable_snapshot(world) if not has_running_ranks(world) else None
+        return find_final_snapshot(world) if not has_running_ranks(world) else None
     if status.capacity_wait is not None:  # The job may shrink or release its pods, and the wait itself can be long.
         return find_unsaved_snapshot(world)
     # During backoff, the failed attempt is still marked as started.
@@ -76,7 +94,8 @@ def select_snapshot_to_flush(world: World, status: JobStatus) -> CheckpointId | 
 
 def list_replica_uploaders(world: World, snapshot: CheckpointId) -> list[int]:
     """Return the slots that hold the only copy of the previous slot's shards of a snapshot."""
-    reports, nodes = world.reports, world.job.nodes
+    nodes = world.job.nodes
+    reports = _get_reachable_reports(world)
     owners = {slot for slot, report in reports.items() if snapshot in report.local_checkpoints}
     return [
         slot

@@ -16,6 +16,7 @@ from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.planner.checkpoints.flush import (
     final_upload_seconds,
+    find_replicated_snapshot,
     find_terminating_agents,
     list_replica_uploaders,
     select_snapshot_to_flush,
@@ -61,7 +62,7 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     }
     if 0 in slots:
         by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world, status))
-    if common.save is not None and status.capacity_wait is not None:
+    if common.save is not None and (status.capacity_wait is not None or _needs_replicas(world, status)):
         for slot in list_replica_uploaders(world, common.save):
             # The pod that uploads the shards of slot 0 commits the checkpoint, for which it must claim the run.
             uid = slots[slot].uid
@@ -100,6 +101,11 @@ def add_measurements(plan: Plan, directives: dict[str, Directive]) -> dict[str, 
         )
         for uid, directive in directives.items()
     }
+
+
+def _needs_replicas(world: World, status: JobStatus) -> bool:
+    """Return whether the job is about to delete all pods, although one of them has already lost its shards."""
+    return status.state is State.SUSPENDING and find_replicated_snapshot(world) is not None
 
 
 def _is_draining_directory(world: World, status: JobStatus) -> bool:

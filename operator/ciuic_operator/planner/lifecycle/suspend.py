@@ -6,7 +6,7 @@ from ciuic_api.wire.messages import Report
 from ciuic_operator.core.model import Action, DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import clear_stall, make_plan, next_attempt
 from ciuic_operator.core.status import seconds_since, timestamp, update_status
-from ciuic_operator.planner.checkpoints.flush import find_unsaved_snapshot, find_uploadable_snapshot, has_running_ranks
+from ciuic_operator.planner.checkpoints.flush import find_final_snapshot, find_unsaved_snapshot, has_running_ranks
 from ciuic_operator.planner.recovery.drain import describe_drain_wait
 from ciuic_operator.planner.recovery.rollback import find_rollback_request, record_rollback
 
@@ -46,7 +46,7 @@ def release_pods(world: World, reason: Reason, cause: str = "") -> Plan | None:
         status = clear_stall(world, status)
         return make_plan(world, status, State.SUSPENDING, reason, message, urgent=True, recheck_after=0.0)
     remaining = [pod for pod in world.pods if not pod.deleting]
-    unsaved = find_uploadable_snapshot(world)
+    unsaved = find_final_snapshot(world)
     actions: tuple[Action, ...] = ()
     is_saved = (stopped or not status.ranks_started) and unsaved is None and not world.reconnecting
     if is_saved or timed_out or world.other_operator_pods:
@@ -80,8 +80,10 @@ def _describe_suspension(world: World, stopped: bool, timed_out: bool) -> str:
         return "Stopping the ranks before deleting the pods."
     if may_be_running and world.job.status.ranks_started:
         return "Writing and uploading a final checkpoint before deleting the pods."
-    if newest is not None and find_uploadable_snapshot(world) is None:
-        return f"Deleting the pods. In-memory checkpoint {newest} will be lost because some shards exist only as peer replicas."
+    if newest is not None and find_final_snapshot(world) is None:
+        return (
+            f"Deleting the pods. In-memory checkpoint {newest} will be lost because some of its shards are unavailable."
+        )
     if newest is not None:
         return f"Checkpoint {newest} exists only in memory. Uploading it to the store before deleting the pods."
     if stopped or not world.job.status.ranks_started:
