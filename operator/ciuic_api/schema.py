@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, GetJsonSchemaHandler
@@ -98,6 +99,13 @@ Quantity = Annotated[str, Field(max_length=32), Field(pattern=QUANTITY)]
 _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18} | {
     f"{letter}i": 1024 ** (power + 1) for power, letter in enumerate("KMGTPE")
 }
+
+
+def parse_quantity(text: str) -> Decimal:
+    """Convert a Kubernetes quantity such as 500m or 4Gi to a number. Raises ValueError or ArithmeticError if it is invalid."""
+    if text[-1:].isdecimal():
+        return Decimal(text)
+    return Decimal(text[:-1]) / 1000 if text.endswith("m") else Decimal(quantity_bytes(text))
 
 
 def quantity_bytes(text: str) -> int:

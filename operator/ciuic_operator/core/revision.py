@@ -4,6 +4,7 @@ import hashlib
 import json
 from typing import Any
 
+from ciuic_api.schema import parse_quantity
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import Revision
@@ -26,7 +27,7 @@ OPTIONAL_COLLECTIONS = frozenset(
 def normalize_template(value: Any, key: str = "") -> Any:
     """Remove the differences between pod templates that come only from the tool that wrote them.
 
-    These are nulls, empty collections and quotes around quantities. The template does not have to be valid.
+    These are nulls, empty collections and different notations of a quantity. The template does not have to be valid.
     """
     if isinstance(value, list):
         return [normalize_template(item) for item in value]
@@ -34,8 +35,15 @@ def normalize_template(value: Any, key: str = "") -> Any:
         return value
     items = {name: normalize_template(item, name) for name, item in value.items() if item is not None}
     if key in ("requests", "limits"):
-        return {name: str(amount) for name, amount in items.items()}
+        return {name: _normalize_quantity(str(amount)) for name, amount in items.items()}
     return {name: item for name, item in items.items() if name not in OPTIONAL_COLLECTIONS or item not in ({}, [])}
+
+
+def _normalize_quantity(text: str) -> str:
+    try:
+        return str(parse_quantity(text).normalize())
+    except (ValueError, ArithmeticError):
+        return text
 
 
 def compute_revision(spec: JobSpec, generation: int) -> Revision:

@@ -7,7 +7,7 @@ from decimal import Decimal
 from typing import Any
 
 from ciuic_api import names
-from ciuic_api.schema import quantity_bytes
+from ciuic_api.schema import parse_quantity
 from ciuic_api.spec.scheduling import (
     KUEUE_PREFIX,
     TOPOLOGY_ANNOTATIONS,
@@ -193,11 +193,5 @@ def _sum_requests(pod_spec: Manifest) -> dict[str, Decimal]:
     for container in (*pod_spec["containers"], *sidecars):
         resources = container.get("resources", {})
         for name, amount in (resources.get("limits", {}) | resources.get("requests", {})).items():
-            totals[name] = totals.get(name, Decimal(0)) + _parse_quantity(str(amount))
+            totals[name] = totals.get(name, Decimal(0)) + parse_quantity(str(amount))
     return totals
-
-
-def _parse_quantity(text: str) -> Decimal:
-    if text[-1:].isdecimal():
-        return Decimal(text)
-    return Decimal(text[:-1]) / 1000 if text.endswith("m") else Decimal(quantity_bytes(text))

@@ -11,7 +11,7 @@ from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import CreatePod, DeletePod, Job, StopPod
 from ciuic_operator.core.phase_timeouts import hash_timing_fields
-from ciuic_operator.core.revision import compute_revision
+from ciuic_operator.core.revision import compute_revision, normalize_template
 from tests.support.builders import (
     PODS,
     JobStatus,
@@ -201,3 +201,12 @@ def test_pod_with_a_running_sidecar_keeps_its_logs(policy: str, action: type | N
     assert [type(entry) for entry in planner.plan(world(complete, (pod,))).actions] == ([action] if action else [])
     if action is StopPod:
         assert not planner.plan(world(complete, (replace(pod, stop_requested=True),))).actions
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_changed"),
+    [("1024Mi", "1Gi", False), ("2000m", 2, False), ("500m", 0.5, False), ("1G", "1Gi", True), ("100m", "200m", True)],
+)
+def test_quantities_are_compared_by_value(before: Any, after: Any, is_changed: bool) -> None:
+    templates = [normalize_template({"limits": {"memory": amount}}) for amount in (before, after)]
+    assert (templates[0] != templates[1]) is is_changed
