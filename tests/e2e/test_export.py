@@ -26,7 +26,7 @@ from ciuic_trainer.train.data.sources import LocalFiles
 training = Training.model_validate({{"steps": {STEPS}, "eval": {{"everySteps": 20, "batches": 2}}}})
 model = transformers.AutoModelForCausalLM.from_pretrained("/models/tiny", dtype="auto").eval()
 files = LocalFiles(Path(training.data.path))
-split = TokenSplit([files], Split.HELD_OUT, training.sequence_length)
+split = TokenSplit([files], Split.HELD_OUT, training.get_sequence_length())
 samples = training.eval.batches * training.micro_batch_size * {WORLD_SIZE}
 tokens = torch.from_numpy(read_batch(split, build_sample_order(split.sizes, training.seed, Mixture()), 0, samples))
 with torch.no_grad():

@@ -9,7 +9,7 @@ from ciuic_api.schema import without_nulls
 from ciuic_api.spec.pod.rdma import find_rdma_errors
 from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
-from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED
+from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED, SEQUENCE_LENGTH_REQUIRED
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 
 from .checkpoint import PVC_SCHEME
@@ -89,6 +89,8 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
     errors = [f"{error}; change it and apply the job again" for error in find_rule_errors(rules).values()]
     if spec.training is not None and spec.training.lacks_data():
         errors.append(DATA_REQUIRED)
+    if spec.training is not None and spec.training.lacks_sequence_length():
+        errors.append(SEQUENCE_LENGTH_REQUIRED)
     if spec.training is not None and (spec.training.steps is None) == (spec.training.epochs is None):
         errors.append(LENGTH_REQUIRED)
     if spec.training is not None and spec.training.export and not _outlives_pod(spec, spec.training.export.path):

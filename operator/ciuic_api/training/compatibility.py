@@ -25,7 +25,7 @@ def build_compatibility_key(training: "Training") -> str:
     key = {
         "version": KEY_VERSION,
         "model": _encode_model(training.model),
-        "sequence_length": training.sequence_length,
+        "sequence_length": training.sequence_length or training.get_sequence_length(),
         "seed": training.seed,
     }
     if "overlong_records" in training.data.model_dump(exclude_defaults=True):  # It changes the samples, not the digest.

@@ -33,6 +33,11 @@ class Source(Schema):
 SAMPLE_DATA_PATH = "/opt/ciuic/data/kjv"
 MAX_SAMPLE_MODEL_PARAMETERS = 10_000_000
 """A resized Tiny preset with more parameters than this needs its own data."""
+TEST_SEQUENCE_LENGTH = 64
+SEQUENCE_LENGTH_REQUIRED = (
+    f"training.sequenceLength is required for this model: the default of {TEST_SEQUENCE_LENGTH} tokens is only for the Tiny"
+    " test model; set it to a number such as 4096, or to auto"
+)
 DATA_REQUIRED = (
     "training.data is required for this model: the bundled sample text is only for the Tiny test model; set training.data.path"
     f" to your data, or for a smoke test set training.data.sources to [{{path: {SAMPLE_DATA_PATH}}}]"
@@ -161,7 +166,7 @@ class Profile(Schema):
 
 def _number_or_auto(value: Any) -> Any:
     """Check that a value is an integer or `auto`. This gives one error, where pydantic would give one per union member."""
-    if value != "auto" and not isinstance(value, int):
+    if value not in ("auto", None) and not isinstance(value, int):
         raise ValueError("write a number, or auto")
     return value
 
@@ -176,6 +181,9 @@ def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
 
 
 LENGTH_REQUIRED = "training needs exactly one of steps and epochs; for example, set steps: 1000 or epochs: 3"
+_HAS_REAL_MODEL = (
+    "(has(self.model.config) || has(self.model.pretrained) || has(self.model.preset) && self.model.preset != 'Tiny')"
+)
 _EMPTY_DEEPSPEED_CONFIG = ParsedConfig(Settings())
 
 
@@ -218,10 +226,10 @@ class Training(Schema):
                 " and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite",
             ),
             cel(
-                f"has(self.data.sources) || self.data.path != '{SAMPLE_DATA_PATH}' || !(has(self.model.config)"
-                " || has(self.model.pretrained) || has(self.model.preset) && self.model.preset != 'Tiny')",
+                f"has(self.data.sources) || self.data.path != '{SAMPLE_DATA_PATH}' || !{_HAS_REAL_MODEL}",
                 DATA_REQUIRED,
             ),
+            cel(f"has(self.sequenceLength) || !{_HAS_REAL_MODEL}", SEQUENCE_LENGTH_REQUIRED),
             cel(
                 "!has(self.export) || !has(self.model.pretrained) || self.export.path != self.model.pretrained",
                 "training.export.path would overwrite model.pretrained; choose another path",
@@ -264,13 +272,13 @@ class Training(Schema):
     model: Model = Model()
     data: Data = Data()
     sequence_length: Annotated[
-        int | Literal["auto"],
+        int | Literal["auto"] | None,
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.sequenceLength", 8, 1048576, "4096 is common"),
-    ] = 64
-    """The number of tokens per sample. `auto` selects the largest power of two that the memory, data and model allow at
-    the first start, and keeps it for the run. For `auto`, the model's limit is 4096 with a preset, or
-    max_position_embeddings with a config."""
+    ] = None
+    """The number of tokens per sample. Required, except for the Tiny test model, which defaults to 64. `auto` selects the
+    largest power of two that the memory, data and model allow at the first start, and keeps it for the run. For `auto`,
+    the model's limit is 4096 with a preset, or max_position_embeddings with a config."""
     micro_batch_size: Annotated[
         int | Literal["auto"],
         BeforeValidator(_number_or_auto),
@@ -361,7 +369,9 @@ class Training(Schema):
 
     def get_sequence_length(self) -> int:
         """Return the sequence length in tokens, or the shortest automatic length if `auto` has not been resolved yet."""
-        return self.sequence_length if isinstance(self.sequence_length, int) else MIN_AUTO_SEQUENCE_LENGTH
+        if self.sequence_length == "auto":
+            return MIN_AUTO_SEQUENCE_LENGTH
+        return self.sequence_length or TEST_SEQUENCE_LENGTH
 
     def get_micro_steps(self) -> int:
         """Return the number of micro-steps per optimizer step, before any accumulation schedule is applied."""
@@ -395,8 +405,13 @@ class Training(Schema):
 
     def lacks_data(self) -> bool:
         """Return whether a real model would train on the bundled sample text by default."""
-        if self.data != Data():
-            return False
+        return self.data == Data() and self._has_real_model()
+
+    def lacks_sequence_length(self) -> bool:
+        """Return whether a real model would train with the sequence length of the test model by default."""
+        return self.sequence_length is None and self._has_real_model()
+
+    def _has_real_model(self) -> bool:
         model = self.model
         if model.config or model.pretrained or model.preset not in (None, Preset.TINY):
             return True

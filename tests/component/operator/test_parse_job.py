@@ -76,7 +76,7 @@ def test_metadata_and_status_are_parsed() -> None:
     "reads", [{"data": {"path": "s3://b/tokens"}}, {"model": {"pretrained": "s3://b/model"}, "data": {"path": "/data"}}]
 )
 def test_s3_inputs_require_a_checkpoint_path(reads: dict[str, Any]) -> None:
-    fields: dict[str, Any] = {"training": {"steps": 10, **reads}, "cache": {}}
+    fields: dict[str, Any] = {"training": {"steps": 10, "sequenceLength": 64, **reads}, "cache": {}}
     ((reason, message),) = parse(body(**fields)).job.problems
     assert reason is Reason.INVALID_SPEC and "set checkpoint.path" in message
     assert not parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, **fields)).job.problems

@@ -24,7 +24,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
     spec = {
         "nodes": 1,
         "accelerator": "cpu",
-        "training": {"steps": 100, **training} if training is not None else None,
+        "training": {"steps": 100, "sequenceLength": 64, **training} if training is not None else None,
         "checkpoint": {"path": "s3://ckpt/x"},
         **fields,
     }
@@ -67,6 +67,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"learningRate": {"decay": {}}}, "decay has no effect without schedule WarmupStableDecay"),
         ({"expertParallel": 2}, "training.expertParallel must divide nodes x ranksPerNode"),
         ({"learningRate": {"peak": 11}}, "training.learningRate.peak must be from 0 to 10"),
+        ({"model": {"pretrained": "/models/mine"}, "sequenceLength": None}, "training.sequenceLength is required"),
         ({"model": {"pretrained": "/models/mine"}}, "training.data is required for this model"),
         ({"model": {"preset": "DeepSeek-V2-Lite"}}, "its default is for the tiny model; set a lower value"),
         ({"learningRate": {"schedule": "cosine"}}, 'supported values: "Cosine", "QuarterCosine", "RisingCosine"'),
@@ -245,7 +246,8 @@ def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Js
     result = applied(api, training)
     assert result.returncode == 0, result.stderr
     assert (
-        json.loads(result.stdout)["spec"]["training"] == Training.model_validate({"steps": 100, **training}).to_json()
+        json.loads(result.stdout)["spec"]["training"]
+        == Training.model_validate({"steps": 100, "sequenceLength": 64, **training}).to_json()
     )
 
 

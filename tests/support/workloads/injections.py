@@ -30,7 +30,7 @@ def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = No
     def build_engine(training: Any, *arguments: Any) -> Any:
         import torch
 
-        row = TokenSplit([LocalFiles(directory)], Split.TRAIN, training.sequence_length)[sample]
+        row = TokenSplit([LocalFiles(directory)], Split.TRAIN, training.get_sequence_length())[sample]
         poisoned_tokens = torch.tensor(row[:-1].astype("int64"))
         engine = build(training, *arguments)
         used = {"now": False}

@@ -74,6 +74,10 @@ def node_selector_terms(count: int) -> Json:
             "training.export.path is /models/new, which is not on a persistent volume",
         ),
         (export_to("/models-new", nfs={"server": "a", "path": "/"}), "which is not on a persistent volume"),
+        (
+            {"training": {"steps": 1, "model": {"pretrained": "/m"}, "data": {"path": "/d"}}},
+            "sequenceLength is required",
+        ),
         (model(hiddenSize=4096), "training.data is required"),
         ({"watchdog": {"logRules": [{"name": "r", "pattern": "a{,99999999999}"}]}}, "not a valid RE2 pattern"),
     ],
@@ -96,7 +100,14 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
         pod_spec(volumes=[{"name": "scratch", "emptyDir": {"sizeLimit": 1000}}]),
         model(numHiddenLayers=6),
         export_to("/models/new", persistentVolumeClaim={"claimName": "models"}),
-        {"training": {"steps": 1, "model": {"pretrained": "org/model"}, "data": {"path": "/data"}}},
+        {
+            "training": {
+                "steps": 1,
+                "sequenceLength": 512,
+                "model": {"pretrained": "org/model"},
+                "data": {"path": "/data"},
+            }
+        },
         {"nodes": 4096, "training": {"steps": 1, "rankWeights": [1000] * 4096}},
     ],
 )
