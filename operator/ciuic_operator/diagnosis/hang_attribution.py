@@ -8,6 +8,7 @@ PyTorch flight recorder data takes precedence if every rank provides it. GPU col
 can point far from the collective that blocks the rank.
 """
 
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ DOWNLOAD_MODULE = "ciuic_trainer/train/data/remote_files.py"
 """A stack frame in this module means that the rank is waiting for its agent to download a file from S3."""
 RENDEZVOUS_FRAME = "ciuic_trainer/train/base/rank_setup.py", "join_process_group"
 """Ranks of the built-in trainer wait for the rendezvous in this file and function."""
+STANDARD_LIBRARY_FRAME = re.compile(r"(lib(64)?/)?python3\.\d+/(?!(site|dist)-packages/)")
 WAITING_FUNCTIONS = frozenset({"wait", "synchronize", "wait_all", "barrier", "monitored_barrier"})
 
 
@@ -201,9 +203,15 @@ def _build_suspect(stack: Stack, explanation: str) -> Suspect:
     kernel = ", blocked in the kernel" if stack.process_state == "D" else ""
     return Suspect(
         rank=stack.rank,
-        explanation=f"{explanation}: {stack.frames[0]}{kernel}",
+        explanation=f"{explanation}. It is in {_describe_position(stack.frames)}{kernel}",
         location=_strip_line_number(stack.frames[0]),
     )
+
+
+def _describe_position(frames: Sequence[str]) -> str:
+    """Return the innermost frame. If it is in the standard library, add its caller, which says more about the cause."""
+    caller = next((frame for frame in frames if not STANDARD_LIBRARY_FRAME.match(frame)), frames[0])
+    return caller if caller == frames[0] else f"{frames[0]}, called from {caller}"
 
 
 def find_ranks_waiting_for_storage(stacks: Sequence[Stack]) -> list[int]:

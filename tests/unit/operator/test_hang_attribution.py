@@ -13,8 +13,8 @@ from ciuic_operator.diagnosis.hang_attribution import (
 from tests.support import ROOT
 from tests.support.recorded_hangs import DIRECTORY, recorded
 
-NOT_CALLED = "it has not reached all_reduce 26, where the other ranks are waiting: "
-NOT_IN = "it has not entered the collective that the other ranks are waiting in: "
+NOT_CALLED = "it has not reached all_reduce 26, where the other ranks are waiting. It is in "
+NOT_IN = "it has not entered the collective that the other ranks are waiting in. It is in "
 
 
 @pytest.mark.parametrize(
@@ -28,18 +28,18 @@ NOT_IN = "it has not entered the collective that the other ranks are waiting in:
         ("stopped", "its process is stopped by a signal", "its process is stopped by a signal"),
         (
             "wrong-collective",
-            "it called broadcast as collective 26, but most ranks called all_reduce: ",
-            "it is in a different collective than most ranks: ",
+            "it called broadcast as collective 26, but most ranks called all_reduce. It is in ",
+            "it is in a different collective than most ranks. It is in ",
         ),
         (
             "missing",
-            "it called barrier as collective 26, but most ranks called all_reduce: ",
-            "it is in a different collective than most ranks: ",
+            "it called barrier as collective 26, but most ranks called all_reduce. It is in ",
+            "it is in a different collective than most ranks. It is in ",
         ),
         (
             "wrong-group",
-            "it is waiting in all_reduce 2, but most ranks are in all_reduce 26 of another process group: ",
-            "it is in a different collective than most ranks: ",
+            "it is waiting in all_reduce 2, but most ranks are in all_reduce 26 of another process group. It is in ",
+            "it is in a different collective than most ranks. It is in ",
         ),
     ],
 )
@@ -62,11 +62,11 @@ def test_recorded_hangs_of_gloo(cause: str, by_records: str, by_stacks: str) -> 
         ("input", NOT_CALLED),
         ("loader", NOT_CALLED),
         ("stopped", "its process is stopped by a signal"),
-        ("wrong-collective", "it called broadcast as collective 26, but most ranks called all_reduce: "),
-        ("missing", "it called barrier as collective 26, but most ranks called all_reduce: "),
+        ("wrong-collective", "it called broadcast as collective 26, but most ranks called all_reduce. It is in "),
+        ("missing", "it called barrier as collective 26, but most ranks called all_reduce. It is in "),
         (
             "wrong-group",
-            "it is waiting in all_reduce 2, but most ranks are in all_reduce 27 of another process group: ",
+            "it is waiting in all_reduce 2, but most ranks are in all_reduce 27 of another process group. It is in ",
         ),
     ],
 )
@@ -301,3 +301,10 @@ def test_sampled_forward_pass_does_not_make_a_rank_suspect() -> None:
 
 def test_download_module_exists_in_the_trainer() -> None:
     assert "def wait_for_download(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()
+
+
+def test_suspect_in_the_standard_library_is_described_with_its_caller() -> None:
+    frames = ("lib/python3.11/threading.py:320 wait", "lib/python3.11/queue.py:171 get", "/scripts/train.py:10 fetch")
+    waiting = Stack(rank=0, frames=("torch/distributed/distributed_c10d.py:9 barrier",), process_state="S")
+    suspect = find_suspect([waiting, Stack(rank=1, frames=frames, process_state="S")], {})
+    assert suspect is not None and suspect.explanation == f"{NOT_IN}{frames[0]}, called from {frames[2]}"

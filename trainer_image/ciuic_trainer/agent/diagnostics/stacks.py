@@ -61,4 +61,4 @@ def _convert_thread(thread: _Thread) -> ThreadStack:
 
 def _shorten_path(path: str) -> str:
     """Shorten a source path to its last components, such as `distributed/nn/functional.py`."""
-    return "/".join(PurePosixPath(path).parts[-PATH_PARTS:])
+    return str(PurePosixPath(*PurePosixPath(path).parts[-PATH_PARTS:]))
