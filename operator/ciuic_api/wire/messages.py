@@ -36,7 +36,7 @@ DELETION_CONFIRMATION_SECONDS = 5.0
 """The agent in slot 0 deletes old checkpoints only if the operator confirmed its attempt within this time."""
 MAX_GPUS = 64
 MAX_REPORT_BYTES = 256 * 1024
-MAX_OUTPUT_LINES, MAX_OUTPUT_LINE_CHARACTERS = 30, 300
+MAX_OUTPUT_LINES, MAX_OUTPUT_LINE_CHARACTERS = 50, 300
 """These limits apply to the output of one rank in a report."""
 
 

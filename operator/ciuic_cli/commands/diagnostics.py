@@ -34,6 +34,7 @@ RANK_FAILURE_REQUEST = 0
 """Diagnostics collected because a rank failed have this request number. Requests for stalls are numbered from 1."""
 MAX_FRAMES = 12
 MAX_LINES = 20
+TRACEBACK_HEADER = "Traceback (most recent call last):"
 MAX_PORTS = 32
 MAX_PODS = 16
 STATES = {
@@ -291,7 +292,7 @@ def _render_stack_group(group: StackGroup, *, of_children: bool = False) -> list
     head = Text.assemble("\n", (subject, "bold"), f"  {state}")
     if group.calls:
         head.append(f"; last collective: {' or '.join(group.calls)}", "dim")
-    return [head, Padding(Text("\n".join(group.frames)), (0, 0, 0, 4))]
+    return [head, Padding(Text("\n".join(group.frames)), (0, 0, 0, 4), expand=False)]
 
 
 def _render_last_output(rank: Json) -> list[Any]:
@@ -300,8 +301,14 @@ def _render_last_output(rank: Json) -> list[Any]:
     progress = rank.get("progress") or {}
     position = f" after step {progress['step']}, in phase {progress.get('phase', '?')}" if "step" in progress else ""
     head = Text.assemble("\n", (f"rank {rank['rank']}", "bold"), f"  {outcome}{position}; its last lines:")
-    lines = "\n".join(str(line) for line in rank.get("last_lines", ())[-MAX_LINES:]) or "(none)"
-    return [head, Padding(Text(lines), (0, 0, 0, 4))]
+    lines = "\n".join(_select_last_lines([str(line) for line in rank.get("last_lines", ())])) or "(none)"
+    return [head, Padding(Text(lines), (0, 0, 0, 4), expand=False)]
+
+
+def _select_last_lines(lines: list[str]) -> list[str]:
+    """Return the last lines, extended to the start of the last traceback, whose first frames show the user's own code."""
+    starts = [index for index, line in enumerate(lines) if TRACEBACK_HEADER in line]
+    return lines[min([max(0, len(lines) - MAX_LINES), *starts[-1:]]) :]
 
 
 def _render_pod(slot: Json) -> Text | None:

@@ -182,3 +182,10 @@ def test_earlier_failures_with_diagnostics_are_candidates() -> None:
     assert list_failures(job) == [
         {"reason": "Stalled", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}
     ]
+
+
+def test_long_traceback_is_shown_from_its_start() -> None:
+    frames = ['[rank0]:   File "/scripts/train.py", line 35', *["[rank0]:   File torch/nn/module.py"] * 40]
+    lines = ["step 1", "[rank0]: Traceback (most recent call last):", *frames, "[rank0]: RuntimeError: wrong shape"]
+    text = render([{"slot": 0, "ranks": [rank(0, (), exit_code=1, last_lines=lines)]}])
+    assert "/scripts/train.py" in text and "wrong shape" in text and "step 1\n" not in text
