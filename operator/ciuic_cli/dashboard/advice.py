@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from ciuic_api.names import NODE_NAME
 from ciuic_api.reasons import Reason
-from ciuic_api.records import Incident
+from ciuic_api.records import Incident, RankTable
 from ciuic_api.remediation import find_remediation
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Json
@@ -22,7 +22,7 @@ def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
 
 
 def suggest_for_incident(
-    job: JobSummary, incident: Incident, incidents: Sequence[Incident], options: str
+    job: JobSummary, incident: Incident, incidents: Sequence[Incident], ranks: RankTable | None, options: str
 ) -> list[Json]:
     outcome, target = find_outcome(incident, job), f"-n {job.namespace}{options}"
     steps: list[Json | None] = [{"kind": outcome}]
@@ -32,7 +32,9 @@ def suggest_for_incident(
         steps.append(_build_step("fix", job, job.reason, options, incident.node, incident.rank))
     node = incident.node
     on_node = sum(each.node == node and each.failure is not None for each in incidents)
-    if node and NODE_NAME.fullmatch(node) and on_node > 1 and not job.is_finished:
+    # Failures on the only node of a job say nothing about that node.
+    has_other_nodes = ranks is not None and any(pod.node not in (None, node) for pod in ranks.pods)
+    if node and NODE_NAME.fullmatch(node) and on_node > 1 and has_other_nodes and not job.is_finished:
         command = f"kubectl deepseek avoid-node {job.name} {node} {target}"
         if outcome is Outcome.RECOVERED:
             steps[0] = {"kind": "repeated"}

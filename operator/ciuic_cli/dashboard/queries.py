@@ -70,12 +70,13 @@ def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
     incident = next((incident for incident in incidents if incident.attempt == int(attempt)), None)
     if incident is None:
         raise NotFoundError(f"job {name} has no recorded failure in attempt {attempt}")
+    table, _ = _read_if_allowed(records.read_ranks, cluster, job)
     return {
         "job": summary,
         "incident": describe_incident(incident, summary),
         "evidence": incident.evidence,
         "attempts": [each.attempt for each in incidents],
-        "next": advice.suggest_for_incident(summary, incident, incidents, cluster.options),
+        "next": advice.suggest_for_incident(summary, incident, incidents, table, cluster.options),
         "records_error": records_error,
     }
 
