@@ -162,10 +162,10 @@ def write_row(scheme: str, samples: list[Recovery]) -> None:
 
 def main() -> None:
     wanted = os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(SCHEMES)
-    if "jobset-in-place" in wanted and binaries.select_cluster_version(Layout.from_environment()) != "newest":
+    if "jobset-in-place" in wanted and binaries.select_cluster_version(Layout.from_environment()) == "1.31":
         raise SystemExit(
-            "jobset-in-place needs container restart rules (Kubernetes 1.35 or later). Omit it from SCHEMES, or run "
-            "`python3 deploy/localcluster down --purge` and then `DEEPSEEKJOB_KUBERNETES=newest make demo`."
+            "jobset-in-place needs container restart rules (Kubernetes 1.34 or later). Omit it from SCHEMES, or run "
+            "`python3 deploy/localcluster down --purge` and then `make demo`."
         )
     __main__.install()
     if NEED_CONTROLLERS.intersection(wanted):
