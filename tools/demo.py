@@ -199,6 +199,8 @@ def kill_rank(finished: threading.Event) -> None:
                 "kubectl", "-n", NAMESPACE, "get", "pods", "-l", "ciuic.io/slot=1", "-o", "name", quiet=True
             ).split()
             run("kubectl", "-n", NAMESPACE, "exec", pod[-1], "--", "python", "-c", KILL_RANK_SCRIPT, quiet=True)
+            if not sys.stdout.isatty():  # On a terminal, this line would corrupt the live status view.
+                print(f"{time.strftime('%H:%M:%S')}  The demo has killed rank 1.", flush=True)
             return
 
 
@@ -229,6 +231,7 @@ def print_summary(local: bool) -> None:
     print(f"  Attempt {status['attempt']} resumed from a checkpoint after {failure.get('recoveredSeconds', '?')} s.")
     print_heading("Next steps")
     bin_directory = shlex.quote(str(Layout.from_environment().bin))
+    print("  # Run this line first, so that kubectl finds the cluster and the plugin:")
     if local:
         print(f"  export KUBECONFIG={shlex.quote(os.environ['KUBECONFIG'])} PATH={bin_directory}:$PATH")
     else:
@@ -242,6 +245,7 @@ def print_summary(local: bool) -> None:
         print("  make demo-down  # Removes the cluster and everything in it")
     else:
         print("  make demo-down CLUSTER=kubeconfig  # Removes the job and the operator")
+    print("\nTo protect a script of your own and diagnose a hang, continue with docs/quick-start.md.")
 
 
 def offer_dashboard(plugin: Path) -> None:
