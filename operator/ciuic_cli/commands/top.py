@@ -110,7 +110,7 @@ def _read_job(cluster: Cluster, name: str, sort_by: SortKey | None) -> tuple[Any
 def _watch(first: RenderableType, render: Callable[[], RenderableType]) -> None:
     """Redraw the view until the user interrupts it. Piped output gets one table after another."""
     with Live(first if out.is_terminal else None, console=out, auto_refresh=False) as live:
-        show = partial(live.update, refresh=True) if out.is_terminal else out.print
+        show = partial(live.update, refresh=True) if out.is_terminal else _print_frame
         show(first)
         while True:
             time.sleep(POLL_SECONDS)
@@ -118,3 +118,7 @@ def _watch(first: RenderableType, render: Callable[[], RenderableType]) -> None:
                 show(render())
             except ApiUnreachableError as error:
                 print_hint(f"{error}; retrying")
+
+
+def _print_frame(view: RenderableType) -> None:
+    out.print(Group(time.strftime("%H:%M:%S"), view, ""))

@@ -168,7 +168,8 @@ def wait_for_quiescence(world: World) -> Plan | None:
     pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, slot, status.attempt)]
     if not pending_slots:
         return handle_unhealthy_pods(record_failed_checks(world))
-    message = f"Waiting for slot {pending_slots[0]} to stop any old ranks and run preflight checks for attempt {status.attempt}."
+    name = world.current_pods[pending_slots[0]].name
+    message = f"Waiting for pod {name} to stop any old ranks and run preflight checks for attempt {status.attempt}."
     return make_plan(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
 
 

@@ -323,4 +323,4 @@ def _describe_repeated_failures(world: World, status: JobStatus, count: int, ide
     # A custom script may not report progress, so only failures in quick succession count as a crash loop.
     window_seconds = world.job.watchdog_config.restarts.window_seconds
     is_close = identical and seconds_since(recent[0].at, world.now) <= window_seconds
-    return f"{count} times in {window_seconds} s" if is_close else ""
+    return f"{count} times in a row with the same error" if is_close else ""

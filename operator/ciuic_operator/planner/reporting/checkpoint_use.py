@@ -30,6 +30,8 @@ def update_checkpoint_warnings(world: World, plan: Plan) -> Plan:
     if status.state is State.COMPLETE or use.running_seconds >= UNUSED_SECONDS or _trains_unprotected(world, leader):
         message = f"The script has saved nothing to checkpoint.path. {_describe_remedy(world)}"
         return with_warning(world, plan, kind, Notice(message))
+    if status.state is State.FAILED:
+        return with_warning(world, plan, kind, Notice())
     if use.running_seconds < EARLY_NOTICE_SECONDS:
         return plan
     message = f"No checkpoints are being saved yet, which is normal while the script starts. {_describe_remedy(world)}"

@@ -490,7 +490,7 @@ CASES: tuple[Case, ...] = (
             ONE_DEAD,
         ),
         Reason.CRASH_LOOP,
-        lambda p: p.message.startswith("The job failed 3 times in 3600 s. Rank 1"),
+        lambda p: p.message.startswith("The job failed 3 times in a row with the same error. Rank 1"),
     ),
     Case(
         "a script with identical failures long ago",
