@@ -225,6 +225,10 @@ spec:
                     set training.data.path to your data, or for a smoke test set training.data.sources to [{path: /opt/ciuic/data/kjv}]'
                   rule: has(self.data.sources) || self.data.path != '/opt/ciuic/data/kjv' || !(has(self.model.config) || has(self.model.pretrained)
                     || has(self.model.preset) && self.model.preset != 'Tiny')
+                - message: 'training.sequenceLength is required for this model: the default of 64 tokens is only for the Tiny
+                    test model; set it to a number such as 4096, or to auto'
+                  rule: has(self.sequenceLength) || !(has(self.model.config) || has(self.model.pretrained) || has(self.model.preset)
+                    && self.model.preset != 'Tiny')
                 - message: training.export.path would overwrite model.pretrained; choose another path
                   rule: '!has(self.export) || !has(self.model.pretrained) || self.export.path != self.model.pretrained'
                 - message: training.profile.fromStep must not exceed steps; lower it
@@ -642,10 +646,10 @@ spec:
                         - Truncate
                         - Skip
                   sequenceLength:
-                    description: The number of tokens per sample. `auto` selects the largest power of two that the memory,
-                      data and model allow at the first start, and keeps it for the run. For `auto`, the model's limit is
-                      4096 with a preset, or max_position_embeddings with a config.
-                    default: 64
+                    description: The number of tokens per sample. Required, except for the Tiny test model, which defaults
+                      to 64. `auto` selects the largest power of two that the memory, data and model allow at the first start,
+                      and keeps it for the run. For `auto`, the model's limit is 4096 with a preset, or max_position_embeddings
+                      with a config.
                     x-kubernetes-validations:
                     - message: training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common
                       rule: 'type(self) == int ? self >= 8 && self <= 1048576 : self == ''auto'''
@@ -2623,6 +2627,10 @@ spec:
                   etaSeconds:
                     type: integer
                     description: Estimated time until training finishes.
+                  relativeStep:
+                    type: boolean
+                    description: If true, `step` counts from the start of the attempt, because the script does not report
+                      its step numbers.
                   skippedSteps:
                     type: integer
                     description: Number of completed steps whose optimizer update was skipped.

@@ -329,6 +329,8 @@ class TrainingProgress(Schema):
     """Training throughput of the whole job."""
     eta_seconds: int | None = None
     """Estimated time until training finishes."""
+    relative_step: bool | None = None
+    """If true, `step` counts from the start of the attempt, because the script does not report its step numbers."""
     skipped_steps: int = 0
     """Number of completed steps whose optimizer update was skipped."""
     lost_steps: int = 0

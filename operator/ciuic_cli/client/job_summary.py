@@ -3,22 +3,26 @@
 Unknown fields and values are tolerated, because the CLI may be older or newer than the operator.
 """
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from ciuic_api.conditions import WARNINGS
+from ciuic_api.conditions import WARNINGS, ConditionKind
 from ciuic_api.names import (
     ANNOTATION_AVOID,
+    ANNOTATION_RESTART,
     CONTAINER,
     LABEL_INCARNATION,
     LABEL_SLOT,
     LABEL_WATCHDOG,
+    MAX_RESTART_REQUEST_CHARACTERS,
     parse_node_names,
     parse_slot_label,
 )
-from ciuic_api.status.job import TERMINAL
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import TERMINAL, State
 
 Json = Mapping[str, Any]
 
@@ -114,10 +118,14 @@ class JobSummary:
     started: datetime | None
     finished: datetime | None
     pods: tuple[Pod, ...]
+    step_origin: int | None = None
+    """The step of the restored checkpoint, if `step` counts only the steps of this attempt."""
+    retry_pending: bool = False
+    """True if the job has failed, and the operator has yet to act on an edit or a restart request that retries it."""
 
     @property
     def is_finished(self) -> bool:
-        return self.state in TERMINAL
+        return self.state in TERMINAL and not self.retry_pending
 
 
 def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
@@ -163,6 +171,24 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
         started=min(filter(None, start_times), default=None),
         finished=_parse_time(status.get("completionTime")),
         pods=tuple(sorted((_parse_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),
+        step_origin=restored["step"] if restored and progress.get("relativeStep") else None,
+        retry_pending=_is_retry_pending(job),
+    )
+
+
+def _is_retry_pending(job: Json) -> bool:
+    status, metadata = job.get("status") or {}, job["metadata"]
+    if status.get("state") != State.FAILED or (job.get("spec", {}).get("runPolicy") or {}).get("suspend"):
+        return False
+    if metadata.get("generation", 0) > status.get("observedGeneration", math.inf):
+        return True
+    if any(warning.kind == ConditionKind.SPEC_IGNORED for warning in _parse_warnings(status)):
+        return False  # The operator has refused the retry.
+    internal, request = status.get("internal", {}), (metadata.get("annotations") or {}).get(ANNOTATION_RESTART, "")
+    return (
+        request[:MAX_RESTART_REQUEST_CHARACTERS] not in ("", internal.get("handledRestartRequest"))
+        or metadata.get("generation", 0) > internal.get("revision", {}).get("generation", math.inf)
+        or (status.get("reason") == Reason.WATCHDOG_OFF and has_watchdog(job))
     )
 
 

@@ -9,7 +9,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from ciuic_api.names import slot_label
+from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.remediation import find_remediation
 from ciuic_api.wire.messages import Tier
@@ -110,7 +110,7 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
     if job.total_steps:
         table.add_row("step", _render_progress(job, job.total_steps))
     elif job.step:
-        table.add_row("step", str(job.step))
+        table.add_row("step", _format_step(job))
     numbers = [f"loss {job.loss}"] if job.loss else []
     numbers += [f"eval loss {job.eval_loss}"] if job.eval_loss else []
     numbers += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
@@ -126,7 +126,9 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
     if job.launch_mode:
         table.add_row("launch mode", job.launch_mode)
     if not job.watchdog and not job.is_finished:
-        table.add_row("watchdog", Text("off: the first failure fails the job", "yellow"))
+        table.add_row(
+            "watchdog", Text(f"off: the first failure fails the job; add the label {LABEL_WATCHDOG}=true", "yellow")
+        )
     if job.restarts:
         split = f"{job.restarts_after_failures} after failures, {job.disruptions} after disruptions"
         table.add_row("restarts", f"{job.restarts} ({split})")
@@ -164,6 +166,8 @@ def _render_progress(job: JobSummary, total: int) -> Table:
 def _format_step(job: JobSummary) -> str:
     if job.custom_script and not job.step:
         return ""
+    if job.step_origin is not None:
+        return f"{job.step:,} since checkpoint {job.step_origin:,}"
     return f"{job.step:,} of {job.total_steps:,}" if job.total_steps else f"{job.step:,}"
 
 

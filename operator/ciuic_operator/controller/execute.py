@@ -75,6 +75,7 @@ PROGRESS_FIELDS = (
     "eval_loss",
     "tokens_per_second",
     "eta_seconds",
+    "relative_step",
     "skipped_steps",
     "ready",
     "spares",

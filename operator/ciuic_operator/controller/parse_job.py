@@ -113,7 +113,7 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         labels=dict(labels),
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
-        restart_request=annotations.get(names.ANNOTATION_RESTART, "")[:64],
+        restart_request=annotations.get(names.ANNOTATION_RESTART, "")[: names.MAX_RESTART_REQUEST_CHARACTERS],
         queue=queue,
         deleting="deletionTimestamp" in meta,
         problems=tuple(problems),

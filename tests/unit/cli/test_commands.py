@@ -14,6 +14,7 @@ from kubernetes import client, stream
 from typer.testing import CliRunner
 
 from ciuic_cli import __main__ as main
+from ciuic_cli.client.job_summary import summarize_job
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 from tests.support import ROOT
@@ -123,6 +124,30 @@ def test_watch_exits_when_the_job_finishes(
     assert result.exit_code == code
     assert polls == 3
     assert "Running" in result.stdout and state in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("metadata", "status", "is_finished"),
+    [
+        ({}, {}, True),
+        ({"generation": 2}, {}, False),
+        ({"generation": 2}, {"observedGeneration": 2}, False),
+        ({"generation": 2}, {"observedGeneration": 2, "conditions": [{"type": "SpecIgnored", "status": "True"}]}, True),
+        ({"annotations": {"ciuic.io/restarted-at": "new"}}, {}, False),
+        ({"annotations": {"ciuic.io/restarted-at": "old"}}, {}, True),
+        ({"labels": {"ciuic.io/watchdog": "true"}}, {"reason": "WatchdogOff"}, False),
+    ],
+)
+def test_failed_job_is_not_finished_while_its_retry_is_pending(
+    metadata: dict[str, Any], status: dict[str, Any], is_finished: bool
+) -> None:
+    internal = {"revision": {"generation": 1}, "handledRestartRequest": "old"}
+    job = {
+        "metadata": {"namespace": "x", "name": "tiny", "generation": 1} | metadata,
+        "spec": {},
+        "status": {"state": "Failed", "observedGeneration": 1, "internal": internal} | status,
+    }
+    assert summarize_job(job, []).is_finished is is_finished
 
 
 def test_logs_shows_rank_zero_by_default(monkeypatch: pytest.MonkeyPatch) -> None:

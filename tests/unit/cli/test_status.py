@@ -207,6 +207,14 @@ def test_piped_status_is_one_line() -> None:
     )
 
 
+@pytest.mark.parametrize(("is_relative", "text"), [(True, "step 9 since checkpoint 300  "), (None, "step 9  ")])
+def test_steps_of_a_plain_loop_are_shown_relative_to_the_checkpoint(is_relative: bool | None, text: str) -> None:
+    progress, restored = {"step": 9, "relativeStep": is_relative}, {"step": 300, "attempt": 1}
+    status = {"attempt": 2, "progress": progress, "checkpoints": {"restored": restored}}
+    job = {"metadata": {"namespace": "x", "name": "mlp"}, "spec": {"command": ["python"]}, "status": status}
+    assert text in format_job_line(summarize_job(job, []))
+
+
 def test_job_list_has_one_row_per_job() -> None:
     screen = create_console(width=100, color_system=None)
     with screen.capture() as capture:

@@ -35,9 +35,10 @@ function renderStats({ job, history }) {
   const stepRate = job.state === "Running" && !isStalled(job) ? history?.samples?.at(-1)?.steps_per_second : null;
   const total = job.total_steps && h("span.unit", ` / ${integer(job.total_steps)}`);
   const eta = job.eta_seconds != null && t("remaining", { time: duration(job.eta_seconds) });
+  const origin = job.step_origin != null && t("sinceCheckpoint", { step: integer(job.step_origin) });
   const stepTime = stepRate > 0 && t("perStep", { time: duration(1 / stepRate) });
   return h("dl.stats.card",
-    stat(t("step"), [job.step || total ? integer(job.step) : MISSING, total], [total && progressBar(job), eta]),
+    stat(t("step"), [job.step || total ? integer(job.step) : MISSING, total], [total && progressBar(job), eta, origin]),
     stat(t("loss"), job.loss ?? MISSING, job.eval_loss && `${t("evalLoss")} ${job.eval_loss}`),
     job.tokens_per_second == null && stepRate
       ? stat(t("throughput"), [number(stepRate), h("span.unit", ` ${t("stepsPerSecond")}`)], stepTime)

@@ -174,9 +174,10 @@ def _report_stall(world: World, status: JobStatus, message: str, fault: Fault | 
 def _describe_stall(world: World, stall: Stall) -> str:
     seconds, timeout = int(stall.seconds), f"timeout {int(stall.limit_seconds)} s"
     if stall.seconds < stall.limit_seconds:
-        timeout = "early check"
+        timeout = "checked before its timeout"
     step = world.current_step if world.job.spec.training is not None else world.completed_step
-    summary = f"No rank has made progress for {seconds} s (phase {stall.phase}, {timeout}, step {step})."
+    origin = " of this attempt" if any(rank.relative_step for rank in world.ranks) else ""
+    summary = f"No rank has made progress for {seconds} s (phase {stall.phase}, {timeout}, step {step}{origin})."
     if stall.phase is Phase.SCRIPT:
         summary = f"No rank has written output or shown other activity for {seconds} s ({timeout})."
     sentences = (summary, gpu_usage.describe_idle_gpus(world.attempt_reports), describe_ended_rank(world))

@@ -122,6 +122,7 @@ def _update_metrics(status: JobStatus, leader: Report, total: int | None) -> Job
     metrics = leader.metrics
     assert metrics is not None
     status = update_status(status, step=metrics.step, total_steps=total, skipped_steps=metrics.skipped_steps)
+    status = update_status(status, relative_step=any(rank.relative_step for rank in leader.ranks) or None)
     if metrics.loss is not None:
         status = update_status(status, loss=_format_loss(float(metrics.loss)))
     if metrics.eval_loss is not None:

@@ -9,7 +9,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.messages import Diagnostics, RankState, Stack
+from ciuic_api.wire.messages import Diagnostics, Metrics, RankState, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan
 from ciuic_operator.core.status import find_active_condition, update_status
@@ -167,6 +167,15 @@ def test_ettr_across_a_restart(fields: Fields, first_step: int, ettr: str, lost:
     current = train(train(current, 120, 0), 150, first_step + 1, **fields)
     current = train(current, 200, first_step + 6, **fields)
     assert (current.ettr, current.lost_steps, current.failure_history[-1].lost_steps) == (ettr, lost or 0, lost)
+
+
+@pytest.mark.parametrize(("is_relative", "expected"), [(True, True), (False, None)])
+def test_status_says_whether_the_step_is_relative(is_relative: bool, expected: bool | None) -> None:
+    reports = {
+        slot: training_report(slot, ranks=(RankState(rank=slot, relative_step=is_relative),), metrics=Metrics(step=9))
+        for slot in (0, 1)
+    }
+    assert plan(world(job(status(), command=["python", "train.py"]), PODS, reports)).status.relative_step is expected
 
 
 def test_command_that_outlives_its_workers_is_reported_while_inactive() -> None:
