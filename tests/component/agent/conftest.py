@@ -1,7 +1,6 @@
 """Fixtures for the agent's component tests: a real S3 server, a fake operator and agent processes."""
 
 import logging
-import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -99,13 +98,9 @@ def new_agent(agent_server: FakeAgentServer, tmp_path: Path, prefork: bool) -> I
 
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
-    """Capture the agent's log records, except those of worker threads left over from earlier tests."""
-    leftover = set(threading.enumerate()) - {threading.current_thread()}
-
-    def is_from_this_test(record: logging.LogRecord) -> bool:
-        return record.name.startswith("ciuic_trainer") and threading.current_thread() not in leftover
-
+    """Capture only the agent's log records."""
+    agent_only = logging.Filter("ciuic_trainer")
     caplog.set_level(logging.INFO, logger="ciuic_trainer")
-    caplog.handler.addFilter(is_from_this_test)
+    caplog.handler.addFilter(agent_only)
     yield caplog
-    caplog.handler.removeFilter(is_from_this_test)
+    caplog.handler.removeFilter(agent_only)

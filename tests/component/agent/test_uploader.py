@@ -16,6 +16,7 @@ from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.agent.checkpoints import uploader
 from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
 from ciuic_trainer.agent.checkpoints.uploader import Uploader
+from ciuic_trainer.agent.util.threads import Worker
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
@@ -100,12 +101,12 @@ async def test_upload_retries_back_off(
 ) -> None:
     delays: list[float] = []
 
-    def wait(_: Uploader, seconds: float) -> None:
+    def sleep(_: Worker, seconds: float) -> None:
         if seconds != uploader.IDLE_SECONDS:  # the uploader idles until it has a context
             delays.append(seconds)
         time.sleep(0.01)
 
-    monkeypatch.setattr(Uploader, "_wait", wait)
+    monkeypatch.setattr(Worker, "sleep", sleep)
     monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))  # disables the per-part backoff
     s3.stop()
     start_uploader(run, make_filled_tier(tmp_path))

@@ -6,12 +6,12 @@ Uploads are best effort, so an S3 outage blocks nothing. When the ranks exit, al
 import logging
 import sqlite3
 import tempfile
-import threading
 import time
 from contextlib import closing
 from pathlib import Path
 from typing import IO
 
+from ciuic_trainer.agent.util.threads import Worker
 from ciuic_trainer.storage.base import Store
 
 logger = logging.getLogger(__name__)
@@ -52,25 +52,24 @@ class LogUploader:
         """The number of log flushes requested. One is requested each time the ranks exit."""
         self._finished_flushes = 0
         """The number of log flushes that have finished, successfully or not."""
-        self._wakeup = threading.Event()
+        self._worker = Worker("logs", self._upload_until_stopped)
 
     def start(self) -> None:
-        threading.Thread(target=self._upload_forever, name="logs", daemon=True).start()
+        self._worker.start()
 
     def poll_flush(self, *, writing: bool) -> bool:
         """Request a final log upload once the ranks are no longer `writing`, and return whether it has finished or failed."""
         if self._writing and not writing:
             self._requested_flushes += 1
-            self._wakeup.set()
+            self._worker.wake()
         self._writing = writing
         return not writing and self._finished_flushes == self._requested_flushes
 
-    def _upload_forever(self) -> None:
+    def _upload_until_stopped(self) -> None:
         failing = False
-        while True:
-            requested = (
-                self._requested_flushes
-            )  # read before listing the files, so that the flush covers all earlier writes
+        while not self._worker.stopping:
+            # Read this before listing the files, so that the flush covers all earlier writes.
+            requested = self._requested_flushes
             try:
                 for file in self._list_due_files(flush=failing or requested != self._finished_flushes):
                     status = file.stat()
@@ -90,8 +89,7 @@ class LogUploader:
                     logger.warning("cannot upload log files to the store: %s", error)
                 failing = True
             self._finished_flushes = requested
-            self._wakeup.wait(POLL_SECONDS)
-            self._wakeup.clear()
+            self._worker.sleep(POLL_SECONDS)
 
     def _list_due_files(self, *, flush: bool) -> list[Path]:
         now = time.monotonic()

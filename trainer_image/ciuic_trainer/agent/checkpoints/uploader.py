@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy, UploadState
+from ciuic_trainer.agent.util.threads import Worker
 from ciuic_trainer.checkpointing.manifest import (
     DamagedCheckpointError,
     ShardRecord,
@@ -108,10 +109,10 @@ class Uploader:
         self._last_gc_at = float("-inf")
         self._deletions: Iterator[CheckpointId] = iter(())
         """Advancing this iterator deletes one expired checkpoint."""
-        self._wakeup = threading.Event()
+        self._worker = Worker("uploads", self._upload_until_stopped)
 
     def start(self) -> None:
-        threading.Thread(target=self._upload_forever, name="uploads", daemon=True).start()
+        self._worker.start()
 
     # --- Methods for the event loop ---
 
@@ -120,7 +121,7 @@ class Uploader:
         return self._context.attempt
 
     def wake(self) -> None:
-        self._wakeup.set()
+        self._worker.wake()
 
     def set_context(self, context: UploadContext) -> None:
         """Switch the uploader to a new attempt and cancel the uploads that it does not need.
@@ -226,9 +227,9 @@ class Uploader:
 
     # --- Methods for the upload thread ---
 
-    def _upload_forever(self) -> None:
+    def _upload_until_stopped(self) -> None:
         failures = idle = 0
-        while True:
+        while not self._worker.stopping:
             try:
                 self._record_rollback()
                 made_progress = self._upload_next() or self._commit_next() or self._delete_next()
@@ -244,19 +245,15 @@ class Uploader:
                 self._record_success()
                 idle = 0 if made_progress else idle + 1
                 if not made_progress:
-                    self._wait(self._choose_idle_seconds(idle))
+                    self._worker.sleep(self._choose_idle_seconds(idle))
                 continue
             low, high = BACKOFF_SECONDS
-            self._wait(random.uniform(0.5, 1.0) * min(high, low * 2 ** min(failures, 10)))
+            self._worker.sleep(random.uniform(0.5, 1.0) * min(high, low * 2 ** min(failures, 10)))
 
     def _choose_idle_seconds(self, idle: int) -> float:
         low, high = SHARD_POLL_SECONDS
         with self._lock:
             return min(high, low * 1.5 ** min(idle, 10)) if self._uncommitted else IDLE_SECONDS
-
-    def _wait(self, seconds: float) -> None:
-        self._wakeup.wait(seconds)
-        self._wakeup.clear()
 
     def _record_failure(self, message: str) -> None:
         with self._lock:

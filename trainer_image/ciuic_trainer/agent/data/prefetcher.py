@@ -4,7 +4,6 @@ Ranks list the files that they need, in reading order, in the attempt's data dir
 """
 
 import logging
-import threading
 import time
 from collections.abc import Iterable
 from contextlib import closing
@@ -13,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_trainer.agent.util.threads import Worker
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.storage import data_requests
 from ciuic_trainer.storage.base import (
@@ -54,22 +54,23 @@ class Prefetcher:
         self._stores: dict[str, S3Store] = {}
         self._run_store: Store | None = None
         self._denied_since: float | None = None
+        self._worker = Worker("prefetch", self._fetch_until_stopped)
 
     def serve_directory(self, directory: Path) -> None:
         """Serve the download requests in the data directory of a new attempt. The first call starts the thread."""
         first, self._directory = self._directory is None, directory
         if first:
-            threading.Thread(target=self._fetch_forever, name="prefetch", daemon=True).start()
+            self._worker.start()
 
-    def _fetch_forever(self) -> None:
-        while True:
+    def _fetch_until_stopped(self) -> None:
+        while not self._worker.stopping:
             try:
                 made_progress = self._fetch_next()
             except Exception:
                 logger.exception("data prefetch failed with an unexpected error")
                 made_progress = False
             if not made_progress:
-                time.sleep(RETRY_SECONDS if self._problems else POLL_SECONDS)
+                self._worker.sleep(RETRY_SECONDS if self._problems else POLL_SECONDS)
 
     def _fetch_next(self) -> bool:
         """Fetch the first requested file that is missing. Returns False if none is missing or none can be fetched now."""

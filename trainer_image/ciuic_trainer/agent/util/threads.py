@@ -1,6 +1,7 @@
 """Helpers that connect worker threads to the agent's event loop."""
 
 import asyncio
+import threading
 from collections.abc import Callable, Collection
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
@@ -30,6 +31,28 @@ async def run_in_thread(threads: Executor, function: Callable[[], Result]) -> Re
     if not isinstance(error, Exception):
         raise error
     return error
+
+
+class Worker(threading.Thread):
+    """A daemon thread that runs a polling loop. The loop must use `sleep`, and return once `stopping` is set."""
+
+    def __init__(self, name: str, loop: Callable[[], None]) -> None:
+        super().__init__(target=loop, name=name, daemon=True)
+        self.stopping = False
+        self._wakeup = threading.Event()
+
+    def sleep(self, seconds: float) -> None:
+        """Wait until the timeout expires or another thread calls `wake` or `stop`."""
+        self._wakeup.wait(seconds)
+        self._wakeup.clear()
+
+    def wake(self) -> None:
+        self._wakeup.set()
+
+    def stop(self) -> None:
+        """Ask the loop to return after its current iteration, without waiting for it."""
+        self.stopping = True
+        self.wake()
 
 
 class Wakeup(asyncio.Event):

@@ -1,0 +1,19 @@
+"""Stops the agent's worker threads after each test."""
+
+import threading
+
+import pytest
+
+from ciuic_trainer.agent.util.threads import Worker
+from tests.support.waiting import GUARD_SECONDS
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown() -> None:
+    """Stop the workers while their S3 server still runs. Otherwise their retries would reach later tests' patches."""
+    workers = [thread for thread in threading.enumerate() if isinstance(thread, Worker)]
+    for worker in workers:
+        worker.stop()
+    for worker in workers:
+        worker.join(GUARD_SECONDS)
+        assert not worker.is_alive(), f"the {worker.name} thread did not stop"
