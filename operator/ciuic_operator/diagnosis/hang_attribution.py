@@ -63,6 +63,8 @@ def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int
             explanation="it is blocked in the kernel and its stack is unreadable",
             location="kernel",
         )
+    if len(stacks) == len(waiting) == 2 and (_awaits_lost_data(*stacks) or _awaits_lost_data(*reversed(stacks))):
+        return None  # The fault is between the two ranks, and no third rank shows which end it is on.
     if all(stack.collectives for stack in stacks):
         groups = sorted({call.group for stack in stacks for call in stack.collectives})
         collectives = [
@@ -71,15 +73,30 @@ def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int
         if suspect := _find_suspect_in_records(collectives, stacks, positions):
             return suspect
         if any(collective.missing for collective in collectives):
-            return (
-                None  # The missing rank is itself blocked in a collective that all ranks of another group have entered.
-            )
+            # The missing rank is itself blocked in a collective that all ranks of another group have entered.
+            return None
     if waiting and absent:
         first = min(absent, key=lambda stack: (positions.get(stack.rank, (0, 0)), stack.rank))
         return _build_suspect(first, "it has not entered the collective that the other ranks are waiting in")
     if len(waiting) > 1:
         return _find_mismatch(waiting, positions)
     return None
+
+
+def _awaits_lost_data(stack: Stack, peer: Stack) -> bool:
+    """Return whether a rank waits in a collective that its peer has completed, as when a link fails during a transfer."""
+    return any(
+        _get_last_completed(stack, call.group) < call.number <= _get_last_completed(peer, call.group)
+        for call in stack.collectives
+        if call not in peer.collectives  # The completion of some collectives is never recorded on any rank.
+    )
+
+
+def _get_last_completed(stack: Stack, group: str) -> int:
+    """Return the number of the last collective that a rank has completed in a process group, or -1 if it has no records."""
+    calls = [call for call in stack.collectives if call.group == group]
+    before_first = min((call.number for call in calls), default=0) - 1
+    return max((call.number for call in calls if call.completed), default=before_first)
 
 
 def _find_suspect_in_records(

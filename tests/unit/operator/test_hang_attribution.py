@@ -261,6 +261,26 @@ def test_rank_in_a_collective_that_others_completed_is_the_suspect() -> None:
     assert suspect is not None and suspect.rank == 0
 
 
+@pytest.mark.parametrize(
+    "ahead",
+    [
+        (call(91, completed=True), call(92, "all_reduce")),
+        (call(92), call(93)),
+        (call(91, completed=True), call(4, group="gloo:1")),
+    ],
+    ids=["next collective", "queued collectives", "another process group"],
+)
+def test_link_failure_between_two_ranks_has_no_suspect(ahead: tuple[Collective, ...]) -> None:
+    """If the link fails near the end of a collective, one rank completes it and the other does not."""
+    wait_frame = "torch/distributed/distributed_c10d.py:7 wait"
+    behind = (call(3, group="gloo:1", completed=True), call(90, completed=True), call(91))
+    stacks = (rank(0, *ahead, at=wait_frame), rank(1, *behind, at=wait_frame))
+    for ordered in (stacks, stacks[::-1]):
+        assert find_suspect(ordered, {0: (5, 1), 1: (5, 0)}) is None
+    busy = find_suspect((stacks[0], rank(1, *behind, at="team/train.py:9 busy_loop")), {})
+    assert busy is not None and busy.rank == 1
+
+
 def test_lagging_rank_is_the_suspect_in_a_two_rank_deadlock() -> None:
     wait_frame = "torch/distributed/distributed_c10d.py:7 all_gather"
     stacks = (
