@@ -21,6 +21,7 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import Manifest
 from ciuic_trainer.checkpointing.shard_format import parse_shard
+from ciuic_trainer.checkpointing.stored_state import RunMetadata
 from ciuic_trainer.commands.consolidate import list_weights
 from ciuic_trainer.commands.export import read_model
 from ciuic_trainer.train.base.errors import ConfigurationError
@@ -214,9 +215,11 @@ def test_overrides_are_exported_for_transformers_4_and_5(
 
 
 def test_destination_is_checked_before_training(tmp_path: Path) -> None:
-    def start(job: str, path: Path) -> None:
+    def start(job: str, path: Path, restored: RunMetadata | None = None) -> None:
         training = Training.model_validate({"steps": 1, "export": {"path": str(path)}})
-        CompletionExport(training, None, Mock(), replace(single_rank_env(tmp_path), job=job))
+        CompletionExport(training, None, Mock(), replace(single_rank_env(tmp_path), job=job)).check_destination(
+            restored
+        )
 
     start("team/a", tmp_path / "model")
     start("team/a", tmp_path / "model")
@@ -225,3 +228,8 @@ def test_destination_is_checked_before_training(tmp_path: Path) -> None:
             start("team/b", path)
     with pytest.raises(ConfigurationError, match="cannot be written"):
         start("team/b", tmp_path / "progress" / "model")
+
+    start("team/b", tmp_path, Mock(export_claim=("team/b", str(tmp_path))))
+    for claim in (None, ("team/b", "/elsewhere"), ("team/a", str(tmp_path))):
+        with pytest.raises(ConfigurationError, match="has files that this job did not export"):
+            start("team/b", tmp_path, Mock(export_claim=claim))

@@ -22,6 +22,8 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """Whether an export needs the tokenizer and chat template of the data instead of the pretrained model's."""
     stop_token: int | None = None
     """The ID of the token with which the answers in the data end."""
+    export_claim: tuple[str, str] | None = None
+    """The job and the `training.export.path` that it has checked, so that a restart does not need that storage."""
 
 
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:

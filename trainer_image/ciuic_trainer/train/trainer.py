@@ -100,7 +100,8 @@ class Trainer:
         self.device = open_device(env, deterministic=training.deterministic)
         join_process_group(env, self.device)
         self.model_spec = training.model
-        training = self._setup_pretrained(training)
+        restored = read_run_metadata(env, env.restore) if env.restore else None
+        training = self._setup_pretrained(training, restored.pretrained_revision if restored else None)
         model_dir = self.pretrained.directory if self.pretrained else None
         self.data = JobData(training, model_dir, env, self.progress, self.log.info)
         self.sources = self.data.sources
@@ -110,6 +111,7 @@ class Trainer:
         self.training = fit_to_memory(training, self.sources, env, self.device)
         self._log_memory_estimate()
         self.export = CompletionExport(self.training, self.pretrained, self.data, env)
+        self.export.check_destination(restored)
 
         self._setup_data()
         self._setup_model()
@@ -203,15 +205,13 @@ class Trainer:
 
     # --- Setup ---
 
-    def _setup_pretrained(self, training: Training) -> Training:
+    def _setup_pretrained(self, training: Training, saved_revision: str | None) -> Training:
         """Fetch the pretrained model's configuration and tokenizer, and return `training` with the model's sizes."""
         self.pretrained = None
         if training.model.pretrained is None:
             return training
-        env = self.env
-        revision = read_run_metadata(env, env.restore).pretrained_revision if env.restore else None
         with self.progress.within(Phase.DATA):
-            self.pretrained = open_pretrained(training.model, env, revision, self.progress)
+            self.pretrained = open_pretrained(training.model, self.env, saved_revision, self.progress)
         self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
         return resolve_model(training, self.pretrained)
 
@@ -313,6 +313,7 @@ class Trainer:
             overrides_tokenizer=self.data.overrides_tokenizer,
             stop_token=self.data.stop_token,
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
+            export_claim=self.export.claim,
         )
         self.checkpoints = CheckpointManager(
             self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.progress, self.log

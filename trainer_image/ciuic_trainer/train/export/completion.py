@@ -9,6 +9,7 @@ import torch
 import torch.distributed
 
 from ciuic_api.training.spec import Training
+from ciuic_trainer.checkpointing.stored_state import RunMetadata
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
@@ -34,13 +35,16 @@ class CompletionExport:
     """Performs `training.export`, or does nothing if it is not set."""
 
     def __init__(self, training: Training, pretrained: Pretrained | None, data: JobData, env: RankEnv) -> None:
-        """Check the destination before the first step, so that no training is wasted. Raises ConfigurationError."""
         self._training = training
         self._pretrained = pretrained
         self._data = data
         self._env = env
-        if training.export is not None and env.rank == 0 and env.restore is None:
-            with self._claim_destination(training.export.path):
+        self.claim = (env.job, training.export.path) if training.export else None
+
+    def check_destination(self, restored: RunMetadata | None) -> None:
+        """Check the destination before training, unless the restored run has done so. Raises ConfigurationError."""
+        if self.claim is not None and self._env.rank == 0 and (restored is None or restored.export_claim != self.claim):
+            with self._claim_destination(self.claim[1]):
                 pass
 
     def run(self, engine: Engine, step: int, device: Device, progress: ProgressWriter, log: Log) -> None:
