@@ -72,12 +72,12 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     # The condition can already be set if the host's disk is nearly full.
     status = job.wait("/dev/shm is reported", lambda status: "left in /dev/shm" in str(status.get("conditions")))
     (short,) = (item["message"] for item in status["conditions"] if item["type"] == "ResourcePressure")
-    assert " MiB of 64 MiB left in /dev/shm; raise memory.shm" in short and job.pod_name(1) in short
+    assert " of 64 MiB left in /dev/shm; raise memory.shm" in short and job.pod_name(1) in short
     output = deepseek("chaos", "memory", "target", "--rank", "1", "-n", namespace).stdout
     assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))
     assert (status["lastFailure"]["reason"], status["lastFailure"]["rank"]) == ("RankKilled", 1)
-    assert "out of memory at the container's limit of 1.0 GiB" in status["lastFailure"]["message"]
+    assert "out of memory at the container's limit of 1 GiB" in status["lastFailure"]["message"]
     assert job.uids() == uids
     deepseek("chaos", "evict-pod", "target", "-n", namespace)
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 3))

@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING
 
+from ciuic_api.units import format_bytes
+
 from .accumulation import AccumulationMode
 from .deepspeed_config import DeepSpeed, OffloadDevice, Precision
 
@@ -314,9 +316,3 @@ def _format_zero_settings(training: "Training", offloads: dict[str, dict[str, st
         return ", ".join(stage or ["no offload"])
     target = ", ".join(f"{key}: {value}" for key, value in next(iter(offloads.values())).items())
     return ", ".join([*stage, f"{' and '.join(offloads)}: {{{target}}}"])
-
-
-def format_bytes(size: int) -> str:
-    if size < GIB / 10:
-        return f"{size / 2**20:.0f} MiB"
-    return f"{size / GIB:.2f} GiB" if size < 100 * GIB else f"{size / GIB:,.0f} GiB"

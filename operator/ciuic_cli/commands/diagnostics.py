@@ -17,6 +17,7 @@ from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import PVC_SCHEME
+from ciuic_api.units import format_bytes
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_cli.client import kube
 from ciuic_cli.client.kube import Cluster
@@ -323,8 +324,8 @@ def _render_pod(slot: Json) -> Text | None:
         total = gpus[0]["total_bytes"] / GIB
         facts.append(f"its GPUs used {least}-{most} of {total:.1f} GiB and were {busy[0]}-{busy[-1]}% busy")
     if used := memory.get("used_bytes"):
-        limit = f" of {memory['limit_bytes'] / GIB:.1f} GiB" if memory["limit_bytes"] else ", without a limit"
-        facts.append(f"memory {used / GIB:.1f} GiB{limit}")
+        limit = f" of {format_bytes(memory['limit_bytes'])}" if memory["limit_bytes"] else ", without a limit"
+        facts.append(f"memory {format_bytes(used)}{limit}")
     if load is not None:
         facts.append(f"node load average {load}")
     return Text(f"slot {slot.get('slot')}: {', '.join(facts)}", "dim") if facts else None

@@ -26,7 +26,7 @@ async def test_full_volume_is_reported_until_space_is_freed(
     new_agent()
     full = await agent_server.wait_for_report(0, "a resource warning", lambda report: bool(report.resource_pressure))
     (message,) = (warning for warning in full.resource_pressure if str(volume) in warning)
-    assert "0 MiB of 8 MiB left" in message
+    assert " KiB of 8 MiB left" in message
     results.unlink()
     await agent_server.wait_for_report(
         0, "the warning clears", lambda report: not any(str(volume) in warning for warning in report.resource_pressure)

@@ -116,9 +116,9 @@ def test_oom_kill_is_named_as_the_cause() -> None:
 @pytest.mark.parametrize(
     ("peak_gib", "where"),
     [
-        (20, "on the node, when the container had at most 20.0 GiB of its 64.0 GiB; set requests.memory"),
-        (63, "at the container's limit of 64.0 GiB; raise limits.memory"),
-        (0, "at the container's limit of 64.0 GiB; raise limits.memory"),
+        (20, "on the node, when the container had at most 20 GiB of its 64 GiB; set requests.memory"),
+        (63, "at the container's limit of 64 GiB; raise limits.memory"),
+        (0, "at the container's limit of 64 GiB; raise limits.memory"),
     ],
 )
 def test_oom_kill_far_below_the_limit_is_attributed_to_the_node(peak_gib: int, where: str) -> None:

@@ -81,7 +81,7 @@ def test_identical_stacks_are_grouped_with_outliers_first() -> None:
     assert "rank 5  in uninterruptible sleep, 5% CPU\n    data/[b]/reader.py:7 read" in text
     assert "rank 7  stopped by a signal, 7% CPU\n    its stack could not be read: no Python" in text
     assert "ranks 0-4, 6  sleeping, 6% CPU; last collective: all_reduce 26\n" in text
-    assert text.endswith("\n\nslot 0: node load average 3.50\nslot 1: memory 1.5 GiB of 4.0 GiB")
+    assert text.endswith("\n\nslot 0: node load average 3.50\nslot 1: memory 1.5 GiB of 4 GiB")
     faulty = {"slot": 3, "gpus": [{"gpu": 1, "xid": 95, "recovery": 1}, {"gpu": 2, "xid": 0, "recovery": 2}]}
     assert "slot 3: GPU 1: XID 95, GPU 2: the driver's recommended action is to reboot the node" in render([faulty])
     used = [{"used_bytes": gib << 30, "total_bytes": 80 << 30, "busy_percent": 9 * gib} for gib in (3, 11)]

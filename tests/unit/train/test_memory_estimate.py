@@ -121,7 +121,7 @@ def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> No
 def test_error_suggests_settings_that_fit() -> None:
     assert find_memory_error(training(), 64, make_budget(80)) is None
     error_text = find_memory_error(training(), 8, make_budget(40)) or ""
-    assert "but each rank has only 40.00 GiB of device memory; it would fit with " in error_text
+    assert "but each rank has only 40 GiB of device memory; it would fit with " in error_text
     assert "offload_optimizer: {device: cpu}" in error_text and " or 16 ranks instead of 8" in error_text
     assert "more ranks with more memory" in (find_memory_error(training(), 2, make_budget(1)) or "")
 
@@ -131,14 +131,14 @@ def test_offloaded_state_must_fit_in_host_memory() -> None:
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
     assert find_memory_error(offloads, 8, make_budget(40, host=37)) is None
     error_text = find_memory_error(offloads, 8, make_budget(40, host=36)) or ""
-    assert "; on the host 36.57 GiB, but each rank has only 36.00 GiB of host memory; it would fit with " in error_text
+    assert "; on the host 36.57 GiB, but each rank has only 36 GiB of host memory; it would fit with " in error_text
     assert (
         "offload_optimizer: {device: nvme, nvme_path: /cache}" in error_text
         and " or 16 ranks instead of 8" in error_text
     )
     assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, make_budget(80, host=36)) or "")
     both = find_memory_error(offloads, 8, make_budget(12, host=36)) or ""
-    assert ", but each rank has only 12.00 GiB of device memory and 36.00 GiB of host memory; " in both
+    assert ", but each rank has only 12 GiB of device memory and 36 GiB of host memory; " in both
 
 
 def test_offload_is_suggested_only_if_the_host_has_enough_memory() -> None:
@@ -153,7 +153,7 @@ def test_cpu_training_uses_only_host_memory() -> None:
     assert re.search(r"GiB; it would fit with a microBatchSize of \d+ or 16 ranks instead of 8$", error_text), (
         error_text
     )
-    assert "but each rank has only 1.00 GiB; choose a smaller" in (
+    assert "but each rank has only 1 GiB; choose a smaller" in (
         find_memory_error(training(), 8, MemoryBudget(host=GIB)) or ""
     )
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})

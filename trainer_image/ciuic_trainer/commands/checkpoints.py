@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ciuic_api.units import format_bytes
 from ciuic_api.wire.lineage import Attempt
 from ciuic_trainer.agent.directories.archive import read_index
 from ciuic_trainer.checkpointing.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
@@ -72,15 +73,11 @@ def list_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> 
     line = "{:<16} {:>6} {:>14}  {:<20}  {}".format
     print(line("CHECKPOINT", "SHARDS", "SIZE", "COMMITTED", "STATE") if rows else f"{options.run} has no checkpoints.")
     for row in rows:
-        size = _format_size(row["sizeBytes"]) if "sizeBytes" in row else "-"
+        size = format_bytes(row["sizeBytes"]) if "sizeBytes" in row else "-"
         state = ": ".join(filter(None, (row["state"], row.get("message"))))
         print(line(row["checkpoint"], row.get("shards", "-"), size, row["committed"], state))
     for uri in outputs:
         print(f"Final outputs: {uri}")
-
-
-def _format_size(size_bytes: int) -> str:
-    return f"{size_bytes / 2**20:,.1f} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:,.1f} KiB"
 
 
 def verify_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> None:

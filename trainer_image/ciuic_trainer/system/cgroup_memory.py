@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from ciuic_api.units import format_bytes
+
 ROOT = Path("/sys/fs/cgroup")
 UNLIMITED_BYTES = 1 << 60
 """Memory limits above this value mean unlimited, which cgroup v1 reports as a number near 2^63."""
@@ -95,10 +97,6 @@ def detect_oom_kill(before: MemoryStats, after: MemoryStats) -> OomKill | None:
         message=f"out of memory at the container's limit of {format_bytes(after.limit_bytes)}; raise limits.memory of the trainer"
         " container in spec.podTemplate",
     )
-
-
-def format_bytes(size_bytes: int) -> str:
-    return f"{size_bytes / 2**30:.1f} GiB" if size_bytes >= 2**30 else f"{size_bytes >> 20} MiB"
 
 
 def _parse_pressure(pressure: str) -> float:

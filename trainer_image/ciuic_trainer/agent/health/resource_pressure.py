@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from stat import S_ISDIR
 
+from ciuic_api.units import format_bytes
 from ciuic_trainer.system import cgroup_memory
-from ciuic_trainer.system.cgroup_memory import MemoryStats, format_bytes
+from ciuic_trainer.system.cgroup_memory import MemoryStats
 
 POLL_SECONDS = 5.0
 MIN_FREE_FRACTION = 0.05

@@ -11,6 +11,7 @@ import tempfile
 import torch
 
 from ciuic_api.training.deepspeed_config import ZERO
+from ciuic_api.units import format_bytes
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 
@@ -22,7 +23,7 @@ def zeros_like(tensor: torch.Tensor, directory: str) -> torch.Tensor:
             mapped = mmap.mmap(file.fileno(), tensor.nbytes)
     except OSError as error:
         raise ConfigurationError(
-            f"{ZERO}: nvme_path {directory} cannot store {tensor.nbytes / 2**30:.2f} GiB: {error.strerror}; mount a local disk"
+            f"{ZERO}: nvme_path {directory} cannot store {format_bytes(tensor.nbytes)}: {error.strerror}; mount a local disk"
             " with enough free space there, using spec.cache or podTemplate"
         ) from error
     return torch.frombuffer(mapped, dtype=tensor.dtype).view(tensor.shape)

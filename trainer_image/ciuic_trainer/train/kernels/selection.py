@@ -7,6 +7,7 @@ import torch
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.deepspeed_config import OffloadDevice
 from ciuic_api.training.spec import Training
+from ciuic_api.units import format_bytes
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.engine.adapter import Engine
 
@@ -41,7 +42,7 @@ def enable_kernels(engine: Engine, training: Training, device: Device, dtype: to
             enable_chunked_loss(engine, memory_estimate.MAX_LOGITS_PER_CHUNK)
             kernels.enabled.append("chunked loss")
         except UnavailableError as error:
-            size = memory_estimate.format_bytes(memory_estimate.estimate_logits_bytes(logits, dtype.itemsize))
+            size = format_bytes(memory_estimate.estimate_logits_bytes(logits, dtype.itemsize))
             kernels.warnings.append(
                 f"Computing the loss without chunks, which takes {size} of memory, because {error}. If memory runs out,"
                 " lower microBatchSize or sequenceLength."
@@ -53,7 +54,7 @@ def enable_kernels(engine: Engine, training: Training, device: Device, dtype: to
             enable_varlen_attention(engine)
             kernels.enabled.append("variable-length attention")
         except UnavailableError as error:
-            size = memory_estimate.format_bytes(memory_estimate.estimate_mask_bytes(training, dtype.itemsize))
+            size = format_bytes(memory_estimate.estimate_mask_bytes(training, dtype.itemsize))
             kernels.warnings.append(
                 f"Using a slower dense document mask of {size}, because variable-length attention is unavailable: {error}."
             )
