@@ -101,7 +101,7 @@ class Restorer:
         elif isinstance(outcome, OSError) and outcome.errno in (errno.EACCES, errno.EROFS):
             message = (
                 f"the agent cannot write to {outcome.filename}: {outcome.strerror}; mount a writable volume there with"
-                " podTemplate, or set checkpoint.directory to a directory that the container's user can write to"
+                " podTemplate. If the path is in checkpoint.directory, you can also choose another directory"
             )
             logger.error("%s", message)
             self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
