@@ -7,6 +7,7 @@ from pydantic import Field, GetJsonSchemaHandler, model_validator
 from pydantic.alias_generators import to_camel
 
 from ciuic_api.launchers import LaunchMode
+from ciuic_api.names import MAX_RESTART_REQUEST_CHARACTERS
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.spec.scheduling import Scheduler
 from ciuic_api.spec.watchdog import MAX_RESTARTS
@@ -447,7 +448,7 @@ class InternalState(Schema):
     """The ID of the latest request to the agents to collect diagnostics."""
     diagnostics_request_time: str | None = None
     """When the operator requested diagnostics for the current stall, in RFC 3339 format."""
-    handled_restart_request: Annotated[str, Truncated(64)] = ""
+    handled_restart_request: Annotated[str, Truncated(MAX_RESTART_REQUEST_CHARACTERS)] = ""
     """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
     revision: Revision | None = None
 
