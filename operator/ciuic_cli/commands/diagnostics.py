@@ -254,7 +254,8 @@ def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, node
     parts: list[Any] = [
         Text.assemble((str(failure["reason"]), "red"), f", attempt {failure.get('attempt')}{message}"),
         Text(
-            f"Diagnostics of {_pluralize(len(ranks), 'rank')} from {_pluralize(len(slots), 'pod')}: {location}", "dim"
+            f"Diagnostics of {format_count(len(ranks), 'rank')} from {format_count(len(slots), 'pod')}: {location}",
+            "dim",
         ),
     ]
     if missing_slots := find_missing_slots(slots, nodes):
@@ -262,7 +263,8 @@ def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, node
         parts.append(
             Text(f"No diagnostics from {noun} {format_ranges(missing_slots)}: collection or upload failed.", "yellow")
         )
-    parts += [part for group in group_stacks(ranks) for part in _render_stack_group(group)]
+    suspect = failure.get("rank") if failure["reason"] == Reason.HANG else None
+    parts += [part for group in group_stacks(ranks) for part in _render_stack_group(group, suspect=suspect)]
     parts += [
         part for group in group_stacks(list_children(ranks)) for part in _render_stack_group(group, of_children=True)
     ]
@@ -279,11 +281,7 @@ def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, node
     return Group(*parts)
 
 
-def _pluralize(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count} {noun}s"
-
-
-def _render_stack_group(group: StackGroup, *, of_children: bool = False) -> list[Any]:
+def _render_stack_group(group: StackGroup, *, suspect: int | None = None, of_children: bool = False) -> list[Any]:
     ranks, state = sorted({*group.ranks}), group.state
     subject = f"rank {format_ranges(ranks)}" if len(ranks) == 1 else f"ranks {format_ranges(ranks)}"
     if of_children:
@@ -291,6 +289,8 @@ def _render_stack_group(group: StackGroup, *, of_children: bool = False) -> list
     else:
         state += f", {group.cpu_share:.0%} CPU"
     head = Text.assemble("\n", (subject, "bold"), f"  {state}")
+    if suspect in ranks:
+        head.append("; suspect" if len(ranks) == 1 else f"; rank {suspect} is the suspect", "bold red")
     if group.calls:
         head.append(f"; last collective: {' or '.join(group.calls)}", "dim")
     return [head, Padding(Text("\n".join(group.frames)), (0, 0, 0, 4), expand=False)]

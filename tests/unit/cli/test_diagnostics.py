@@ -64,10 +64,10 @@ HUNG: list[dict[str, Any]] = [
 ]
 
 
-def render(entries: list[dict[str, Any]], nodes: int = 2) -> str:
+def render(entries: list[dict[str, Any]], nodes: int = 2, **failure: object) -> str:
     screen = create_console(width=110, color_system=None)
     with screen.capture() as capture:
-        screen.print(render_diagnostics(FAILURE, entries, "s3://b/runs/tiny/diagnostics/a2", nodes))
+        screen.print(render_diagnostics(FAILURE | failure, entries, "s3://b/runs/tiny/diagnostics/a2", nodes))
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
@@ -89,6 +89,13 @@ def test_identical_stacks_are_grouped_with_outliers_first() -> None:
     assert "slot 3: the GPU driver did not respond" in render([{"slot": 3, "gpus": [{"gpu": 0, "unresponsive": True}]}])
     many = render([{"slot": n, "ranks": [], "pod": {"/proc/loadavg": "1.0 "}} for n in range(20)])
     assert "slot 15: " in many and many.endswith("and 4 more pods")
+
+
+def test_suspect_of_a_hang_is_marked() -> None:
+    text = render(HUNG, reason="Hang", rank=5)
+    assert "rank 5  in uninterruptible sleep, 5% CPU; suspect\n" in text and text.count("suspect") == 1
+    assert "ranks 0-4, 6  sleeping, 6% CPU; rank 0 is the suspect;" in render(HUNG, reason="Hang", rank=0)
+    assert "suspect" not in render(HUNG, reason="RankKilled", rank=5)
 
 
 def test_slots_without_stall_diagnostics_are_listed() -> None:
