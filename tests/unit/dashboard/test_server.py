@@ -5,6 +5,7 @@ import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -13,6 +14,7 @@ from yarl import URL
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Throttle, Tier
+from ciuic_cli.client import records
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.dashboard.incidents import Outcome
 from ciuic_cli.dashboard.rank_grid import Health
@@ -160,6 +162,12 @@ async def test_lost_time_adds_up(client: Client) -> None:
 )
 async def test_advice_depends_on_the_outcome(client: Client, path: str, kinds: list[str]) -> None:
     assert [step["kind"] for step in (await client.get(f"/api/jobs/research/{path}"))["next"]] == kinds
+
+
+async def test_only_node_of_a_job_is_not_avoided(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = (await client.get(f"{JOB}/failures/3"))["incident"]["node"]
+    monkeypatch.setattr(records, "read_ranks", lambda *_: Mock(pods=[Mock(node=node)]))
+    assert [step["kind"] for step in (await client.get(f"{JOB}/failures/3"))["next"]] == ["recovered", "inspect"]
 
 
 async def test_log_has_one_rank_and_no_terminal_escapes(client: Client) -> None:
