@@ -78,7 +78,7 @@ def test_out_of_range_values_skip_the_estimate_and_fail_lr() -> None:
 
 
 def test_model_that_is_too_large_is_rejected() -> None:
-    with pytest.raises(CliError, match=r"671 billion .* GiB per rank \(weights .*; set training\.expertParallel"):
+    with pytest.raises(CliError, match=r"671 billion .* TiB per rank \(weights .*; set training\.expertParallel"):
         describe_memory(make_job(training={"steps": 10, "model": {"preset": "DeepSeek-V3"}}))
 
 

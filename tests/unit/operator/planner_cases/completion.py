@@ -346,7 +346,7 @@ CASES: tuple[Case, ...] = (
         Reason.INVALID_SPEC,
         all_of(
             no_action,
-            message_contains("671 billion parameters", "GiB per rank (weights ", "set training.expertParallel"),
+            message_contains("671 billion parameters", "TiB per rank (weights ", "set training.expertParallel"),
         ),
     ),
     Case(
