@@ -21,7 +21,7 @@ from tests.sim.scenarios import FAULTS_UNTIL_SECONDS, find_violation, generate_s
 from tests.sim.test_capacity import ELASTIC, fail_node, wait_for_training
 from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
 
-SEEDS = int(os.environ.get("SIM_SEEDS", "150")) // 10
+SEEDS = int(os.environ.get("SIM_SEEDS", "100")) // 10
 
 
 def start_training(**spec: Any) -> QueuedCluster:

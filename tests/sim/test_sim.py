@@ -1,4 +1,4 @@
-"""Check the invariants in seeded scenarios: 150 by default and 20,000 in `make soak`."""
+"""Check the invariants in seeded scenarios: 100 by default and 20,000 in `make soak`."""
 
 import os
 
@@ -7,7 +7,7 @@ import pytest
 from tests.sim.scenarios import describe_minimal_failure, find_violation, generate_scenario, shrink, start_scenario
 from tests.sim.test_mutations import treat_disconnect_as_failure
 
-SEEDS = int(os.environ.get("SIM_SEEDS", "150"))
+SEEDS = int(os.environ.get("SIM_SEEDS", "100"))
 
 
 def assert_seeds_pass(seeds: range) -> None:

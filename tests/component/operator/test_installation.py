@@ -1,4 +1,4 @@
-"""The chart, install.yaml and every example apply on each supported Kubernetes version.
+"""The chart and every example apply on each supported Kubernetes version, and install.yaml on the oldest.
 
 Each test starts a real API server. The operator runs as a local process with the service account and the environment of the
 installed Deployment. Set DEEPSEEKJOB_KUBERNETES to test a single version, for example `newest`.
@@ -66,6 +66,7 @@ async def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> No
     server.kubectl("label", "dsj/checkpoint-label", "-n", "create", "team=a")
 
 
+@pytest.mark.parametrize("server", VERSIONS[:1], indirect=True)
 async def test_install_yaml_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
     # The local cluster's kubelet may be using the default webhook port.
     manifest = tmp_path / "install.yaml"

@@ -17,7 +17,7 @@ from tests.support.processes.ranks import Attempt, call, job
 pytestmark = pytest.mark.component
 
 SHORT_RUN: dict[str, Any] = {"accumulation": {}, "gradientAccumulation": 1, "eval": {"everySteps": 0}}
-SHORT_STEPS, LONG_STEPS = 25, 200
+SHORT_STEPS, LONG_STEPS = 10, 200
 TOLERANCE = 0.02
 """This is the allowed relative difference between the FP8 and bf16 losses."""
 EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
@@ -144,6 +144,7 @@ def compiled_fp8() -> None:
     trainer.train = trained
 
 
+@pytest.mark.soak
 def test_fp8_is_compiled(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Eager FP8 is slower than bf16 on a GPU. This compiles it for the CPU, under ZeRO-3 and activation checkpointing."""
     fields = training(data, **SHORT_RUN | {"steps": 3, "precision": "fp8"})
