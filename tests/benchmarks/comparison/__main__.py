@@ -5,6 +5,7 @@ in machine speed affect all of them equally. SCHEMES is a comma-separated filter
 """
 
 import os
+import re
 import shutil
 import signal
 import statistics
@@ -24,7 +25,7 @@ from tests.benchmarks.bench import kubectl
 from tests.benchmarks.comparison import baselines
 from tests.benchmarks.fault_matrix import __main__
 from tests.support import ROOT
-from tests.support.benchmark_report import get_commit, replace_row
+from tests.support.benchmark_report import describe_machine, get_commit, replace_row
 from tests.support.cluster import jobs
 
 HERE = Path(__file__).parent
@@ -158,6 +159,7 @@ def write_row(scheme: str, samples: list[Recovery]) -> None:
         results = [f"{value:.1f}" for value in (statistics.median(seconds), seconds[0], seconds[-1])]
         results.append(str(max(recovery.lost_steps for recovery in samples)))
     replace_row(TABLE, [SCHEMES[scheme], count, *results, f"{datetime.now(UTC):%Y-%m-%d}, {get_commit()}"])
+    TABLE.write_text(re.sub(r"\d+ cores \(.*, Linux \S+(?=\.$)", describe_machine(), TABLE.read_text(), flags=re.M))
 
 
 def main() -> None:
