@@ -125,4 +125,4 @@ def test_oversized_model_is_rejected_before_it_is_built(context: ForkServerConte
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
-    assert re.search(r"training needs about \d+ GiB per rank .* but each rank has only ", attempt.output(0))
+    assert re.search(r"training needs about [\d.]+ [GT]iB per rank .* but each rank has only ", attempt.output(0))
