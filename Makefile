@@ -6,7 +6,7 @@ export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
 
-.PHONY: help setup check test test-newest test-kueue test-cgroup-v2 test-network gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
+.PHONY: help setup check test test-newest test-kueue test-volcano test-cgroup-v2 test-network gen images demo demo-down bench step-times failures comparison compat script-hangs scale soak
 
 help:       ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/: .*## /\t/' | expand -t 14
@@ -26,6 +26,9 @@ test-newest: setup ## test the chart, the examples and native PodGroups on the n
 
 test-kueue: setup ## queue, preempt and place jobs with the real Kueue controller, built from source
 	$(IN_VENV) python -m pytest --timeout=3600 -m soak tests/component/scheduling/test_kueue.py
+
+test-volcano: setup ## queue and place jobs with the real Volcano scheduler, built from source
+	$(IN_VENV) python -m pytest --timeout=3600 -m soak tests/component/scheduling/test_volcano.py
 
 test-cgroup-v2: setup ## run a node of the local cluster and a real pod on cgroup v2, in a virtual machine
 	$(IN_VENV) python -m pytest tests/vm/test_node.py

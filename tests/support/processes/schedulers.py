@@ -1,4 +1,4 @@
-"""The real kube-scheduler and Kueue controller for a private API server, and nodes that exist only as API objects."""
+"""The real kube-scheduler, Kueue and Volcano for a private API server, and nodes that exist only as API objects."""
 
 import base64
 import os
@@ -22,6 +22,8 @@ KUEUE_API = "kueue.x-k8s.io/v1beta2"
 KUEUE_NAMESPACE, KUEUE_SERVICE, KUEUE_SECRET = "kueue-system", "kueue-webhook-service", "kueue-webhook-server-cert"
 KUEUE_WEBHOOKS = ("clusterqueue.kb.io", "pod.kb.io", "resourceflavor.kb.io", "workload.kb.io")
 KUEUE_CONVERSIONS = ("clusterqueues", "cohorts", "localqueues", "multikueueclusters", "workloads")
+VOLCANO_MODULE = "volcano.sh/volcano"
+VOLCANO = go_build.Target("volcano", "1.14.1", (f"{VOLCANO_MODULE}/cmd/scheduler",), local="volcano")
 RACK = "example.com/rack"
 
 
@@ -103,6 +105,21 @@ def run_kueue(api: ApiServer, directory: Path) -> Iterator[None]:
             return api.run("create", "--dry-run=server", "-f", "-", stdin=flavor).returncode == 0
 
         until(is_ready)
+        yield
+
+
+@contextmanager
+def run_volcano(api: ApiServer, directory: Path) -> Iterator[None]:
+    """Build and run Volcano's scheduler with the configuration of its chart, but without its controllers and webhooks."""
+    binary = binaries.install(Layout.from_environment(), VOLCANO) / "scheduler"
+    source = go_build.download_source((VOLCANO_MODULE, VOLCANO.version), directory)
+    api.kubectl("create", "-f", str(source / "config/crd/volcano/bases"))
+    until(lambda: api.run("wait", "crd", "--all", "--for=condition=Established").returncode == 0)
+    config = yaml.safe_load((source / "installer/helm/chart/volcano/config/volcano-scheduler.conf").read_text())
+    config["tiers"][-1]["plugins"].append({"name": "network-topology-aware"})
+    (directory / "volcano.yaml").write_text(yaml.safe_dump(config))
+    flags = [f"--kubeconfig={api.kubeconfig}", f"--scheduler-conf={directory / 'volcano.yaml'}", "--leader-elect=false"]
+    with run_process([str(binary), *flags, "--cache-dumper=false"], directory / "volcano.log"):
         yield
 
 
