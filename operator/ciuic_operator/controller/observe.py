@@ -268,11 +268,13 @@ class Observer:
 
 
 def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
-    """Return a pod's latest warning event, or an empty string if it has expired or pod startup has progressed since."""
+    """Return a scheduled pod's latest warning, or an empty string if it has expired or startup has progressed since."""
     dated = [
         (event.last_timestamp, event.type == "Warning", event)
         for event in events
-        if event.last_timestamp is not None and (event.type == "Warning" or event.reason in PROGRESS_REASONS)
+        if event.last_timestamp is not None
+        and (event.type == "Warning" or event.reason in PROGRESS_REASONS)
+        and event.reason != "FailedScheduling"  # The pod has a node by now.
     ]
     if not dated:
         return ""

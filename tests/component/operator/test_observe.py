@@ -297,6 +297,7 @@ class TestStartupWarnings:
         sources.warnings = (
             self.warning("FailedMount", "not yet", 20),
             self.warning("FailedMount", "no configmap helo", 3),
+            self.warning("FailedScheduling", "pod group is not ready", 2),
         )
         return sources
 
