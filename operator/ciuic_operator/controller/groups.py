@@ -23,6 +23,7 @@ from ciuic_operator.core.model import CreatePod, Job, PodBody
 from ciuic_operator.kube import groups as records
 from ciuic_operator.kube.client import (
     ALL_NAMESPACES,
+    HYPER_NODES,
     PRIORITY_CLASSES,
     RESOURCE_FLAVORS,
     WORKLOAD_PRIORITY_CLASSES,
@@ -217,7 +218,19 @@ class GroupController:
         pod = self._render(replace(job, status=job.status.model_copy(update={"excluded_nodes": ()})), 0, 0)
         if scheduler is Scheduler.KUEUE:
             return manifests.build_workload(job, pod, await self._resolve_priority(job))
-        return manifests.build_pod_group(job, scheduler, pod)
+        group = manifests.build_pod_group(job, scheduler, pod)
+        if topology := group["spec"].get("networkTopology"):
+            await self._require_tier(topology["highestTierName"])
+        return group
+
+    async def _require_tier(self, name: str) -> None:
+        """Raise Invalid if no HyperNode has this tier name, because Volcano would ignore the topology."""
+        tiers: set[str] = set()
+        with contextlib.suppress(NotFound):
+            tiers = {item.get("spec", {}).get("tierName", "") for item in await self._list(HYPER_NODES)} - {""}
+        if name not in tiers:
+            remedy = f"use one of {', '.join(sorted(tiers))}" if tiers else "create HyperNodes or remove the topology"
+            raise Invalid(f"spec.scheduling.topology.key is {name}, but no HyperNode has that tierName; {remedy}")
 
     async def _build_patch(self, job: Job, action: ChangeGroup, record: GroupRecord) -> JsonObject:
         match action.operation:

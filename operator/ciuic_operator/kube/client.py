@@ -61,6 +61,7 @@ RESOURCE_FLAVORS = Resource("kueue.x-k8s.io", "v1beta2", "resourceflavors")
 WORKLOAD_PRIORITY_CLASSES = Resource("kueue.x-k8s.io", "v1beta2", "workloadpriorityclasses")
 PRIORITY_CLASSES = Resource("scheduling.k8s.io", "v1", "priorityclasses")
 VOLCANO_POD_GROUPS = Resource("scheduling.volcano.sh", "v1beta1", "podgroups")
+HYPER_NODES = Resource("topology.volcano.sh", "v1alpha1", "hypernodes")
 KUBERNETES_POD_GROUPS = Resource("scheduling.k8s.io", "v1beta1", "podgroups")
 GROUPS = (WORKLOADS, VOLCANO_POD_GROUPS, KUBERNETES_POD_GROUPS)
 """The resources with which a job asks a scheduler to admit all of its pods together."""
@@ -92,7 +93,7 @@ RULES = (
     Rule(group=WORKLOADS.group, resource=f"{WORKLOADS.plural}/status", verbs=("patch",)),
     *(
         Rule(group=resource.group, resource=resource.plural, verbs=("list",))
-        for resource in (RESOURCE_FLAVORS, WORKLOAD_PRIORITY_CLASSES, PRIORITY_CLASSES)
+        for resource in (RESOURCE_FLAVORS, WORKLOAD_PRIORITY_CLASSES, PRIORITY_CLASSES, HYPER_NODES)
     ),
     Rule(group="", resource="events", verbs=("create", "list")),
     Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),

@@ -87,7 +87,12 @@ async def all_calls(kube: Kube) -> None:
         await kube.patch_group(resource, "team", "g", 7, {"spec": {}})
         await kube.delete_group(resource, "team", "g", "u")
     await kube.patch_group(client.WORKLOADS, "team", "g", 7, {"status": {}})
-    for resource in (client.RESOURCE_FLAVORS, client.WORKLOAD_PRIORITY_CLASSES, client.PRIORITY_CLASSES):
+    for resource in (
+        client.RESOURCE_FLAVORS,
+        client.WORKLOAD_PRIORITY_CLASSES,
+        client.PRIORITY_CLASSES,
+        client.HYPER_NODES,
+    ):
         assert [page async for page in kube.pages(resource)]
     await kube.get_pod("team", "p")
     await kube.is_pod_gone("team", "p", "u")
