@@ -77,7 +77,8 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))
     assert (status["lastFailure"]["reason"], status["lastFailure"]["rank"]) == ("RankKilled", 1)
-    assert "out of memory at the container's limit of 1 GiB" in status["lastFailure"]["message"]
+    # The limit includes the 16 MiB memory tier.
+    assert "out of memory at the container's limit of 1.016 GiB" in status["lastFailure"]["message"]
     assert job.uids() == uids
     deepseek("chaos", "evict-pod", "target", "-n", namespace)
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 3))
