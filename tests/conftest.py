@@ -10,3 +10,8 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG_GENERATION_OBJECTS)
+
+
+def pytest_unconfigure() -> None:
+    """Let the interpreter collect the frozen objects at exit. Otherwise, extension modules report them as leaks."""
+    gc.unfreeze()
