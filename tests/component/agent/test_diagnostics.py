@@ -251,7 +251,7 @@ async def test_diagnostics_are_collected_once_per_request(
     await agent_server.wait_for_report(
         0, "the diagnostics are uploaded", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
     )
-    (stored,) = s3.bucket_path.rglob("diagnostics/**/*.json")
+    (stored,) = s3.find_files("diagnostics/**/*.json")
     written = stored.stat().st_mtime_ns
     await request_diagnostics(agent_server, running)
     assert (await request_diagnostics(agent_server, running, number=2)).request_id == 2

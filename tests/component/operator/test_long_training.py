@@ -193,7 +193,7 @@ async def test_faults_do_not_change_the_training_result(operator: OperatorProces
 
 def newest(s3: S3Server) -> tuple[int, Path]:
     """Return the step and manifest path of the newest checkpoint in S3."""
-    return max((int(path.name.partition(".")[0]), path) for path in s3.bucket_path.rglob("manifests/*.json"))
+    return max((int(path.name.partition(".")[0]), path) for path in s3.find_files("manifests/*.json"))
 
 
 def damage_newest(s3: S3Server) -> int:

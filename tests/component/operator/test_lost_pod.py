@@ -59,7 +59,7 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()
         survivor, lost = pods.agents["tiny-0-0"], pods.agents["tiny-1-1"]
-        await eventually("a checkpoint is in S3", lambda: list(s3.bucket_path.rglob("manifests/*.json")))
+        await eventually("a checkpoint is in S3", lambda: s3.find_files("manifests/*.json"))
         s3.stop()
         in_s3, _ = newest(s3)
         await eventually("a newer snapshot exists", lambda: lost.in_memory(1)[0].step > in_s3)

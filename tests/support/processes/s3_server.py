@@ -1,5 +1,6 @@
 """A restartable S3 server on loopback that stores buckets as directories."""
 
+import glob
 import os
 import re
 import socket
@@ -36,6 +37,14 @@ class S3Server:
             "path_style": True,
         }
         return StoreConfig(**(fields | changes))  # type: ignore[arg-type]
+
+    def find_files(self, pattern: str) -> list[Path]:
+        """Return the bucket's files that match a pattern at any depth.
+
+        The server deletes empty directories at any time, which makes `Path.rglob` fail.
+        """
+        names = glob.glob(f"**/{pattern}", root_dir=self.bucket_path, recursive=True)  # noqa: PTH207
+        return [self.bucket_path / name for name in names]
 
     def environment(self) -> dict[str, str]:
         return {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
