@@ -95,6 +95,7 @@ def _awaits_lost_data(stack: Stack, peer: Stack) -> bool:
 def _get_last_completed(stack: Stack, group: str) -> int:
     """Return the number of the last collective that a rank has completed in a process group, or -1 if it has no records."""
     calls = [call for call in stack.collectives if call.group == group]
+    # A report always includes the first unfinished collective, so all collectives before the report have completed.
     before_first = min((call.number for call in calls), default=0) - 1
     return max((call.number for call in calls if call.completed), default=before_first)
 

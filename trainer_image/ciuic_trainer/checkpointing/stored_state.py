@@ -23,7 +23,7 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     stop_token: int | None = None
     """The ID of the token with which the answers in the data end."""
     export_claim: tuple[str, str] | None = None
-    """The job and the `training.export.path` that it has checked, so that a restart does not need that storage."""
+    """The job and its verified `training.export.path`. A restart with the same values does not check the path again."""
 
 
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:
