@@ -34,6 +34,7 @@ KERNEL_OPTIONS = (
 )
 """Timer checks and calibration are skipped, because they fail when a busy host pauses the guest."""
 TIMEOUT_SECONDS = 2400
+CONSOLE_LINES = 40
 IS_SUPPORTED = (
     platform.machine() == "x86_64" and sys.platform == "linux" and platform.freedesktop_os_release()["ID"] == "debian"
 )
@@ -59,9 +60,11 @@ def run_module(module: str, directory: Path, *arguments: str, memory_mib: int = 
     try:
         subprocess.run(qemu, stdin=subprocess.DEVNULL, check=True, timeout=TIMEOUT_SECONDS)
         return dict(json.loads(output.read_text().strip().rpartition("\n")[2]))
-    finally:
-        if console.exists():
-            print(console.read_text(errors="replace"))
+    except (subprocess.SubprocessError, json.JSONDecodeError) as error:
+        problem = repr(error)
+    lines = console.read_text(errors="replace").splitlines() if console.exists() else []
+    summary = f"{module} gave no result in the virtual machine: {problem}. The last lines of {console} are:"
+    pytest.fail("\n".join([summary, *lines[-CONSOLE_LINES:]]), pytrace=False)
 
 
 def install_system(layout: Layout) -> Path:
