@@ -1,12 +1,14 @@
-"""Summarize several pytest runs in one line. Usage: `python tools/junit_summary.py JUNIT_XML...`."""
+"""Summarize several pytest runs. Usage: `python tools/junit_summary.py JUNIT_XML...`."""
 
 import sys
+import textwrap
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from xml.etree import ElementTree
 
 LABELS = {"failures": "failed", "errors": "errors", "skipped": "skipped"}
+MAX_MESSAGE_CHARACTERS = 3000
 
 
 def totals(documents: Sequence[str]) -> str:
@@ -20,9 +22,30 @@ def totals(documents: Sequence[str]) -> str:
     return f"all levels: {', '.join(parts) or 'no tests'}"
 
 
+def describe_failures(documents: Sequence[str]) -> list[str]:
+    """Return each distinct failure message once, below the names of the tests that reported it."""
+    tests_by_message: dict[str, list[str]] = {}
+    for document in documents:
+        for case in ElementTree.fromstring(document).iter("testcase"):
+            for problem in (*case.findall("failure"), *case.findall("error")):
+                name = f"{case.get('classname')}::{case.get('name')}"
+                tests_by_message.setdefault(problem.get("message", ""), []).append(name)
+    return [
+        "\n".join([*(f"FAILED {name}" for name in names), textwrap.indent(_shorten(message), "    ")])
+        for message, names in tests_by_message.items()
+    ]
+
+
+def _shorten(message: str) -> str:
+    half = MAX_MESSAGE_CHARACTERS // 2
+    return message if len(message) <= MAX_MESSAGE_CHARACTERS else f"{message[:half]} [...] {message[-half:]}"
+
+
 def main(files: Sequence[Path]) -> int:
     missing = [file for file in files if not file.exists()]
-    print(totals([file.read_text() for file in files if file not in missing]))
+    documents = [file.read_text() for file in files if file not in missing]
+    # Failures are repeated at the end, because CI systems often keep only the last part of a log.
+    print("", *describe_failures(documents), totals(documents), sep="\n")
     for file in missing:
         print(f"{file.stem}: pytest ended before it could write its results")
     return len(missing)

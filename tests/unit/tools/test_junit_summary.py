@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from tests.support import ROOT
-from tools.junit_summary import main, totals
+from tools.junit_summary import describe_failures, main, totals
 
 TEST_PATH = r"(?<= )tests/[a-z0-9_./]+"
 RESULTS = '<testsuites><testsuite tests="{}" failures="{}" errors="{}" skipped="{}"/></testsuites>'
@@ -14,6 +14,19 @@ def test_runs_are_added() -> None:
     assert totals([RESULTS.format(10, 1, 0, 2), RESULTS.format(5, 0, 1, 0)]) == (
         "all levels: 1 failed, 1 errors, 11 passed, 2 skipped"
     )
+
+
+def test_shared_failure_message_is_printed_once() -> None:
+    document = """<testsuite>
+      <testcase classname="vm" name="first"><error message="no result"/></testcase>
+      <testcase classname="vm" name="passing"/>
+      <testcase classname="vm" name="second"><error message="no result"/></testcase>
+      <testcase classname="api" name="third"><failure message="assert 1 == 2"/></testcase>
+    </testsuite>"""
+    assert describe_failures([document]) == [
+        "FAILED vm::first\nFAILED vm::second\n    no result",
+        "FAILED api::third\n    assert 1 == 2",
+    ]
 
 
 def test_missing_results_count_as_failure(tmp_path: Path) -> None:
