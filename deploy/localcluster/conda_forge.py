@@ -22,14 +22,19 @@ from rattler import Channel, Client
 from rattler.package_streaming import download_to_path, extract
 
 channel, filename, expected = sys.argv[1:]
-url = f"{Channel(channel).base_url.rstrip('/')}/linux-64/{filename}"
-archive = pathlib.Path(filename).absolute()
-asyncio.run(download_to_path(Client.default_client(), url, archive))
-actual = hashlib.sha256(archive.read_bytes()).hexdigest()
-if actual != expected:
-    sys.exit(f"its SHA-256 checksum is {actual}, expected {expected}")
-extract(archive, archive.parent)
-os._exit(0)  # Do not finalize the interpreter while py-rattler's worker threads are running.
+# Every path ends with os._exit, because finalizing the interpreter crashes while py-rattler's worker threads are running.
+try:
+    url = f"{Channel(channel).base_url.rstrip('/')}/linux-64/{filename}"
+    archive = pathlib.Path(filename).absolute()
+    asyncio.run(download_to_path(Client.default_client(), url, archive))
+    actual = hashlib.sha256(archive.read_bytes()).hexdigest()
+    if actual != expected:
+        raise ValueError(f"its SHA-256 checksum is {actual}, expected {expected}")
+    extract(archive, archive.parent)
+except Exception as error:
+    print(*(str(error) or repr(error)).split(), file=sys.stderr, flush=True)
+    os._exit(1)
+os._exit(0)
 """
 
 
