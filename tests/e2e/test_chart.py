@@ -10,15 +10,15 @@ from localcluster.layout import BRIDGE_IP
 from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
 from tests.support.cluster.cleanup import make_namespace
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import TrainingJob, counting, wait_until
+from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, counting_forever, script, wait_until
 from tests.support.fakes.chat_server import chat_server_in_thread
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
-def job(apply: Apply, run_name: str) -> TrainingJob:
-    running = apply(counting("through", run_name, steps=100_000))
+def job(apply: Apply) -> TrainingJob:
+    running = apply(script("through", REPORT_STEPS))
     running.wait_step(1)
     return running
 
@@ -125,7 +125,7 @@ def moved(helm: Command, kubectl: Command, operator: Operator) -> Iterator[Opera
 
 def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, request: pytest.FixtureRequest) -> None:
     """Agents keep the old address without a restart. Suspending and resuming moves them to the new operator."""
-    job = apply(counting("moves", run_name, steps=100_000))
+    job = apply(counting_forever("moves", run_name))
     job.wait_step(2)
     uids = job.uids()
     request.getfixturevalue("moved")

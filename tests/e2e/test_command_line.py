@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import counting, restarts, script
+from tests.support.cluster.jobs import counting_forever, restarts, script
 
 pytestmark = pytest.mark.e2e
 
@@ -63,7 +63,7 @@ def test_manual_restart_keeps_pods(apply: Apply, deepseek: Command, namespace: s
 
 
 def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, namespace: str, run_name: str) -> None:
-    body = counting("target", run_name, steps=100_000)
+    body = counting_forever("target", run_name)
     body["spec"]["podTemplate"]["spec"]["containers"][0]["resources"] = {"limits": {"memory": "1Gi"}}
     job = apply(body)
     job.wait_state("Running")

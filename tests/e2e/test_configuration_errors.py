@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import S3_KEY, S3_SECRET, TrainingJob, tiny
+from tests.support.cluster.jobs import S3_KEY, S3_SECRET, TrainingJob, counting, tiny
 
 pytestmark = pytest.mark.e2e
 
@@ -48,7 +48,9 @@ CASES: dict[str, tuple[dict[str, Any], str, tuple[str, ...]]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_configuration_error_is_reported(case: str, apply: Apply, run_name: str) -> None:
     changes, reason, fragments = CASES[case]
-    job = apply(tiny("tiny", run_name, **changes))
+    # Only the built-in trainer has a checkpoint size that is known in advance.
+    build = tiny if reason == "MemoryTierTooSmall" else counting
+    job = apply(build("job", run_name, **changes))
     status = job.wait_reason(reason)
     assert all(word in status["message"] for word in fragments), status["message"]
     assert_no_restart_loop(job)
@@ -68,7 +70,7 @@ def test_corrected_credentials_apply_without_new_pods(apply: Apply, kubectl: Com
         apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "rotated"}, "stringData": keys})
 
     set_secret("not-the-secret")
-    job = apply(tiny("tiny", run_name, checkpoint={"secretName": "rotated"}))
+    job = apply(counting("job", run_name, checkpoint={"secretName": "rotated"}))
     status = job.wait_reason("StoreRefused")
     assert "AWS_SECRET_ACCESS_KEY" in status["message"]
     assert_no_restart_loop(job)

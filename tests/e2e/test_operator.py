@@ -10,7 +10,7 @@ import pytest
 from ciuic_api.names import LABEL_LEADER
 from tests.e2e.conftest import SELECTOR, Apply, Operator
 from tests.support.cluster.faults import disconnect_agent
-from tests.support.cluster.jobs import TrainingJob, counting, script, tiny, wait_until
+from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script, tiny, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -25,7 +25,6 @@ def list_scheduled_pods(job: TrainingJob) -> list[str]:
     return [(event.get("regarding") or event["involvedObject"])["name"] for event in scheduled]
 
 
-# Component tests cover all four crash points, so only two run here by default.
 @pytest.mark.parametrize("point", ["after-persist", pytest.param("after-act", marks=pytest.mark.soak)])
 def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply, operator: Operator) -> None:
     """The restarted operator continues with the persisted attempt number."""
@@ -58,10 +57,8 @@ def test_operator_crash_does_not_create_pods_twice(point: str, apply: Apply, ope
     assert job.status()["attempt"] == 1
 
 
-def test_disconnected_agent_causes_no_restart_after_operator_restart(
-    apply: Apply, operator: Operator, run_name: str
-) -> None:
-    job = apply(counting("count", run_name, steps=100_000))
+def test_disconnected_agent_causes_no_restart_after_operator_restart(apply: Apply, operator: Operator) -> None:
+    job = apply(script("steps", REPORT_STEPS))
     job.wait_step(2)
     before = job.uids()
     with disconnect_agent(job.pods()[1]["status"]["podIP"]):

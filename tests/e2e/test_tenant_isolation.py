@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.conftest import SELECTOR, Apply, Operator
 from tests.support.cluster.cleanup import fresh_namespace
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import TrainingJob, script, wait_until
+from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -19,15 +19,7 @@ FAILING_JOBS = 5
 OVERFLOWING_RULE = {"name": "overflow", "pattern": "a{,99999999999}"}
 SLOW_RULE = {"name": "slow", "pattern": ".*.*.*.*failed"}
 """The API server accepts these patterns, but they crash or block Python's `re` module."""
-REPORT_STEPS = """
-import itertools, time
-from ciuic_trainer import progress
-print("a" * 1000)
-for step in itertools.count(int(time.time() * 10) % 10**9):
-    progress.step(step)
-    time.sleep(0.2)
-"""
-"""Steps follow the clock, so each attempt makes new progress and repeated kills are not a crash loop."""
+PRINT_LONG_LINE = f"print('a' * 1000){REPORT_STEPS}"
 
 
 class Tenant:
@@ -113,7 +105,7 @@ def test_hostile_tenant_cannot_disturb_another_job(
         tenant.create(forge_pod(victim, incarnation))
     tenant.submit("regex", watchdog={"logRules": [OVERFLOWING_RULE]}).wait_reason("InvalidSpec")
     watchdog = {"logRules": [SLOW_RULE]}
-    failing = [tenant.submit(f"failing-{index}", REPORT_STEPS, watchdog=watchdog) for index in range(FAILING_JOBS)]
+    failing = [tenant.submit(f"failing-{index}", PRINT_LONG_LINE, watchdog=watchdog) for index in range(FAILING_JOBS)]
     for job in failing:
         job.wait_step(1)
     exhaust_quota(kubectl, tenant.namespace)

@@ -29,8 +29,18 @@ SECRET = {
 }
 STEPS = 40
 """This many steps let the tiny model learn and leave time to interrupt it."""
+NEVER_STEPS = 100_000
+"""No test runs for this many steps."""
 COUNTING = WORKLOADS / "counting.py"
 RANK = WORKLOADS / "rank.py"
+REPORT_STEPS = """
+import itertools, time
+from ciuic_trainer import progress
+for step in itertools.count(int(time.time() * 10) % 10**9):
+    progress.step(step)
+    time.sleep(0.2)
+"""
+"""This script needs no PyTorch. Its steps follow the clock, so each attempt makes progress and is not a crash loop."""
 SCRIPTS = {
     "apiVersion": "v1",
     "kind": "ConfigMap",
@@ -318,6 +328,13 @@ def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (),
         "podTemplate": {"spec": {"volumes": [volume], "containers": [container]}},
     }
     return job(name, merge(spec, changes))
+
+
+def counting_forever(name: str, run: str) -> dict[str, Any]:
+    """Build a counting job that does not finish. It saves only when it is stopped, because checkpoints use the most CPU time."""
+    return counting(
+        name, run, steps=NEVER_STEPS, checkpoint={"everySteps": NEVER_STEPS, "memory": {"everySteps": NEVER_STEPS}}
+    )
 
 
 def script(name: str, code: str, nodes: int = 2, **changes: Any) -> dict[str, Any]:
