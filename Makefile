@@ -17,8 +17,13 @@ setup:      ## create the Python environment in the cache directory
 check: setup ## run lint, type and import checks, and the unit, contract and simulation tests
 	$(IN_VENV) tools/check
 
-test: setup ## run all tests except soak tests, using the local cluster
+test: setup ## run all tests except extended and soak tests, using the local cluster
 	$(IN_VENV) tools/test
+
+.PHONY: test-extended
+test-extended: setup ## repeat with real pods the recovery scenarios that `make test` covers without pods
+	python3 deploy/localcluster up --nodes 1 --build-images
+	$(IN_VENV) python -m pytest -m 'extended and not soak' tests/e2e
 
 test-newest: setup ## test the chart, the examples and native PodGroups on the newest Kubernetes, built from source
 	$(IN_VENV) DEEPSEEKJOB_KUBERNETES=newest python -m pytest --timeout=3600 tests/component/operator/test_installation.py

@@ -19,6 +19,7 @@ while True: time.sleep(1)
 """
 
 
+@pytest.mark.extended
 def test_repeated_correlated_failures_cause_backoff(apply: Apply, deepseek: Command, namespace: str) -> None:
     fleet = [apply(script(f"one-of-{JOBS}-{number}", ENDLESS, nodes=1)) for number in range(JOBS)]
     for job in fleet:

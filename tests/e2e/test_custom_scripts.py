@@ -22,6 +22,7 @@ def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
     return dict(job)
 
 
+@pytest.mark.extended
 def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str) -> None:
     body = example("custom-script", kubectl, namespace)
     body["spec"]["podTemplate"]["spec"]["containers"][0]["env"][0] = {"name": "STEPS", "value": "300"}

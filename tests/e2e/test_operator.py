@@ -25,6 +25,7 @@ def list_scheduled_pods(job: TrainingJob) -> list[str]:
     return [(event.get("regarding") or event["involvedObject"])["name"] for event in scheduled]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("point", ["after-persist", pytest.param("after-act", marks=pytest.mark.soak)])
 def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply, operator: Operator) -> None:
     """The restarted operator continues with the persisted attempt number."""
@@ -47,6 +48,7 @@ def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply
     assert logs.count("started 0") == 2, "once per attempt"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("point", [pytest.param("after-persist", marks=pytest.mark.soak), "after-act"])
 def test_operator_crash_does_not_create_pods_twice(point: str, apply: Apply, operator: Operator) -> None:
     with operator.crash_at(point, "next_incarnation", 2):
@@ -119,6 +121,7 @@ def kill_operator_pod(operator: Operator, pod: str) -> None:
     operator.kubectl("delete", pod, *operator.namespace_arguments, "--grace-period=0", "--force")
 
 
+@pytest.mark.extended
 def test_rank_failure_during_operator_outage_is_recovered(apply: Apply, operator: Operator) -> None:
     job = apply(script("loop", ENDLESS))
     job.wait_state("Running")
@@ -177,6 +180,7 @@ time.sleep(3600)
 """
 
 
+@pytest.mark.extended
 def test_a_grandchild_that_holds_a_port_is_gone_before_the_next_attempt(apply: Apply) -> None:
     job = apply(script("holder", GRANDCHILD, nodes=1))
     job.wait_state("Running")

@@ -74,6 +74,7 @@ def test_training_continues_while_s3_is_slow(apply: Apply, run_name: str, s3: S3
     assert_training_continues(job, uids)
 
 
+@pytest.mark.extended
 def test_network_partition_causes_one_restart(apply: Apply, run_name: str) -> None:
     """Both agents stay connected, while their ranks block in a collective and then in the rendezvous."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS, watchdog=SHORT_TIMEOUTS, training={"eval": {"everySteps": 0}}))

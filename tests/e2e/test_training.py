@@ -148,6 +148,7 @@ def test_operator_restarts_do_not_affect_training(
     assert_same_losses(job, uninterrupted.run)
 
 
+@pytest.mark.extended
 def test_suspend_and_resume(
     apply: Apply, deepseek: Command, namespace: str, run_name: str, s3: S3, pod_transitions: PodTransitions
 ) -> None:
