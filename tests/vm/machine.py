@@ -20,6 +20,7 @@ from localcluster import locking, packages
 from localcluster.layout import Layout
 
 ROOT = Path(__file__).resolve().parents[2]
+SOURCE_DIRECTORIES = ("operator", "trainer_image", "deploy")
 PACKAGES = {
     "qemu-system-x86": "qemu-system-x86_64",
     "cpio": "cpio",
@@ -47,7 +48,8 @@ MARKS = [
 def run_module(module: str, directory: Path, *arguments: str, memory_mib: int = 1024) -> dict[str, Any]:
     """Boot a guest, run a module in it as root, and return the JSON that it prints last. Logs are kept in `directory`."""
     system = install_system(Layout.from_environment())
-    python_path = ":".join(str(ROOT / name) for name in ("operator", "trainer_image", "deploy", "."))
+    sources = _copy_sources(directory / "sources")
+    python_path = ":".join(str(sources / name) for name in (*SOURCE_DIRECTORIES, "."))
     command = ["/usr/bin/env", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", f"PYTHONPATH={python_path}", sys.executable]
     initramfs = _build_initramfs(system, directory, [*command, "-m", module, *arguments])
     console, output = directory / "console.log", directory / "output.json"
@@ -86,6 +88,18 @@ def install_system(layout: Layout) -> Path:
                 (staging / name).symlink_to(f"usr/{name}")
         _run("depmod", "--basedir", staging, kernel.removeprefix("linux-image-"))
         return staging.rename(system)
+
+
+def _copy_sources(destination: Path) -> Path:
+    """Copy the project's code with its bytecode, so that the guest does not read a checkout that other processes change.
+
+    QEMU silently truncates a directory listing if the host deletes an entry at the same time. Imports then fail.
+    """
+    ignore = shutil.ignore_patterns("*.pyc.*")  # Other processes rename these temporary files.
+    for name in (*SOURCE_DIRECTORIES, "tests/vm"):
+        shutil.copytree(ROOT / name, destination / name, ignore=ignore)
+    shutil.copy2(ROOT / "tests/__init__.py", destination / "tests")
+    return destination
 
 
 def _build_initramfs(system: Path, directory: Path, command: list[str]) -> Path:
