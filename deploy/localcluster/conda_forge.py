@@ -32,7 +32,8 @@ try:
         raise ValueError(f"its SHA-256 checksum is {actual}, expected {expected}")
     extract(archive, archive.parent)
 except Exception as error:
-    print(*(str(error) or repr(error)).split(), file=sys.stderr, flush=True)
+    message = str(error) or repr(error)
+    print(" ".join(message.splitlines()), file=sys.stderr, flush=True)  # Only the last line is reported.
     os._exit(1)
 os._exit(0)
 """
