@@ -36,11 +36,6 @@ CASES: dict[str, tuple[dict[str, Any], str, tuple[str, ...]]] = {
         "Unschedulable",
         ("cpu",),
     ),
-    "memory tier that does not fit": (
-        {"checkpoint": {"memory": {"everySteps": 2, "sizeLimit": "1Mi"}}},
-        "MemoryTierTooSmall",
-        ("sizeLimit", "1 MiB"),
-    ),
     "interface that does not exist": ({"network": {"interface": "ib0"}}, "PreflightFailed", ("ib0", "eth0")),
 }
 
@@ -48,11 +43,16 @@ CASES: dict[str, tuple[dict[str, Any], str, tuple[str, ...]]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_configuration_error_is_reported(case: str, apply: Apply, run_name: str) -> None:
     changes, reason, fragments = CASES[case]
-    # Only the built-in trainer has a checkpoint size that is known in advance.
-    build = tiny if reason == "MemoryTierTooSmall" else counting
-    job = apply(build("job", run_name, **changes))
+    job = apply(counting("job", run_name, **changes))
     status = job.wait_reason(reason)
     assert all(word in status["message"] for word in fragments), status["message"]
+    assert_no_restart_loop(job)
+
+
+def test_memory_tier_that_is_too_small_is_reported(apply: Apply, run_name: str) -> None:
+    job = apply(tiny("tiny", run_name, checkpoint={"memory": {"sizeLimit": "1Mi"}}))
+    message = job.wait_reason("MemoryTierTooSmall")["message"]
+    assert "sizeLimit" in message and "1 MiB" in message, message
     assert_no_restart_loop(job)
 
 

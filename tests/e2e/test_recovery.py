@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.conftest import Apply, Operator
 from tests.support.cluster.bucket import S3
-from tests.support.cluster.jobs import NEVER_STEPS, STEPS, TrainingJob, counting, counting_forever, wait_until
+from tests.support.cluster.jobs import ENDLESS_STEPS, STEPS, TrainingJob, counting, counting_forever, wait_until
 from tests.support.cluster.ranks import send
 
 pytestmark = pytest.mark.e2e
@@ -26,7 +26,7 @@ def test_pod_loss_before_first_commit_restarts_from_step_zero(apply: Apply, run_
 
 
 def test_job_fails_if_committed_checkpoints_disappear(apply: Apply, run_name: str, s3: S3, operator: Operator) -> None:
-    job = apply(counting("tiny", run_name, steps=NEVER_STEPS))
+    job = apply(counting("tiny", run_name, steps=ENDLESS_STEPS))
     job.wait_committed(10)
     pods = [job.pod_name(slot) for slot in (0, 1)]
     operator.scale(0)

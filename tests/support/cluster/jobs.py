@@ -29,7 +29,7 @@ SECRET = {
 }
 STEPS = 40
 """This many steps let the tiny model learn and leave time to interrupt it."""
-NEVER_STEPS = 100_000
+ENDLESS_STEPS = 100_000
 """No test runs for this many steps."""
 COUNTING = WORKLOADS / "counting.py"
 RANK = WORKLOADS / "rank.py"
@@ -332,9 +332,8 @@ def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (),
 
 def counting_forever(name: str, run: str) -> dict[str, Any]:
     """Build a counting job that does not finish. It saves only when it is stopped, because checkpoints use the most CPU time."""
-    return counting(
-        name, run, steps=NEVER_STEPS, checkpoint={"everySteps": NEVER_STEPS, "memory": {"everySteps": NEVER_STEPS}}
-    )
+    intervals = {"everySteps": ENDLESS_STEPS, "memory": {"everySteps": ENDLESS_STEPS}}
+    return counting(name, run, steps=ENDLESS_STEPS, checkpoint=intervals)
 
 
 def script(name: str, code: str, nodes: int = 2, **changes: Any) -> dict[str, Any]:
