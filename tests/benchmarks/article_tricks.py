@@ -37,7 +37,7 @@ SHARD_BYTES, SAMPLE_BYTES, SAMPLES = 64 * 2**20, 4 * 4096, 200
 
 def describe_run(name: str) -> str:
     return (
-        f"Measured with `python -m tests.benchmarks.article_tricks {name}` on {datetime.now(UTC):%Y-%m-%d}:\n"
+        f"Measured with `make bench NAME=article-tricks ARGS={name}` on {datetime.now(UTC):%Y-%m-%d}:\n"
         f"{benchmark_report.describe_machine()}. The load average was {os.getloadavg()[0]:.0f}."
     )
 
@@ -202,7 +202,3 @@ def main() -> None:
             markdown = MEASUREMENTS[name](Path(directory))
         benchmark_report.write(markdown, benchmark_report.TRICKS_FILE)
         print(markdown)
-
-
-if __name__ == "__main__":
-    main()

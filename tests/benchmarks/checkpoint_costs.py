@@ -200,7 +200,7 @@ def report(body: Training, first: ranks.Attempt, second: ranks.Attempt, samples:
     tokens = WORLD * body.get_micro_batch_size() * body.get_micro_steps() * body.get_sequence_length()
     return f"""## Checkpoints
 
-Measured with `python -m tests.benchmarks.checkpoint_costs` on {datetime.now(UTC):%Y-%m-%d},
+Measured with `make bench NAME=checkpoint-costs` on {datetime.now(UTC):%Y-%m-%d},
 commit {get_commit()}: {describe_machine()}.
 
 Two ranks train {start["parameters"] / 1e6:.0f} million parameters with ZeRO-3 ({megabytes:.0f} MB per rank).
@@ -249,7 +249,3 @@ def main() -> None:
             markdown = report(job.training, first, second, samples)
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

@@ -95,7 +95,7 @@ def main() -> None:
     rows = "\n".join(row(name, result, first) for name, result in speeds.items())
     markdown = f"""## Reading token shards
 
-Measured with `python -m tests.benchmarks.data_loading` on {datetime.now(UTC):%Y-%m-%d},
+Measured with `make bench NAME=data-loading` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 Each batch has {BATCH} random samples of {LENGTH} tokens. Results are means of {ROUNDS} rounds with 95% confidence intervals.
 
@@ -105,7 +105,3 @@ Each batch has {BATCH} random samples of {LENGTH} tokens. Results are means of {
 """
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

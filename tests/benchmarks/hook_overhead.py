@@ -1,4 +1,4 @@
-"""Measures the CPU time that the startup hook adds: `python -m tests.benchmarks.hook_overhead`.
+"""Measures the CPU time that the startup hook adds: `make bench NAME=hook-overhead`.
 
 The cost is smaller than the variation between two training runs, so the hook's calls are timed inside one run.
 """
@@ -50,7 +50,3 @@ def main() -> None:
         with_hook = statistics.median(float(attempt.run(STARTUP, LOCAL_RANK="0")) for _ in range(5))
         without_hook = statistics.median(float(attempt.run(STARTUP, PYTHONPATH="")) for _ in range(5))
         print(f"Interpreter startup: {(with_hook - without_hook) * 1e3:.0f} ms more.")
-
-
-if __name__ == "__main__":
-    main()

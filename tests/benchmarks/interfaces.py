@@ -23,7 +23,7 @@ def main() -> None:
     rows = "\n".join(asyncio.run(measure_row(interface)) for interface in ("eth0", "auto"))
     markdown = f"""## Right and wrong network interface
 
-Measured with `python -m tests.benchmarks.interfaces`: {benchmark_report.describe_machine()}.
+Measured with `make bench NAME=interfaces`: {benchmark_report.describe_machine()}.
 The load average was {os.getloadavg()[0]:.0f}.
 
 Two agents run the [preflight benchmark](preflight.md#find-slow-nodes) with Gloo: the fastest of 8 all-reduces of 2 MiB.
@@ -39,7 +39,3 @@ interface only to set up connections.
 """
     benchmark_report.write(markdown, benchmark_report.TRICKS_FILE)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

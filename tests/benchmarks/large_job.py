@@ -1,6 +1,6 @@
 """Measure the operator with one large job and with many small jobs, and update docs/benchmarks.md.
 
-Usage: `python -m tests.benchmarks.large_job [PODS]` (default 1,000). The control plane and the operator are real. Nodes
+Usage: `make bench NAME=large-job [ARGS=pods]` (default 1,000). The control plane and the operator are real. Nodes
 are simulated by kwok, and agents by this process.
 """
 
@@ -31,8 +31,8 @@ from ciuic_api.wire.messages import Directive, Metrics, Report
 from ciuic_trainer.agent.operator_client import OperatorClient
 from localcluster import binaries, go_build, locking
 from localcluster.layout import Layout
-from tests.benchmarks.bench import kubectl
 from tests.benchmarks.fault_matrix.__main__ import install
+from tests.benchmarks.recovery import kubectl
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs
@@ -307,7 +307,7 @@ def section(pods: int, stages: list[Stage]) -> str:
     )
     return f"""## One large job
 
-Measured with `python -m tests.benchmarks.large_job {pods}` on {datetime.now(UTC):%Y-%m-%d},
+Measured with `make bench NAME=large-job ARGS={pods}` on {datetime.now(UTC):%Y-%m-%d},
 commit {get_commit()}, on {describe_machine()}.
 The job has {pods} pods on {NODES} nodes simulated by kwok. The API server, scheduler, controllers and operator are real
 and run on the same machine. Fake agents connect with their pods' tokens.
@@ -340,7 +340,3 @@ def main() -> None:
     markdown = section(pods, stages)
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

@@ -59,7 +59,7 @@ def main() -> None:
     mean, low, high = estimate_growth(seen)
     markdown = f"""## Memory over {STEPS:,} steps
 
-Measured with `python -m tests.benchmarks.memory_growth` on {datetime.now(UTC):%Y-%m-%d},
+Measured with `make bench NAME=memory-growth` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}:
 {benchmark_report.describe_machine()}.
 The tiny model trains on {WORLD} ranks with a snapshot every {EVERY_STEPS} steps and the default evaluation interval.
@@ -69,7 +69,3 @@ The {len(seen):,} samples range from {min(seen.values()) / 2**20:.0f} to {max(se
 """
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

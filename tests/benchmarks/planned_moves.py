@@ -95,7 +95,7 @@ def format_report(results: dict[str, list[tuple[float, int]]]) -> str:
     )
     return f"""## Planned moves
 
-Measured with `python -m tests.benchmarks.planned_moves` on {datetime.now(UTC):%Y-%m-%d}:
+Measured with `make bench NAME=planned-moves` on {datetime.now(UTC):%Y-%m-%d}:
 {benchmark_report.describe_machine()}.
 The load average, including other work, was {os.getloadavg()[1]:.0f}. The tiny model trains in two pods with a real API server,
 operator and S3 server. Pods are local processes, so a deletion includes no scheduling, image pull or container start.
@@ -116,7 +116,3 @@ def main() -> None:
         report = format_report(asyncio.run(measure(api, Path(name))))
     benchmark_report.write(report)
     print(report)
-
-
-if __name__ == "__main__":
-    main()

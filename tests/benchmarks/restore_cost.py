@@ -42,7 +42,7 @@ def main() -> None:
             megabytes = attempt.records("checkpoint")[0]["bytes"] / 1e6
     markdown = f"""## Restoring from memory
 
-Measured with `python -m tests.benchmarks.restore_cost` on {datetime.now(UTC):%Y-%m-%d},
+Measured with `make bench NAME=restore-cost` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 Two ranks load {megabytes:.0f} MB each. Times are the median, minimum and maximum of {ROUNDS} alternating samples.
 
@@ -53,7 +53,3 @@ Two ranks load {megabytes:.0f} MB each. Times are the median, minimum and maximu
 """
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,6 @@
 """Measure the cost of many agents on one operator and update docs/benchmarks.md.
 
-Usage: `python -m tests.benchmarks.scale [AGENTS]` (default 10,000). Fake agents connect over TLS on loopback to the
+Usage: `make bench NAME=scale [ARGS=agents]` (default 10,000). Fake agents connect over TLS on loopback to the
 real agent server, authenticator, reconcile loops and planner. There is no API server.
 """
 
@@ -303,7 +303,7 @@ def section(
     table = "\n".join(f"| {description} | {figure} |" for description, figure in rows)
     return f"""## Many agents on one operator
 
-Measured with `python -m tests.benchmarks.scale {agents}` on {datetime.now(UTC):%Y-%m-%d},
+Measured with `make bench NAME=scale ARGS={agents}` on {datetime.now(UTC):%Y-%m-%d},
 commit {get_commit()}, on {describe_machine()}.
 The load average was {load}. On the same machine, {CLIENTS} processes simulate {agents} agents of {agents // PODS} jobs
 that send heartbeats over TLS. The agent server, authenticator, reconcile loops and planner are real.
@@ -332,7 +332,3 @@ def main() -> None:
     markdown = run(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000))
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

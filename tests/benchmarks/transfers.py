@@ -111,7 +111,7 @@ def main() -> None:
             clients["obstore"] = "obstore", ROOT
     markdown = f"""## Shard transfers: {case}
 
-Measured once with `python -m tests.benchmarks.transfers {case}` on {datetime.now(UTC):%Y-%m-%d},
+Measured once with `make bench NAME=transfers ARGS={case}` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}, load average {os.getloadavg()[0]:.0f}.
 A pod moves {SHARDS} shards of {shard_mib} MiB. {DESCRIPTIONS[case]}
 
@@ -123,7 +123,3 @@ A pod moves {SHARDS} shards of {shard_mib} MiB. {DESCRIPTIONS[case]}
         print(row, flush=True)
         markdown += row + "\n"
     benchmark_report.write(markdown)
-
-
-if __name__ == "__main__":
-    main()

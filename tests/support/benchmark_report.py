@@ -1,4 +1,7 @@
-"""Helpers that update docs/benchmarks.md and describe the environment of a measurement."""
+"""Helpers that update docs/benchmarks.md and describe the environment of a measurement.
+
+The functions that update a page raise BusyHostError if other work has disturbed the measurement.
+"""
 
 import os
 import platform
@@ -8,7 +11,7 @@ import statistics
 import subprocess
 from pathlib import Path
 
-from tests.support import ROOT
+from tests.support import ROOT, host_load
 
 FILE = ROOT / "docs" / "benchmarks.md"
 TRICKS_FILE = ROOT / "docs" / "article-tricks.md"
@@ -17,11 +20,13 @@ BOOTSTRAP_SAMPLES = 10_000
 
 def write(text: str, page: Path = FILE) -> None:
     """Write Markdown sections to the page, replacing those with the same heading and appending the rest."""
+    host_load.require_undisturbed()
     page.write_text(merge_sections(page.read_text(), text))
 
 
 def replace_row(page: Path, cells: list[str]) -> None:
     """Replace the row of a Markdown table that has the same first cell."""
+    host_load.require_undisturbed()
     text = page.read_text()
     (row,) = [line for line in text.splitlines() if line.startswith(f"| {cells[0]} |")]
     page.write_text(text.replace(row, f"| {' | '.join(cells)} |"))

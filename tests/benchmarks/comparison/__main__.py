@@ -21,9 +21,9 @@ from rich.progress import Progress
 from localcluster import binaries
 from localcluster.layout import Layout
 from tests.benchmarks import environments
-from tests.benchmarks.bench import kubectl
 from tests.benchmarks.comparison import baselines
 from tests.benchmarks.fault_matrix import __main__
+from tests.benchmarks.recovery import kubectl
 from tests.support import ROOT
 from tests.support.benchmark_report import describe_machine, get_commit, replace_row
 from tests.support.cluster import jobs
@@ -193,7 +193,3 @@ def main() -> None:
             baselines.remove()
         shutil.rmtree(SHARED, ignore_errors=True)
     print(TABLE.read_text())
-
-
-if __name__ == "__main__":
-    main()

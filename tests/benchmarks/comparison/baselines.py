@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from tests.benchmarks.bench import CACHE, kubectl
+from tests.benchmarks.recovery import CACHE, kubectl
 from tests.support import ROOT
 
 sys.path.append(str(ROOT / "deploy"))

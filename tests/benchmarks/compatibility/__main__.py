@@ -17,9 +17,9 @@ import yaml
 
 from localcluster.builds import IMAGES
 from tests.benchmarks import environments
-from tests.benchmarks.bench import kubectl
 from tests.benchmarks.compatibility import inputs
 from tests.benchmarks.fault_matrix.__main__ import install
+from tests.benchmarks.recovery import kubectl
 from tests.support import ROOT
 from tests.support.benchmark_report import replace_row
 from tests.support.cluster import jobs
@@ -148,7 +148,3 @@ def main() -> None:
     failed = [name for name in names if not check_framework(known[name])]
     if failed:
         raise SystemExit(f"These frameworks did not recover: {', '.join(failed)}. See the output above.")
-
-
-if __name__ == "__main__":
-    main()

@@ -25,7 +25,6 @@ from ciuic_api.chaos import Chaos
 from ciuic_api.conditions import WARNINGS, ConditionKind
 from ciuic_api.status.goodput import STAGES
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
-from tests.benchmarks.bench import CACHE, kubectl
 from tests.benchmarks.fault_matrix.cases import RANK, Case, get_true_conditions, make_injector
 from tests.benchmarks.fault_matrix.environments import (
     fake_gpus,
@@ -38,10 +37,10 @@ from tests.benchmarks.fault_matrix.environments import (
 )
 from tests.benchmarks.fault_matrix.outages import Outage
 from tests.benchmarks.fault_matrix.report import ALL, Injection, Record, report
-from tests.support import ROOT
+from tests.benchmarks.recovery import CACHE, kubectl
+from tests.support import ROOT, host_load
 from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
 from tests.support.cluster import jobs
-from tests.support.cluster.commands import localcluster
 
 INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
 RECORD = ROOT / "docs" / "failures.json"
@@ -186,6 +185,7 @@ def list_pending(record: Record, code: str, wanted: set[str]) -> list[Case | Out
 
 
 def write(record: Record) -> None:
+    host_load.require_undisturbed()
     classes = []
     for failure, results in record.items():
         head = json.dumps({name: value for name, value in results.items() if name != "injections"})[:-1]
@@ -205,7 +205,6 @@ def main() -> None:
     }
     wanted = os.environ.get("CLASSES")
     left = list_pending(record, provenance["code"], set(wanted.split(",")) if wanted else {case.name for case in ALL})
-    localcluster("up")  # An interrupted run may have left a component stopped.
     install()
     with Progress() as progress:
         task = progress.add_task("start", total=len(left))
@@ -270,7 +269,3 @@ def install() -> None:
     environment = os.environ | {"KUBECONFIG": os.environ.get("KUBECONFIG") or str(CACHE / "run" / "admin.conf")}
     subprocess.run(helm, check=True, capture_output=True, env=environment)
     restart_operator()  # The tag may point to a newer image.
-
-
-if __name__ == "__main__":
-    main()

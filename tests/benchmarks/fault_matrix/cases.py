@@ -12,7 +12,6 @@ from ciuic_api.chaos import Chaos
 from ciuic_api.conditions import ConditionKind
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR
-from tests.benchmarks.bench import KILL, WIPE, kubectl
 from tests.benchmarks.fault_matrix.environments import (
     IMAGE,
     fake_gpus,
@@ -27,6 +26,7 @@ from tests.benchmarks.fault_matrix.environments import (
     two_ranks_in_new_pods,
     two_ranks_with_removable_image,
 )
+from tests.benchmarks.recovery import KILL, WIPE, kubectl
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import localcluster

@@ -9,7 +9,7 @@ from typing import Any
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 from ciuic_trainer.ipc.rank_env import ACCELERATOR
-from tests.benchmarks.bench import kubectl
+from tests.benchmarks.recovery import kubectl
 from tests.support import ROOT, c_library
 from tests.support.cluster import jobs
 from tests.support.cluster.faults import LAYOUT, tagged

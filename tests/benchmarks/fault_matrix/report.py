@@ -131,7 +131,8 @@ def report(record: Record) -> str:
     commits = "\n".join(provenance.values())
     return f"""# Fault injection results
 
-`make failures` injects each fault into a running job and measures the recovery. `INJECTIONS` sets the number of injections
+`make bench NAME=failures` injects each fault into a running job and measures the recovery.
+`INJECTIONS` sets the number of injections
 per fault. One machine without a GPU runs the cluster, S3 and all ranks. [failures.json](failures.json) has one line per injection.
 
 ## Results

@@ -68,7 +68,7 @@ def describe_result(job: LiveJob, status: dict[str, Any], log: str) -> str:
     )
 
 
-async def main() -> None:
+async def measure_scenarios() -> None:
     commit = benchmark_report.get_commit()
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -79,7 +79,7 @@ async def main() -> None:
         rows = await asyncio.gather(*(measure(api, Path(directory, scenario), scenario) for scenario in SCENARIOS))
     benchmark_report.write(f"""## Hang detection for an unmodified script
 
-Measured once with `make script-hangs` on {datetime.now(UTC):%Y-%m-%d}, commit {commit}. A
+Measured once with `make bench NAME=script-hangs` on {datetime.now(UTC):%Y-%m-%d}, commit {commit}. A
 [plain DDP script](../tests/benchmarks/script_hangs/train.py) ran on two CPU ranks with the default watchdog settings. The
 operator and the agents were local processes. The target is to detect a hang within 120 s when one rank stands out.
 
@@ -89,5 +89,5 @@ operator and the agents were local processes. The target is to detect a hang wit
 """)
 
 
-if __name__ == "__main__":
-    asyncio.run(main())
+def main() -> None:
+    asyncio.run(measure_scenarios())

@@ -41,7 +41,10 @@ MEMORY_CASES: dict[str, dict[str, Any]] = {
 
 
 def describe_run() -> str:
-    return f"Measured with `make simulated-ranks` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}, on {describe_machine()}."
+    today = f"{datetime.now(UTC):%Y-%m-%d}"
+    return (
+        f"Measured with `make bench NAME=simulated-ranks` on {today}, commit {get_commit()}, on {describe_machine()}."
+    )
 
 
 def report_host_time() -> str:
@@ -95,7 +98,3 @@ def main() -> None:
         markdown = parts[name]()
         benchmark_report.write(markdown)
         print(markdown, flush=True)
-
-
-if __name__ == "__main__":
-    main()

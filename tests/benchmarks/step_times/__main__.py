@@ -118,7 +118,7 @@ def section(training: Training, loops: list[TrainingLoop], seconds: dict[str, li
     batch = f"{training.micro_batch_size} samples of {training.get_sequence_length()} tokens per rank"
     return f"""## Step time compared with other training loops
 
-Measured with `make step-times` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}, on {describe_machine()}.
+Measured with `make bench NAME=step-times` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}, on {describe_machine()}.
 The load average was {load:.1f}. Results are means of {ROUNDS} steps with 95% confidence intervals.
 Each loop trains a DeepSeek-V3 model with {whole} million parameters on {RANKS} single-threaded ranks over Gloo.
 It uses fp32, activation checkpointing and {batch}.
@@ -166,7 +166,3 @@ def main() -> None:
         markdown = measure(Path(directory))
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,9 +1,16 @@
-"""Test section merging and confidence intervals for docs/benchmarks.md."""
+"""Test how benchmarks are selected, and how and when their results are recorded."""
+
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from tests.benchmarks.__main__ import BENCHMARKS
 from tests.benchmarks.memory_growth import WINDOW_STEPS, estimate_growth
-from tests.support.benchmark_report import bootstrap_ratio, merge_sections
+from tests.support import ROOT, host_load
+from tests.support.benchmark_report import bootstrap_ratio, merge_sections, write
+from tests.support.host_load import Sample, find_load_before, find_load_during
+from tests.support.waiting import until
 
 
 def test_section_replaces_the_one_with_the_same_heading() -> None:
@@ -29,3 +36,42 @@ def test_fluctuating_memory_is_not_growth() -> None:
     assert estimate_growth({step: 7 * step for step in steps}) == pytest.approx((7, 7, 7))
     _, low, high = estimate_growth({step: 10**9 + 10**6 * (step // WINDOW_STEPS % 2) for step in steps})
     assert low < 0 < high
+
+
+def test_every_benchmark_can_be_selected() -> None:
+    directory = ROOT / "tests/benchmarks"
+    programs = {file for file in directory.rglob("*.py") if "\ndef main() -> None:" in file.read_text()}
+    listed = {directory / f"{benchmark.module.replace('.', '/')}.py" for benchmark in BENCHMARKS.values()}
+    assert programs - {directory / "__main__.py"} == listed
+
+
+IDLE = Sample(at=0, host_seconds=100, stolen_seconds=1, foreign_seconds={"shell": 10, "compiler": 50})
+
+
+def test_benchmark_may_use_the_host_only_once_it_has_started() -> None:
+    loaded = replace(IDLE, at=5, host_seconds=110)
+    assert "2.0 cores" in str(find_load_before(IDLE, loaded))
+    assert find_load_during(IDLE, loaded) is None
+    assert find_load_before(IDLE, replace(IDLE, at=5, host_seconds=101)) is None
+
+
+def test_other_work_is_named() -> None:
+    compiling = replace(IDLE, at=5, foreign_seconds={"shell": 10, "compiler": 55})
+    assert "led by compiler" in str(find_load_during(IDLE, compiling))
+    assert "led by other virtual machines" in str(find_load_during(IDLE, replace(IDLE, at=5, stolen_seconds=6)))
+
+
+def test_earlier_work_of_a_finished_process_is_not_load() -> None:
+    assert find_load_during(IDLE, replace(IDLE, at=5, foreign_seconds={"shell": 60})) is None
+
+
+def test_disturbed_result_is_not_recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(host_load, "INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(host_load, "find_load_before", lambda *_: None)
+    monkeypatch.setattr(host_load, "find_load_during", lambda *_: "a compiler ran")
+    page = tmp_path / "page.md"
+    page.write_text("# Benchmarks\n")
+    with pytest.raises(host_load.BusyHostError, match="a compiler ran"), host_load.watch_host():
+        until(lambda: host_load._monitors[0].load)
+        write("## Result\n", page)
+    assert page.read_text() == "# Benchmarks\n"

@@ -1,6 +1,6 @@
 """Measure recovery, startup and planner times, and update docs/benchmarks.md.
 
-This needs the local cluster from `make test` or `make demo`. KILLS sets the number of recoveries per tier (default 20).
+This needs the operator from `make test` or `make demo`. KILLS sets the number of recoveries per tier (default 20).
 """
 
 import json
@@ -155,7 +155,7 @@ def report(plans: list[float], starts: list[dict[str, float]], memory: list[floa
     head = "| measurement | n | p50 | p95 | min | max |\n| --- | --- | --- | --- | --- | --- |"
     return f"""# Benchmarks
 
-Measured with `make bench` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}.
+Measured with `make bench NAME=recovery` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}.
 One machine ran the cluster, S3 and both ranks: {describe_machine()}.
 It had no GPU, so these results do not show GPU training speed.
 
@@ -219,7 +219,3 @@ def main() -> None:
     markdown = report(plans, starts, memory, s3)
     benchmark_report.write(markdown)
     print(markdown)
-
-
-if __name__ == "__main__":
-    main()
