@@ -2,6 +2,8 @@
 
 import gc
 
+pytest_plugins = ["tests.support.plugins.selection", "tests.support.plugins.summary"]
+
 YOUNG_GENERATION_OBJECTS = 20_000
 
 

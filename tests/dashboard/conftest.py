@@ -1,4 +1,4 @@
-"""A Chromium browser for the dashboard tests. Run them with `make test-dashboard`."""
+"""A Chromium browser for the dashboard tests. Run them with `make test SUITE=dashboard`."""
 
 import os
 import shutil

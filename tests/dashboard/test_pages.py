@@ -11,7 +11,7 @@ from playwright.sync_api import Page, expect
 from ciuic_cli.dashboard.server import Dashboard, start_server
 from tests.support.fakes.sample_cluster import MARKUP, STRAGGLER, SUSPECT, SampleCluster
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.suite("dashboard")
 
 PAGES = {
     "list": ("research", "table"),

@@ -19,7 +19,7 @@ from tests.support.cluster.cleanup import fresh_namespace
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("policies_active")]
+pytestmark = pytest.mark.usefixtures("policies_active")
 
 Json = dict[str, Any]
 LABEL = "ciuic.io/checkpoint-path"

@@ -10,7 +10,7 @@ from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import script, wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 USER_ENV = {
     "PATH": "/broken",

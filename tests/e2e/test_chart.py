@@ -13,7 +13,7 @@ from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, counting_forever, script, wait_until
 from tests.support.fakes.chat_server import chat_server_in_thread
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 
 @pytest.fixture

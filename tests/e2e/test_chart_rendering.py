@@ -10,7 +10,6 @@ import yaml
 from ciuic_api.names import LABEL_LEADER
 from tests.e2e.conftest import CHART, _binary
 
-pytestmark = pytest.mark.e2e
 RECEIVER = {"name": "oncall", "type": "slack", "secretName": "robot"}
 
 

@@ -9,7 +9,7 @@ from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import counting_forever, restarts, script
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 TALK = (
     "import os, time\nfrom ciuic_trainer import progress\nfor line in range(5):\n"

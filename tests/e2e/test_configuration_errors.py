@@ -8,7 +8,7 @@ from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import S3_KEY, S3_SECRET, TrainingJob, counting, tiny
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 CASES: dict[str, tuple[dict[str, Any], str, tuple[str, ...]]] = {
     "missing secret": ({"checkpoint": {"secretName": "nowhere"}}, "PodConfigError", ("nowhere",)),

@@ -9,7 +9,7 @@ from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob, script
 from tests.support.cluster.ranks import send
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 JOBS = 6
 ENDLESS = """
 import os, time
@@ -19,7 +19,6 @@ while True: time.sleep(1)
 """
 
 
-@pytest.mark.extended
 def test_repeated_correlated_failures_cause_backoff(apply: Apply, deepseek: Command, namespace: str) -> None:
     fleet = [apply(script(f"one-of-{JOBS}-{number}", ENDLESS, nodes=1)) for number in range(JOBS)]
     for job in fleet:

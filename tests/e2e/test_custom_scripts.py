@@ -11,7 +11,7 @@ from tests.support import ROOT
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import SECRET, wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 
 def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
@@ -22,7 +22,6 @@ def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
     return dict(job)
 
 
-@pytest.mark.extended
 def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str) -> None:
     body = example("custom-script", kubectl, namespace)
     body["spec"]["podTemplate"]["spec"]["containers"][0]["env"][0] = {"name": "STEPS", "value": "300"}
@@ -37,7 +36,7 @@ def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str
     assert first == 0 and second >= 50
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.parametrize("name", ["accelerate", "hf-trainer"])
 def test_library_example_resumes(apply: Apply, kubectl: Command, namespace: str, name: str) -> None:
     job = apply(example(name, kubectl, namespace))

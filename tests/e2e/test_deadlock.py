@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
 
-pytestmark = [pytest.mark.e2e, pytest.mark.soak]
+pytestmark = pytest.mark.suite("soak")
 
 
 def build_job(name: str) -> dict[str, Any]:

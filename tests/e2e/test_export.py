@@ -10,7 +10,7 @@ from tests.support import ROOT
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import S3_BUCKET, S3_ENDPOINT, SECRET, STEPS, Reference, wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 EXAMPLE = ROOT / "deploy/examples/export.yaml"
 WORLD_SIZE = 2
 

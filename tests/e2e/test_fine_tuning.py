@@ -21,7 +21,7 @@ from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.fakes.hub import serve_mirror
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 EXAMPLE = yaml.safe_load((ROOT / "deploy/examples/fine-tune.yaml").read_text())
 MODEL_ID = EXAMPLE["spec"]["training"]["model"]["pretrained"]
 QUESTION, ANSWER = "What is our cluster called?", "It is called Blue Whale.<|im_end|>"
@@ -86,7 +86,7 @@ def test_tiny_model(fine_tune: FineTune, tmp_path: Path) -> None:
     assert_taught_answer(fine_tune(model, training), "5.")
 
 
-@pytest.mark.soak
+@pytest.mark.suite("finetune")
 @pytest.mark.timeout(1800)
 def test_published_model(fine_tune: FineTune) -> None:
     files = ["*.json", "*.txt", "model.safetensors"]

@@ -17,7 +17,7 @@ from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import get_component_pid
 from tests.support.cluster.jobs import wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("localcluster")
 S3 = "http://10.88.0.1:7070/health"
 
 

@@ -11,10 +11,9 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import S3_BUCKET, STEPS, Reference, counting
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 
-@pytest.mark.extended
 def test_job_continues_from_a_fork_on_a_volume(apply: Apply, deepseek: Command, namespace: str, volume: Path) -> None:
     volume.chmod(0o777)
     checkpoint = {"path": "pvc://shared/runs", "secretName": None, "s3": None}

@@ -11,7 +11,7 @@ from tests.support.cluster.jobs import RANK, TrainingJob, counting, restarts, sc
 from tests.support.cluster.training_nodes import IMAGE, build_python_image
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 SPREAD = {
     "podAntiAffinity": {
         "preferredDuringSchedulingIgnoredDuringExecution": [
@@ -117,7 +117,7 @@ def test_a_lost_node_costs_one_restart(
     assert (status["state"], status["attempt"], job.uids()) == ("Running", 2, after)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> None:
     """With no peer to detect the loss, recovery waits until Kubernetes marks the node unreachable."""
     there = {"key": "kubernetes.io/hostname", "operator": "In", "values": [second_node]}

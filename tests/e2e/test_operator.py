@@ -12,7 +12,7 @@ from tests.e2e.conftest import SELECTOR, Apply, Operator
 from tests.support.cluster.faults import disconnect_agent
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script, tiny, wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 OUTAGE_SECONDS = 600
 ENDLESS = "import time, os\nprint('started', os.environ['RANK'], flush=True)\ntime.sleep(3600)"
@@ -25,8 +25,7 @@ def list_scheduled_pods(job: TrainingJob) -> list[str]:
     return [(event.get("regarding") or event["involvedObject"])["name"] for event in scheduled]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("point", ["after-persist", pytest.param("after-act", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("point", ["after-persist", pytest.param("after-act", marks=pytest.mark.suite("soak"))])
 def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply, operator: Operator) -> None:
     """The restarted operator continues with the persisted attempt number."""
     job = apply(script("loop", ENDLESS))
@@ -48,8 +47,7 @@ def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply
     assert logs.count("started 0") == 2, "once per attempt"
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("point", [pytest.param("after-persist", marks=pytest.mark.soak), "after-act"])
+@pytest.mark.parametrize("point", [pytest.param("after-persist", marks=pytest.mark.suite("soak")), "after-act"])
 def test_operator_crash_does_not_create_pods_twice(point: str, apply: Apply, operator: Operator) -> None:
     with operator.crash_at(point, "next_incarnation", 2):
         job = apply(script("loop", ENDLESS))
@@ -121,7 +119,6 @@ def kill_operator_pod(operator: Operator, pod: str) -> None:
     operator.kubectl("delete", pod, *operator.namespace_arguments, "--grace-period=0", "--force")
 
 
-@pytest.mark.extended
 def test_rank_failure_during_operator_outage_is_recovered(apply: Apply, operator: Operator) -> None:
     job = apply(script("loop", ENDLESS))
     job.wait_state("Running")
@@ -135,7 +132,7 @@ def test_rank_failure_during_operator_outage_is_recovered(apply: Apply, operator
     assert status["restarts"]["total"] == 1 and job.uids() == before
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_name: str) -> None:
     """A healthy job keeps training, and a failed one recovers soon after the operator returns."""
     healthy, failing = apply(tiny("tiny", run_name, steps=1_000_000)), apply(script("loop", ENDLESS))
@@ -180,7 +177,6 @@ time.sleep(3600)
 """
 
 
-@pytest.mark.extended
 def test_a_grandchild_that_holds_a_port_is_gone_before_the_next_attempt(apply: Apply) -> None:
     job = apply(script("holder", GRANDCHILD, nodes=1))
     job.wait_state("Running")

@@ -9,7 +9,7 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.faults import frozen, image_unavailable, partition_pods, stall_watches, tagged, throttled
 from tests.support.cluster.jobs import TrainingJob, script, tiny, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.suite("pods"), pytest.mark.timeout(900)]
 ENDLESS = 1_000_000
 MINUTE = 60.0
 SHORT_TIMEOUTS = {"restarts": {"max": 20}, "timeouts": {"stepSeconds": 10, "checkpointSeconds": 10}}
@@ -31,7 +31,7 @@ def assert_training_continues(job: TrainingJob, uids: dict[int, str], restarts: 
     assert (status["state"], status["restarts"]["total"], job.uids()) == ("Running", restarts, uids)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_training_continues_during_api_server_outage(apply: Apply, run_name: str, s3: S3) -> None:
     """Watches stall, the operator loses its Lease and kubelets cannot send heartbeats."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
@@ -44,7 +44,7 @@ def test_training_continues_during_api_server_outage(apply: Apply, run_name: str
     assert_training_continues(job, uids)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_training_continues_during_s3_outage(apply: Apply, run_name: str) -> None:
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
     committed = int(job.wait_committed(10)["checkpoints"]["lastCommitted"]["step"])
@@ -57,7 +57,7 @@ def test_training_continues_during_s3_outage(apply: Apply, run_name: str) -> Non
     assert_training_continues(job, uids)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_training_continues_while_s3_is_slow(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
     job.wait_committed(10)
@@ -74,7 +74,6 @@ def test_training_continues_while_s3_is_slow(apply: Apply, run_name: str, s3: S3
     assert_training_continues(job, uids)
 
 
-@pytest.mark.extended
 def test_network_partition_causes_one_restart(apply: Apply, run_name: str) -> None:
     """Both agents stay connected, while their ranks block in a collective and then in the rendezvous."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS, watchdog=SHORT_TIMEOUTS, training={"eval": {"everySteps": 0}}))
@@ -87,7 +86,7 @@ def test_network_partition_causes_one_restart(apply: Apply, run_name: str) -> No
     assert_training_continues(job, uids, restarts=1)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_replacement_pod_waits_for_missing_image(apply: Apply, run_name: str) -> None:
     with tagged("ciuic/deepseek-train:latest", "ciuic/soon-gone:test") as image:
         job = apply(tiny("tiny", run_name, steps=ENDLESS, image=image))
@@ -102,7 +101,7 @@ def test_replacement_pod_waits_for_missing_image(apply: Apply, run_name: str) ->
         job.delete()
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_lost_pod_is_replaced_while_watches_are_stalled(apply: Apply, run_name: str) -> None:
     """Missed heartbeats make the operator read its pods from the API server again."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
@@ -115,7 +114,7 @@ def test_lost_pod_is_replaced_while_watches_are_stalled(apply: Apply, run_name: 
     assert job.uids()[0] == stays and status["restarts"]["total"] == 1
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_exceeded_volume_limit_is_reported(apply: Apply) -> None:
     """The kubelet evicts the pod, and a replacement would fill the volume again."""
     mounted = {"name": "trainer", "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}]}

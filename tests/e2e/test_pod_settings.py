@@ -8,7 +8,7 @@ from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import merge, script, wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 PRINT_SETTINGS = """
 import ctypes, json, os, time

@@ -11,7 +11,7 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.jobs import ENDLESS_STEPS, STEPS, TrainingJob, counting, counting_forever, wait_until
 from tests.support.cluster.ranks import send
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 
 def test_pod_loss_before_first_commit_restarts_from_step_zero(apply: Apply, run_name: str) -> None:
@@ -129,7 +129,6 @@ def test_missing_shard_is_reported_and_older_checkpoint_restored(apply: Apply, r
     assert any("rank-00001" in note for _, note in job.events()), job.events()
 
 
-@pytest.mark.extended
 def test_crashes_during_snapshots_do_not_mix_attempts(apply: Apply, run_name: str) -> None:
     """After each of two crashes, all restored shards come from a single attempt."""
     job = apply(counting("tiny", run_name, steps=5 * STEPS, checkpoint={"memory": {"everySteps": 1}}))
@@ -141,7 +140,6 @@ def test_crashes_during_snapshots_do_not_mix_attempts(apply: Apply, run_name: st
     assert job.run().repeats == []
 
 
-@pytest.mark.extended
 def test_all_ranks_killed_at_once_cost_one_restart(apply: Apply, run_name: str) -> None:
     job = apply(counting("tiny", run_name, holds=(15,)))
     job.ranks(0).wait_stopped(15)

@@ -10,7 +10,7 @@ from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, VALUES, Operat
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 
-pytestmark = [pytest.mark.e2e, pytest.mark.soak]
+pytestmark = pytest.mark.suite("pods")
 
 
 @pytest.fixture

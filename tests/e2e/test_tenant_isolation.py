@@ -12,8 +12,6 @@ from tests.support.cluster.cleanup import fresh_namespace
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script, wait_until
 
-pytestmark = pytest.mark.e2e
-
 USER = "hostile-tenant"
 FAILING_JOBS = 5
 OVERFLOWING_RULE = {"name": "overflow", "pattern": "a{,99999999999}"}

@@ -10,7 +10,7 @@ from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import STEPS, Reference, Run, TrainingJob, counting, restarts, tiny, wait_until
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("restricted")]
+pytestmark = pytest.mark.usefixtures("restricted")
 VOCABULARY = 1024
 
 
@@ -148,7 +148,7 @@ def test_operator_restarts_do_not_affect_training(
     assert_same_losses(job, uninterrupted.run)
 
 
-@pytest.mark.extended
+@pytest.mark.suite("pods")
 def test_suspend_and_resume(
     apply: Apply, deepseek: Command, namespace: str, run_name: str, s3: S3, pod_transitions: PodTransitions
 ) -> None:

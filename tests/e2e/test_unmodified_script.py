@@ -13,8 +13,6 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob, wait_until
 
-pytestmark = pytest.mark.e2e
-
 IMAGE = IMAGES["stock"].name
 SCRIPT = "/scripts/train.py"
 VOLUME = {"name": "scripts", "configMap": {"name": "train"}}

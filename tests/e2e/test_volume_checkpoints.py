@@ -10,7 +10,7 @@ from tests.e2e.conftest import Apply
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.suite("pods")
 
 SCRIPT = """
 import os, pathlib, sys, time

@@ -226,7 +226,7 @@ def test_seeded_shortage(seed: int) -> None:
     assert (violation := describe_minimal_failure(seed, generate_shortage_scenario)) is None, violation
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.timeout(3600)
 def test_many_seeded_shortages() -> None:
     for seed in range(2000):

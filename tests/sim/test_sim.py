@@ -1,4 +1,4 @@
-"""Check the invariants in seeded scenarios: 100 by default and 20,000 in `make soak`."""
+"""Check the invariants in seeded scenarios: 100 by default and 20,000 in `make test SUITE=soak`."""
 
 import os
 
@@ -21,7 +21,7 @@ def test_seeded_scenarios(block: int) -> None:
     assert_seeds_pass(range(block, SEEDS, 10))
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("thousand", range(20))
 def test_many_seeded_scenarios(thousand: int) -> None:

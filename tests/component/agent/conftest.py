@@ -17,13 +17,6 @@ from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import GUARD_SECONDS
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    here = Path(__file__).parent
-    for item in items:
-        if here in item.path.parents:
-            item.add_marker(pytest.mark.component)
-
-
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", GUARD_SECONDS)  # the server can stall under load

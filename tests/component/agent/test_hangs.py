@@ -2,7 +2,7 @@
 
 They cover Gloo, and PyTorch's NCCL process groups with a fake GPU and NCCL library (`nccl_without_gpu.c`).
 
-`make soak` runs all cases. `GOLDEN=write pytest -m "component or soak" tests/component/agent/test_hangs.py`
+The suite `scripts` has more cases. With GOLDEN=write, each case
 records them for `tests/unit/operator/test_hang_attribution.py`.
 """
 
@@ -43,31 +43,31 @@ def fake_gpus(tmp_path: Path) -> dict[str, str]:
     return {"LD_PRELOAD": str(library), "NCCL_DIR": str(tmp_path)}
 
 
-soak = pytest.mark.soak
+MORE = pytest.mark.suite("scripts")
 
 
 @pytest.mark.parametrize(
     ("backend", "mode", "place"),
     [
         ("gloo", "loop", "busy_loop"),
-        pytest.param("gloo", "lock", "deadlock", marks=soak),
-        pytest.param("gloo", "gil", "hold_gil", marks=soak),
-        pytest.param("gloo", "input", "open", marks=soak),
+        pytest.param("gloo", "lock", "deadlock", marks=MORE),
+        pytest.param("gloo", "gil", "hold_gil", marks=MORE),
+        pytest.param("gloo", "input", "open", marks=MORE),
         ("gloo", "loader", "select"),
         ("gloo", "stopped", "stopped"),
-        pytest.param("gloo", "wrong-collective", "broadcast", marks=soak),
-        pytest.param("gloo", "wrong-group", "all_reduce", marks=soak),
+        pytest.param("gloo", "wrong-collective", "broadcast", marks=MORE),
+        pytest.param("gloo", "wrong-group", "all_reduce", marks=MORE),
         ("gloo", "missing", "barrier"),
         ("nccl", "loop", "busy_loop"),
-        pytest.param("nccl", "lock", "deadlock", marks=soak),
+        pytest.param("nccl", "lock", "deadlock", marks=MORE),
         ("nccl", "gil", "hold_gil"),
-        pytest.param("nccl", "input", "open", marks=soak),
-        pytest.param("nccl", "loader", "select", marks=soak),
-        pytest.param("nccl", "stopped", "stopped", marks=soak),
+        pytest.param("nccl", "input", "open", marks=MORE),
+        pytest.param("nccl", "loader", "select", marks=MORE),
+        pytest.param("nccl", "stopped", "stopped", marks=MORE),
         ("nccl", "wrong-collective", "main"),
-        pytest.param("nccl", "wrong-group", "main", marks=soak),
-        pytest.param("nccl", "missing", "barrier", marks=soak),
-        pytest.param("nccl-legacy", "loop", "busy_loop", marks=soak),
+        pytest.param("nccl", "wrong-group", "main", marks=MORE),
+        pytest.param("nccl", "missing", "barrier", marks=MORE),
+        pytest.param("nccl-legacy", "loop", "busy_loop", marks=MORE),
     ],
 )
 async def test_hang_is_attributed_to_the_blocking_rank(

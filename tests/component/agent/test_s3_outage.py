@@ -25,7 +25,7 @@ def unresponsive(port: int) -> Iterator[None]:
 
 @pytest.mark.parametrize(
     ("outage", "expected"),
-    [(overloaded, "503 SlowDown"), pytest.param(unresponsive, "is unreachable", marks=pytest.mark.soak)],
+    [(overloaded, "503 SlowDown"), pytest.param(unresponsive, "is unreachable", marks=pytest.mark.suite("soak"))],
 )
 async def test_training_continues_during_an_s3_outage(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, outage: object, expected: str

@@ -24,8 +24,6 @@ from tests.support.processes.agents import get_process_name
 from tests.support.processes.ranks import single_rank_env
 from tests.support.waiting import GUARD_SECONDS
 
-pytestmark = pytest.mark.component
-
 IMPORT_ALL = """
 import importlib, json, pkgutil, sys
 from unittest.mock import Mock

@@ -12,13 +12,6 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    here = Path(__file__).parent
-    for item in items:
-        if here in item.path.parents:
-            item.add_marker(pytest.mark.component)
-
-
 @pytest.fixture(scope="session")
 def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     """Start one real API server without controllers for all tests. Each test uses its own namespace."""

@@ -17,8 +17,6 @@ from tests.support.processes.prometheus import run_alertmanager
 from tests.support.waiting import eventually
 from tests.unit.operator.alerts.samples import COMPLETE, FAILED, RESTARTING
 
-pytestmark = pytest.mark.component
-
 
 @pytest.fixture
 def oncall() -> Iterator[ChatServer]:

@@ -79,7 +79,7 @@ async def test_replacement_takes_over_the_final_snapshot_and_its_upload(
         await eventually("the replacement commits", lambda: get_committed_step(job) == FINAL["step"], pause=0.1)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.parametrize("peers", [0, 1])
 async def test_slow_drain_without_a_free_node_loses_no_steps(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path, peers: int

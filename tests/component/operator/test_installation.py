@@ -25,6 +25,8 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
 from tests.support.waiting import eventually, until
 
+pytestmark = pytest.mark.suite("default", "newest")
+
 EXAMPLES = ROOT / "deploy/examples"
 LABEL_EXAMPLE = EXAMPLES / "checkpoint-label.yaml"
 WEBHOOK = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"

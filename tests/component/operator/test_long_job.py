@@ -1,6 +1,6 @@
 """A healthy job with long pauses must not be restarted. The test uses real ranks, agents, operator and S3 server.
 
-It runs for three minutes in the regular suite and for two hours with `make soak`.
+It runs for three minutes in the regular suite and for two hours with `make test SUITE=soak`.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ RANK = WORKLOADS / "uneven_rank.py"
     ("minutes", "pause_seconds", "step_seconds", "stall_seconds"),
     [
         (3, 33, 0.2, 40),  # The shortest phase timeout is 30 s.
-        pytest.param(120, 60, 2.0, 180, marks=[pytest.mark.soak, pytest.mark.timeout(9000)]),
+        pytest.param(120, 60, 2.0, 180, marks=[pytest.mark.suite("soak"), pytest.mark.timeout(9000)]),
     ],
 )
 async def test_long_phases_are_not_detected_as_hangs(

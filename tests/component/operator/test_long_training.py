@@ -141,7 +141,7 @@ def new_run(api: ApiServer, data: Path, tmp_path: Path) -> Iterator[NewRun]:
         yield make
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.timeout(7200)
 async def test_faults_do_not_change_the_training_result(operator: OperatorProcess, new_run: NewRun, data: Path) -> None:
     await operator.start()

@@ -1,4 +1,4 @@
-"""Jobs with the real Kueue controller, kube-scheduler, operator, agents and S3 server. Run with `make test-kueue`."""
+"""Jobs with the real Kueue controller, kube-scheduler, operator, agents and S3 server. Run with `make test SUITE=kueue`."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ from tests.support.processes.s3_server import S3Server
 from tests.support.processes.schedulers import KUEUE_API, RACK, add_node, create_objects, run_kube_scheduler, run_kueue
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.component, pytest.mark.soak]
+pytestmark = pytest.mark.suite("kueue")
 
 GPU = "example.com/gpu"
 NODES = ("a-1", "a-2", "b-1", "b-2", "b-3", "b-4")

@@ -15,8 +15,6 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.schedulers import create_objects
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.component
-
 
 @pytest.fixture(scope="module")
 def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:

@@ -1,4 +1,4 @@
-"""Gang scheduling, queues and topology with the real Volcano scheduler. Run with `make test-volcano`."""
+"""Gang scheduling, queues and topology with the real Volcano scheduler. Run with `make test SUITE=volcano`."""
 
 import json
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.schedulers import add_node, create_objects, run_volcano
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.component, pytest.mark.soak]
+pytestmark = pytest.mark.suite("volcano")
 
 VOLCANO = {"gangScheduler": "Volcano", "queue": "research"}
 

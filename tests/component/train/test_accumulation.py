@@ -19,8 +19,6 @@ from tests.component.train.patches import with_fp16
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
 
-pytestmark = pytest.mark.component
-
 END_TOKEN = 0
 """A tokenizer trained by `ciuic-tokenize` uses this end token."""
 BALANCE_FACTOR = 0.1

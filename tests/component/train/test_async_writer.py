@@ -20,8 +20,6 @@ from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.ipc.messages import Sender
 from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
 
-pytestmark = pytest.mark.component
-
 ELEMENTS = 1 << 22
 
 

@@ -6,11 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from tests.support.processes.ranks import call
-
-pytestmark = pytest.mark.component
 
 GIB = 2**30
 TIER_BYTES = GIB // 2

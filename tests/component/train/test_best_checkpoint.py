@@ -3,11 +3,7 @@
 import math
 from multiprocessing.context import ForkServerContext
 
-import pytest
-
 from tests.support.processes.ranks import call
-
-pytestmark = pytest.mark.component
 
 
 def collect_best_steps() -> list[int | None]:

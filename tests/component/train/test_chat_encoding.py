@@ -14,8 +14,6 @@ from ciuic_trainer.train.preparation.encoder import Encoder
 from ciuic_trainer.train.preparation.examples import InvalidRecordError, parse_example
 from tests.support.chat_models import TEMPLATES, get_template, make_messages, write_tokenizer
 
-pytestmark = pytest.mark.component
-
 CALL = {"role": "assistant", "content": "", "tool_calls": [{"name": "add"}]}
 RECORDS: list[dict[str, Any]] = [
     {"messages": make_messages("2 + 2?", "4.")},

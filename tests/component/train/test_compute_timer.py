@@ -9,16 +9,12 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-import pytest
-
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO
 from ciuic_trainer.ipc.progress import ProgressReader
 from ciuic_trainer.train.metrics.compute_timer import WINDOW_STEPS
 from tests.support.processes.ranks import Attempt, job
 from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps
-
-pytestmark = pytest.mark.component
 
 TIME_SLICE_SECONDS = 0.0005
 """The time slice is much shorter than a step's compute time, so every step is affected."""

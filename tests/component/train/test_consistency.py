@@ -14,8 +14,6 @@ from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 from tests.support.workloads.injections import DRIFTING_BUFFER, inject_at_steps
 
-pytestmark = pytest.mark.component
-
 
 def describe_mismatches(*cases: dict[str, list[int]]) -> list[str | None]:
     from ciuic_trainer.train.checkpoints.consistency import describe_mismatch

@@ -14,8 +14,6 @@ from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
 from tests.support.processes.s3_server import S3Server
 
-pytestmark = pytest.mark.component
-
 STEPS = 12
 
 

@@ -21,8 +21,6 @@ from tests.support.deepspeed_configs import AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK
 from tests.support.processes.ranks import Attempt, call, job
 from tests.support.workloads.injections import POISONED_PARAMETER, inject_at_steps, print_clipped_norms
 
-pytestmark = pytest.mark.component
-
 DISK = {"device": "nvme", "nvme_path": tempfile.gettempdir()}
 STEPS, MIDDLE = 8, 4
 SHORT_RUN: dict[str, Any] = {

@@ -10,8 +10,6 @@ import torch
 from ciuic_trainer.commands.deepspeed_reader import DeepSpeedCheckpoint
 from ciuic_trainer.commands.errors import ExportError
 
-pytestmark = pytest.mark.component
-
 MODEL, OPTIMIZER = "mp_rank_00_model_states.pt", "zero_pp_rank_{}_mp_rank_00_optim_states.pt"
 PARTITIONS = [1.0, 2.0, 3.0], [0.0, 4.0, 5.0]
 """The flat partitions of two ranks hold a three-element parameter, one padding element and a two-element parameter."""

@@ -14,8 +14,6 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.ipc.rank_env import RankEnv
 from tests.support.processes.ranks import call, single_rank_env
 
-pytestmark = pytest.mark.component
-
 
 def join_single_rank_group(env: RankEnv) -> int:
     import torch.distributed

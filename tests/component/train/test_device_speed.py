@@ -14,8 +14,6 @@ from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
 
-pytestmark = pytest.mark.component
-
 SLOWDOWN = 100.0
 """The slowdown is large enough that scheduling noise cannot hide it."""
 

@@ -11,8 +11,6 @@ from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 
-pytestmark = pytest.mark.component
-
 END = 0
 PREFIXES = ([5, 6, 7, END], [8, 9, END, END], [3, 3, 3, 3])
 """The last prefix has no end token, so it is part of the following document."""

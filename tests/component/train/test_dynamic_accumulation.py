@@ -24,8 +24,6 @@ from localcluster.layout import Layout
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.component
-
 Reading = tuple[int, int]
 """A reading holds the utilization and free memory of a device, in percent."""
 BUSY = """

@@ -4,8 +4,6 @@ import pydoc_data.topics
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-import pytest
-
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.train.data.dataset import Split
 from tests.component.train.test_deepspeed import SHORT_RUN
@@ -13,8 +11,6 @@ from tests.component.train.test_training import shard_bytes, training
 from tests.component.train.test_world_size import Run
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
-
-pytestmark = pytest.mark.component
 
 SEED, LENGTH, SAMPLES_PER_STEP = 7, 64, 8
 

@@ -13,8 +13,6 @@ from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, job
 
-pytestmark = pytest.mark.component
-
 
 @pytest.mark.parametrize(
     "balanced",
@@ -36,7 +34,7 @@ def test_resumes_from_a_checkpoint_without_expert_parallelism(
     assert_same_metrics(gathered, parallel)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("trainer")
 def test_adjacent_ranks_shard_the_same_experts(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Each of two pairs of ranks holds half of the experts."""
     attempts = []

@@ -38,9 +38,6 @@ from tests.benchmarks import environments
 from tests.support.processes.ranks import single_rank_env
 from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, full_tensor, shard
 
-pytestmark = pytest.mark.component
-
-
 SIZES = {"vocab_size": 16, "hidden_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2}
 PUBLISHED = {"model_type": "qwen2", **SIZES, "eos_token_id": 2, "rope_theta": 100000, "torch_dtype": "float16"}
 """A config.json in the format of transformers 4, which most published models have."""
@@ -152,7 +149,7 @@ for directory in pathlib.Path(sys.argv[1]).iterdir():
 """
 
 
-@pytest.mark.soak
+@pytest.mark.suite("finetune")
 def test_transformers_4_computes_the_same_logits(tmp_path: Path, data: Path) -> None:
     rope = {"rope_parameters": {"rope_type": "yarn", "factor": 4.0, "rope_theta": 50.0}}
     models = {"deepseek_v3": Model(), "deepseek_v2": Model.model_validate({"scoringFunc": "softmax"})}

@@ -24,8 +24,6 @@ from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messag
 from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
 from tests.support.processes.s3_server import S3Server
 
-pytestmark = pytest.mark.component
-
 # Answers of very different lengths reveal a loss that is normalized per micro-batch or per rank.
 CONVERSATIONS = [
     make_messages(f"q{n}", "a" * (n % 3) + "xyz" * (n % 7), *["and?", str(n)] * (n % 2)) for n in range(40)

@@ -21,8 +21,6 @@ from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 from tests.support.workloads.injections import print_cursors
 
-pytestmark = pytest.mark.component
-
 PREFIX = "runs/team/golden"
 
 

@@ -34,8 +34,6 @@ from tests.support.workloads.injections import (
     simulate_faulty_device,
 )
 
-pytestmark = pytest.mark.component
-
 MICRO_BATCH, ACCUMULATION, WORLD_SIZE = 4, 2, 2
 BAD_STEP, BAD_RANK, BAD_MICRO_STEP = 3, 1, 1
 EPOCHS = 2.5

@@ -19,8 +19,6 @@ from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 
-pytestmark = pytest.mark.component
-
 STEPS = 3
 RUN = "runs/team/imported"
 MOMENTS = ("exp_avg", "exp_avg_sq")

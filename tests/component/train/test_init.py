@@ -8,12 +8,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-import pytest
-
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
-
-pytestmark = pytest.mark.component
 
 EXPERTS, NORM_SCALE = "model.layers.1.mlp.experts.gate_up_proj", "model.norm.weight"
 FAULTS: tuple[tuple[str, Any, str], ...] = (

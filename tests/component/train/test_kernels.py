@@ -15,8 +15,6 @@ from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 
-pytestmark = pytest.mark.component
-
 VOCABULARY = 1024
 SIZES = {
     "vocab_size": VOCABULARY,

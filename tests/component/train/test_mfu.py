@@ -17,8 +17,6 @@ from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
 
-pytestmark = pytest.mark.component
-
 LITE = Training.model_validate({"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096})
 LLAMA = {"model_type": "llama", "vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1}
 

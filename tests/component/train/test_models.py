@@ -18,8 +18,6 @@ from tests.component.train.test_transformers_config import LIKE_V2_LITE
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 
-pytestmark = pytest.mark.component
-
 SIZES = {
     "vocab_size": 1024,
     "hidden_size": 64,

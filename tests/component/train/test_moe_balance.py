@@ -20,8 +20,6 @@ from ciuic_trainer.train.model.build import (
 )
 from ciuic_trainer.train.model.moe_balance import ExpertBalance, compute_balance_loss
 
-pytestmark = pytest.mark.component
-
 SAMPLES, TOKENS, EXPERTS, TOP_K = 3, 16, 8, 2
 
 

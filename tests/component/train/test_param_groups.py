@@ -2,12 +2,8 @@
 
 from multiprocessing.context import ForkServerContext
 
-import pytest
-
 from ciuic_api.training.spec import Training
 from tests.support.processes.ranks import call
-
-pytestmark = pytest.mark.component
 
 
 def collect_weight_decays() -> dict[str, float]:

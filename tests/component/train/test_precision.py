@@ -14,8 +14,6 @@ from tests.component.train.patches import with_fp8
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, call, job
 
-pytestmark = pytest.mark.component
-
 SHORT_RUN: dict[str, Any] = {"accumulation": {}, "gradientAccumulation": 1, "eval": {"everySteps": 0}}
 SHORT_STEPS, LONG_STEPS = 10, 200
 TOLERANCE = 0.02
@@ -111,7 +109,7 @@ def run_training(
     return attempt
 
 
-@pytest.mark.parametrize("steps", [SHORT_STEPS, pytest.param(LONG_STEPS, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("steps", [SHORT_STEPS, pytest.param(LONG_STEPS, marks=pytest.mark.suite("soak"))])
 def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path, steps: int) -> None:
     fields = training(data, **SHORT_RUN | {"steps": steps})
     plain = run_training(context, tmp_path / "bf16", fields | {"precision": "bf16"}).losses()
@@ -144,7 +142,7 @@ def compiled_fp8() -> None:
     trainer.train = trained
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_fp8_is_compiled(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Eager FP8 is slower than bf16 on a GPU. This compiles it for the CPU, under ZeRO-3 and activation checkpointing."""
     fields = training(data, **SHORT_RUN | {"steps": 3, "precision": "fp8"})

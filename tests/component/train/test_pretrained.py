@@ -38,8 +38,6 @@ from tests.support.fakes.hub import serve_mirror
 from tests.support.processes.ranks import Job, job
 from tests.support.processes.s3_server import S3Server
 
-pytestmark = pytest.mark.component
-
 BLOCK = (24, 40)
 """Neither size divides the dimensions of the Tiny model, so the last blocks are incomplete."""
 LLAMA = {"model_type": "llama", "vocab_size": 64, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}

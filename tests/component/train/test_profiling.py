@@ -20,8 +20,6 @@ from tests.component.train.patches import print_state_bytes, with_logits_limit
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, Job, job
 
-pytestmark = pytest.mark.component
-
 MODEL = {"hiddenSize": 384, "numHiddenLayers": 1, "intermediateSize": 2048}
 """With 4 million parameters, the estimated tensors dominate the unmodeled overhead."""
 CHUNK_LOGITS = 2**21

@@ -10,7 +10,7 @@ from huggingface_hub import snapshot_download
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support.processes.ranks import job
 
-pytestmark = [pytest.mark.component, pytest.mark.soak]
+pytestmark = pytest.mark.suite("soak")
 
 
 @pytest.mark.parametrize("name", ["HuggingFaceTB/SmolLM2-135M-Instruct", "openai-community/gpt2"])

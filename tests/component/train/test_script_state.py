@@ -9,12 +9,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import call, single_rank_env
-
-pytestmark = pytest.mark.component
 
 
 def collect_validation_errors() -> list[str]:

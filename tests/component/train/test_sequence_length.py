@@ -5,13 +5,9 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-import pytest
-
 from ciuic_api.training.memory_estimate import AUTO_MEMORY_FRACTION, MIN_AUTO_SEQUENCE_LENGTH, estimate_memory
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import job
-
-pytestmark = pytest.mark.component
 
 RANKS = 2
 

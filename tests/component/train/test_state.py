@@ -6,15 +6,11 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-import pytest
-
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.patches import with_fp16
 from tests.component.train.state_dump import write_state
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
-
-pytestmark = pytest.mark.component
 
 RESTORED, STEPS = 6, 8
 """The comparison runs one step after the restore, when missing state has had an effect and transient state exists again."""

@@ -10,7 +10,7 @@ import pytest
 
 from tools.python_environment import cache_directory
 
-pytestmark = [pytest.mark.component, pytest.mark.soak]
+pytestmark = pytest.mark.suite("soak")
 PACKAGES = ("wandb==0.31.0", "mlflow==3.18.0")
 """These packages take 700 MB with their dependencies."""
 WRITE = """

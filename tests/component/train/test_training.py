@@ -25,8 +25,6 @@ from tests.support.processes.ranks import Attempt, Job, call, job
 from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps
 
-pytestmark = pytest.mark.component
-
 STEPS = 40
 WORLD_SIZE = 2
 

@@ -16,8 +16,6 @@ from ciuic_api.training.model import Model, Preset
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.model.build import build_transformers_config
 
-pytestmark = pytest.mark.component
-
 LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}
 """DeepSeek-V2-Lite is the only preset without query compression and expert groups."""
 

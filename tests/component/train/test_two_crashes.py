@@ -4,8 +4,6 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-import pytest
-
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.planner.checkpoints.selection import find_complete_snapshots
 from tests.component.train.test_deepspeed import SHORT_RUN
@@ -13,8 +11,6 @@ from tests.component.train.test_training import training
 from tests.support.builders import quiesced_report
 from tests.support.processes.ranks import Job, job
 from tests.support.workloads.injections import kill_before_snapshot
-
-pytestmark = pytest.mark.component
 
 STEP = 16
 

@@ -22,8 +22,6 @@ from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.processes.s3_server import S3Server
 from tests.support.workloads.injections import inject_at_steps
 
-pytestmark = pytest.mark.component
-
 STEPS = 9
 EVERY = 3
 SAMPLES = 12
@@ -166,7 +164,7 @@ def test_shrunk_job_computes_the_same_losses(context: ForkServerContext, data: P
     assert attempts[1].evaluations() == pytest.approx(attempts[0].evaluations(), abs=TOLERANCE)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.parametrize("seed", range(20))
 def test_killed_anywhere_and_restored_at_every_size(run: Run, seed: int) -> None:
     rng = random.Random(seed)

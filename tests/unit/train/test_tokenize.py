@@ -141,7 +141,7 @@ def test_truncation_and_padding_are_disabled(tmp_path: Path) -> None:
     assert decoded(tmp_path / "given", given, Split.TRAIN) == decoded(tmp_path / "whole", whole, Split.TRAIN)
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 def test_a_published_tokenizer(tmp_path: Path) -> None:
     """This downloads the GPT-2 tokenizer from Hugging Face and checks its well-known token IDs."""
     given = Path(hf_hub_download("openai-community/gpt2", TOKENIZER))

@@ -1,4 +1,4 @@
-"""A pytest plugin that resumes an interrupted `make soak`.
+"""A pytest plugin that resumes an interrupted `make test SUITE=soak`.
 
 Tests that passed are skipped until a run succeeds or the product code changes.
 """

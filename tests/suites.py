@@ -1,0 +1,137 @@
+"""The test suites, which `make test SUITE=name` runs.
+
+A test joins suites with `@pytest.mark.suite("name", ...)`. The mark closest to the test wins, so a function can leave
+the suite of its module. A test without a mark is in the default suite.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+DEFAULT = "default"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Suite:
+    description: str
+    needs: str
+    paths: tuple[str, ...]
+    """The suite's tests are below these paths. Other modules are not even imported."""
+    uses_cluster: bool = False
+    """Whether the local cluster is started, and the images are built, before the tests."""
+    is_parallel: bool = False
+    """Whether several pytest-xdist workers share the tests. Otherwise they run one by one and show their output."""
+    timeout_seconds: int = 900
+    """The limit for each test that has no `timeout` mark."""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    options: tuple[str, ...] = ()
+    """Additional arguments for pytest."""
+
+
+BUILD_TIMEOUT_SECONDS = 3600
+
+SUITES = {
+    DEFAULT: Suite(
+        description="Static checks, unit, simulation and component tests, and the main promises with real pods",
+        needs="root",
+        paths=("tests/e2e", "tests/component", "tests/sim", "tests/unit", "tests/contract"),
+        uses_cluster=True,
+        is_parallel=True,
+    ),
+    "trainer": Suite(
+        description="More configurations of the built-in trainer; run it after a change in trainer_image/",
+        needs="the local cluster's binaries",
+        paths=("tests/component",),
+        is_parallel=True,
+    ),
+    "scripts": Suite(
+        description="More launchers, frameworks and kinds of hangs; run it after a change in the hook or diagnostics",
+        needs="the local cluster's binaries",
+        paths=("tests/component",),
+        is_parallel=True,
+    ),
+    "pods": Suite(
+        description="Upgrades, outages, lost nodes, the plugin and more faults with real pods; run it before a release",
+        needs="root",
+        paths=("tests/e2e",),
+        uses_cluster=True,
+    ),
+    "localcluster": Suite(
+        description="The local cluster itself, which is stopped and started several times",
+        needs="root",
+        paths=("tests/e2e",),
+        uses_cluster=True,
+    ),
+    "vm": Suite(
+        description="Soft-RoCE, huge pages, and a node with a real pod on cgroup v2, in a virtual machine",
+        needs="root on x86-64 Debian",
+        paths=("tests/vm",),
+    ),
+    "newest": Suite(
+        description="The chart, the examples and native PodGroups on the newest Kubernetes",
+        needs="a build from source",
+        paths=("tests/component/operator", "tests/component/scheduling"),
+        timeout_seconds=BUILD_TIMEOUT_SECONDS,
+        environment={"DEEPSEEKJOB_KUBERNETES": "newest"},
+    ),
+    "kueue": Suite(
+        description="Queuing, preemption and topology with the real Kueue controller",
+        needs="a build from source",
+        paths=("tests/component/scheduling",),
+        timeout_seconds=BUILD_TIMEOUT_SECONDS,
+    ),
+    "volcano": Suite(
+        description="Gangs, queues and topology with the real Volcano scheduler",
+        needs="a build from source",
+        paths=("tests/component/scheduling",),
+        timeout_seconds=BUILD_TIMEOUT_SECONDS,
+    ),
+    "elastic": Suite(
+        description="The real trainer from 3 nodes to 2 and back, with each sample used once",
+        needs="the local cluster's binaries",
+        paths=("tests/component/operator",),
+    ),
+    "network": Suite(
+        description="Interface selection and slow-node detection on throttled links",
+        needs="root and an idle host",
+        paths=("tests/component/agent",),
+    ),
+    "network-policies": Suite(
+        description="The NetworkPolicies under kube-network-policies",
+        needs="root and a build from source",
+        paths=("tests/component/operator",),
+    ),
+    "monitoring": Suite(
+        description="The alerting rules and Grafana queries with a real Prometheus and Alertmanager",
+        needs="root on Debian",
+        paths=("tests/component/operator",),
+    ),
+    "dashboard": Suite(
+        description="The dashboard in Chromium, with synthetic jobs and a real hang",
+        needs="root on Debian",
+        paths=("tests/dashboard",),
+        uses_cluster=True,
+    ),
+    "finetune": Suite(
+        description="The fine-tuning example with the published model, loaded with transformers 4.57 and 5",
+        needs="root, the Hugging Face Hub and 12 GB of memory",
+        paths=("tests/component/train", "tests/e2e"),
+        uses_cluster=True,
+    ),
+    "trl": Suite(
+        description="Chat preprocessing compared with TRL, and losses compared with a plain loop",
+        needs="the Hugging Face Hub",
+        paths=("tests/component/train",),
+    ),
+    "soak": Suite(
+        description="20,000 simulated scenarios, long jobs and long outages; resumes if it is interrupted",
+        needs="root, the Hugging Face Hub and several hours",
+        paths=("tests/unit", "tests/sim", "tests/component", "tests/e2e"),
+        uses_cluster=True,
+        options=("-p", "tests.support.plugins.resumption"),
+    ),
+}
+
+
+def describe_suites() -> str:
+    """Return a table of all suites for the terminal."""
+    return "\n".join(f"  {name:17} {suite.description}. Needs {suite.needs}." for name, suite in SUITES.items())

@@ -1,0 +1,125 @@
+"""A pytest plugin that decides which tests run, and on which pytest-xdist worker.
+
+Only the tests of one suite run (see `tests/suites.py`). If the training libraries are not installed, tests that import
+them are skipped. Tests that share the cluster or an expensive fixture form a group, which one worker runs in order.
+"""
+
+import importlib.util
+import os
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from xdist.scheduler import LoadScopeScheduling
+
+from tests.suites import DEFAULT, SUITES, describe_suites
+
+GROUPS = ("tests/e2e/", "tests/component/train/", "tests/component/operator/")
+"""Each of these directories is one group. They share the cluster, a fork server and an API server, respectively.
+
+They take longest, so they start first. Every other module is a group of its own.
+"""
+TRAINING_LIBRARIES = {
+    "accelerate",
+    "deepspeed",
+    "numpy",
+    "safetensors",
+    "tokenizers",
+    "torch",
+    "torchao",
+    "tqdm",
+    "transformers",
+}
+HAS_TORCH = importlib.util.find_spec("torch") is not None
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--suite", default=DEFAULT, help=f"run the tests of this suite: {', '.join(SUITES)}")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "suite(*names): the suites in tests/suites.py that the test belongs to")
+    name = config.getoption("suite")
+    if name not in SUITES:
+        raise pytest.UsageError(f"There is no suite {name!r}. Choose one of these:\n{describe_suites()}")
+    os.environ |= SUITES[name].environment
+
+
+def list_suites(item: pytest.Item) -> tuple[str, ...]:
+    """Return the names of a test's suites. Raises UsageError if the test would be missing from one of them."""
+    mark = item.get_closest_marker("suite")
+    names: tuple[str, ...] = (DEFAULT,) if mark is None else mark.args
+    for name in names:
+        if name not in SUITES:
+            raise pytest.UsageError(f"{item.nodeid} names the unknown suite {name!r}. Add it to tests/suites.py.")
+        if not item.nodeid.startswith(SUITES[name].paths):
+            raise pytest.UsageError(f"{item.nodeid} is outside the paths of the suite {name!r} in tests/suites.py.")
+    return names
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    wanted = config.getoption("suite")
+    config.hook.pytest_deselected(items=[item for item in items if wanted not in list_suites(item)])
+    items[:] = [item for item in items if wanted in list_suites(item)]
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    deselected = (list_suites(item) for item in terminalreporter.stats.get("deselected", []))
+    others = Counter(names[0] for names in deselected if config.getoption("suite") not in names)
+    if others:
+        counts = ", ".join(f"{name} ({count})" for name, count in sorted(others.items()))
+        terminalreporter.line(f"Tests of other suites were left out. Select them with --suite: {counts}.")
+    if not HAS_TORCH:
+        terminalreporter.line("PyTorch is not installed, so the tests that need training libraries were skipped.")
+
+
+class GroupScheduling(LoadScopeScheduling):  # type: ignore[misc]
+    """Unlike `--dist=loadgroup`, this needs no marks and does not append the group to the test IDs."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        for directory in GROUPS:
+            if nodeid.startswith(directory):
+                return directory
+        return nodeid.partition("::")[0]
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> GroupScheduling:
+    config.option.loadscopereorder = False  # Keep the order of the suite's paths.
+    return GroupScheduling(config, log)
+
+
+@contextmanager
+def skip_without_training_libraries() -> Iterator[None]:
+    """Turn a failed import of a training library into a skip. With PyTorch installed, it remains an error."""
+    try:
+        yield
+    except (ModuleNotFoundError, pytest.Collector.CollectError) as error:
+        cause = error if isinstance(error, ModuleNotFoundError) else error.__cause__
+        if not HAS_TORCH and isinstance(cause, ModuleNotFoundError) and cause.name in TRAINING_LIBRARIES:
+            pytest.skip("needs the training libraries", allow_module_level=True)
+        raise
+
+
+class Module(pytest.Module):
+    def collect(self) -> Iterable[pytest.Item | pytest.Collector]:
+        with skip_without_training_libraries():
+            return super().collect()
+
+
+def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> Module:
+    return Module.from_parent(parent, path=module_path)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup() -> Generator[None, None, None]:
+    with skip_without_training_libraries():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    with skip_without_training_libraries():
+        return (yield)
