@@ -2878,8 +2878,7 @@ spec:
                       the job waits for.
                   goodput:
                     type: object
-                    description: The timing data from which the effective training time ratio is computed. Absent for custom
-                      scripts.
+                    description: The timing data from which the effective training time ratio is computed.
                     required:
                     - since
                     - marks

@@ -28,6 +28,17 @@ UID = "11111111-0000-0000-0000-000000000001"
 CLUSTER = "cluster-1"
 PATH = "s3://ckpt/runs"
 
+KINDS: dict[str, dict[str, Any]] = {
+    "built-in trainer": {},
+    "script with a directory": {"command": ["python", "x.py"], "checkpoint": {"path": PATH, "run": "team/tiny"}},
+    "script with snapshots": {
+        "command": ["python", "x.py"],
+        "checkpoint": {"path": PATH, "run": "team/tiny", "memory": {"sizeLimit": "1Gi"}},
+    },
+    "script without a store": {"command": ["python", "x.py"]},
+}
+"""The spec fields of every kind of job."""
+
 
 def spec(nodes: int = 2, **fields: Any) -> JobSpec:
     base: dict[str, Any] = {"nodes": nodes, "accelerator": "cpu", "image": "ciuic/deepseek-train:latest"}
@@ -128,6 +139,20 @@ def world(job: Job, pods: tuple[Pod, ...] = (), reports: dict[int, Report] | Non
         for slot, r in (reports or {}).items()
     }
     return World(now=NOW, job=job, pods=pods, agents=agents, cluster=CLUSTER, **fields)
+
+
+def as_kind(base: World, kind: str) -> World:
+    """Return the same situation for another of the KINDS of job. A script keeps all settings that it can have."""
+    other = spec(**KINDS[kind])
+    if base.job.spec.training is None or other.training is not None:
+        return base
+    checkpoint = base.job.spec.checkpoint
+    if checkpoint is not None and other.checkpoint is not None:
+        checkpoint = checkpoint.model_copy(update={"memory": other.checkpoint.memory})
+    else:
+        checkpoint = None
+    changes = {"training": None, "elastic": None, "command": other.command, "checkpoint": checkpoint}
+    return replace(base, job=replace(base.job, spec=base.job.spec.model_copy(update=changes)))
 
 
 def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool = True, **fields: Any) -> JobStatus:

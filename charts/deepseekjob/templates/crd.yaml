@@ -2873,8 +2873,7 @@ spec:
                       the job waits for.
                   goodput:
                     type: object
-                    description: The timing data from which the effective training time ratio is computed. Absent for custom
-                      scripts.
+                    description: The timing data from which the effective training time ratio is computed.
                     required:
                     - since
                     - marks

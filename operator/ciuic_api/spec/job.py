@@ -6,6 +6,7 @@ from typing import Annotated, Any
 from pydantic import ConfigDict, Field
 
 from ciuic_api.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
+from ciuic_api.capabilities import Capabilities, derive_capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher
 from ciuic_api.schema import Schema, bounded, cel, rules
 from ciuic_api.spec.pod.preflight import PreflightPolicy
@@ -234,9 +235,15 @@ class JobSpec(Schema):
         return LaunchMode.PER_NODE if find_launcher(self.full_command) else LaunchMode.PER_RANK
 
     @property
-    def uses_checkpoint_directory(self) -> bool:
-        """Whether the job's checkpoints are files that a custom script saves, as opposed to in-memory snapshots."""
-        return self.command is not None and self.checkpoint is not None and self.checkpoint.memory.size_limit is None
+    def capabilities(self) -> Capabilities:
+        checkpoint, is_built_in = self.checkpoint, self.training is not None
+        return derive_capabilities(
+            is_built_in=is_built_in,
+            has_store=checkpoint is not None and checkpoint.path is not None,
+            has_checkpoint_directory=not is_built_in
+            and checkpoint is not None
+            and checkpoint.memory.size_limit is None,
+        )
 
     @property
     def vendor(self) -> Vendor:

@@ -435,7 +435,7 @@ class InternalState(Schema):
     announces_restart: bool = False
     """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
     goodput: Goodput | None = None
-    """The timing data from which the effective training time ratio is computed. Absent for custom scripts."""
+    """The timing data from which the effective training time ratio is computed."""
     budget: RestartBudget | None = None
     correlated_failure: CorrelatedFailure | None = None
     phase_durations: Annotated[tuple[PhaseDuration, ...], Truncated(16)] = ()

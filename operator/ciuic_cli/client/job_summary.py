@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+from ciuic_api.capabilities import Capabilities, read_capabilities
 from ciuic_api.conditions import WARNINGS, ConditionKind
 from ciuic_api.names import (
     ANNOTATION_AVOID,
@@ -91,8 +92,7 @@ class JobSummary:
     """The ID of the restored checkpoint, such as `20.a1`, or empty if the attempt started at step 0."""
     watchdog: bool
     launch_mode: str | None
-    custom_script: bool
-    """True if the job runs a custom script, which may not report its steps."""
+    capabilities: Capabilities
     step: int
     total_steps: int | None
     loss: str | None
@@ -147,7 +147,7 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
         restored=f"{restored['step']}.a{restored['attempt']}" if restored else "",
         watchdog=has_watchdog(job),
         launch_mode=status.get("launchMode"),
-        custom_script="command" in spec,
+        capabilities=read_capabilities(spec),
         step=progress.get("step", 0),
         total_steps=progress.get("totalSteps") or planned_steps,
         loss=progress.get("loss"),

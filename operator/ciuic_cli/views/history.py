@@ -12,6 +12,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from ciuic_api.capabilities import read_capabilities
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import HARDWARE_REASONS
 from ciuic_api.status.goodput import STAGES
@@ -26,9 +27,9 @@ def render_history(job: Json) -> RenderableType:
     status = job.get("status") or {}
     history = status.get("failureHistory") or []
     name = Text.assemble((job["metadata"]["name"], "bold"), "  ")
-    custom_script = "command" in (job.get("spec") or {})
+    resumes_exactly = read_capabilities(job.get("spec") or {}).resumes_exactly
     if not history:
-        return Group(name.append("no failures"), Text(format_totals(status, custom_script), style="dim"))
+        return Group(name.append("no failures"), Text(format_totals(status, resumes_exactly), style="dim"))
     count_text = f"{len(history)} failures" if len(history) > 1 else "failure"
     if len(history) > RECENT_FAILURES:
         count_text = (
@@ -42,15 +43,15 @@ def render_history(job: Json) -> RenderableType:
     parts: list[RenderableType] = [
         name,
         Text(),
-        _render_failures(history, status, custom_script),
+        _render_failures(history, status, resumes_exactly),
     ]
     if any(entry.get("stages") for entry in history):
         parts += [Text(), Text("Recovery time by stage (seconds)", style="dim"), _render_stages(history)]
-    return Group(*parts, Text(), Text(format_totals(status, custom_script)))
+    return Group(*parts, Text(), Text(format_totals(status, resumes_exactly)))
 
 
-def format_totals(status: Json, custom_script: bool) -> str:
-    """Summarize restarts, lost steps and ETTR in one line. A custom script's lost steps may be unknown."""
+def format_totals(status: Json, resumes_exactly: bool) -> str:
+    """Summarize restarts, lost steps and ETTR in one line. Lost steps may be unknown unless the job resumes exactly."""
     counts = status.get("restarts") or {}
     progress = status.get("progress", {})
     failures = counts.get("software", 0) + counts.get("hardware", 0)
@@ -59,7 +60,7 @@ def format_totals(status: Json, custom_script: bool) -> str:
     ]
     if counts.get("falsePositive"):
         parts.append(f"{counts['falsePositive']} false positive")
-    if not custom_script or progress.get("lostSteps"):
+    if resumes_exactly or progress.get("lostSteps"):
         parts.append(f"{format_count(progress.get('lostSteps', 0), 'step')} lost")
     if ratio := format_ettr(progress.get("ettr"), progress.get("ettrLastHour")):
         parts.append(f"ETTR {ratio}")
@@ -87,7 +88,7 @@ def _classify_failure(entry: Json) -> str:
     return "hardware" if entry.get("reason") in HARDWARE_REASONS else "software"
 
 
-def _render_failures(history: list[Json], status: Json, custom_script: bool) -> Table:
+def _render_failures(history: list[Json], status: Json, resumes_exactly: bool) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for heading in ("#", "WHEN (UTC)", "REASON", "CLASS", "SOURCE", "RECOVERY", "LOST"):
         table.add_column(heading, overflow="fold", justify="right" if heading in ("#", "LOST") else "left")
@@ -99,7 +100,7 @@ def _render_failures(history: list[Json], status: Json, custom_script: bool) -> 
             Text(entry.get("reason", ""), "yellow" if entry.get("recovered") else "red"),
             _classify_failure(entry) + (", false positive" if entry.get("falsePositive") else ""),
             _format_source(entry),
-            _format_recovery(entry, status, newest=number == len(history), custom_script=custom_script),
+            _format_recovery(entry, status, newest=number == len(history), resumes_exactly=resumes_exactly),
             UNKNOWN if lost is None else f"{lost:,}",
         )
     return table
@@ -120,7 +121,7 @@ def _format_source(entry: Json) -> str:
     return ", ".join(filter(None, (process, node))) or UNKNOWN
 
 
-def _format_recovery(entry: Json, status: Json, newest: bool, custom_script: bool) -> str:
+def _format_recovery(entry: Json, status: Json, newest: bool, resumes_exactly: bool) -> str:
     """Describe the step from which the job restarted after a failure, and the outcome if it has not recovered."""
     stages = entry.get("stages")
     if not stages:
@@ -129,7 +130,7 @@ def _format_recovery(entry: Json, status: Json, newest: bool, custom_script: boo
     start = ""
     if restored:
         start = f"from step {restored['step']} ({tier})"
-    elif custom_script and "restore" in stages:
+    elif not resumes_exactly and "restore" in stages:
         start = "script restarted"
     elif tier:
         start = "from step 0"

@@ -120,7 +120,7 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         start = ""
         if job.restored:
             start = f", from checkpoint {job.restored}"
-        elif job.ranks_started and not job.custom_script:
+        elif job.ranks_started and job.capabilities.resumes_exactly:
             start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
     if job.launch_mode:
@@ -164,7 +164,7 @@ def _render_progress(job: JobSummary, total: int) -> Table:
 
 
 def _format_step(job: JobSummary) -> str:
-    if job.custom_script and not job.step:
+    if not job.capabilities.has_steps and not job.step:
         return ""
     if job.step_origin is not None:
         return f"{job.step:,} since checkpoint {job.step_origin:,}"

@@ -92,27 +92,22 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
     """Yield the alerts for the change from the status `before` to the job's current status."""
     after = job.status
     alert = _make_alert_factory(job, now)
-    # The operator does not track the steps and checkpoints of a custom script.
-    step, committed, restored = None, None, None
-    if job.spec.training is not None:
-        step = get_current_step(after)
-        committed = after.last_committed.step if after.last_committed is not None else 0
-        restored = after.restored.step if after.restored is not None else 0
+    step, committed = _find_known_step(job), _find_committed_step(job)
     failures = _find_consecutive_failures(after.failure_history)
-    failed_at = failures[0].step if failures and step is not None else None
     failure = after.last_failure
     restarted = after.restarts.total > before.restarts.total
     inactive = after.state in INACTIVE_STATES
 
     if restarted and failure is not None:
         yield alert(kind=AlertKind.RESTARTING, step=step, **_get_failure_fields(failure))
-    if step is not None and after.reason == Reason.NO_CHECKPOINT_YET and before.reason != after.reason:
-        yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=failed_at, checkpoint_step=restored)
+    if after.reason == Reason.NO_CHECKPOINT_YET and before.reason != after.reason:
+        yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=_find_failed_step(job, failures), checkpoint_step=0)
     if failure is not None and failure.recovered_seconds is not None and not _is_same_recovery(failure, before):
+        failed_step, resumed_step = _find_repeated_steps(job, before, failures)
         yield alert(
             kind=AlertKind.RECOVERED,
-            step=failed_at,
-            checkpoint_step=restored,
+            step=failed_step,
+            checkpoint_step=resumed_step,
             **(
                 _get_failure_fields(failure)
                 | {"seconds": _compute_downtime_seconds(failures, failure.recovered_seconds, now)}
@@ -190,6 +185,42 @@ def _make_alert_factory(job: Job, now: datetime) -> Callable[..., Alert]:
         attempt=status.attempt,
         restarts=status.restarts.total,
     )
+
+
+def _find_known_step(job: Job) -> int | None:
+    """Return the job's last completed step, or None if it has reported no absolute step numbers."""
+    step = get_current_step(job.status)
+    if job.capabilities.has_steps or (step > 0 and not job.status.relative_step):
+        return step
+    return None
+
+
+def _find_committed_step(job: Job) -> int | None:
+    """Return the step of the newest checkpoint in the store, 0 if there is none yet, or None without a store."""
+    if job.status.last_committed is not None:
+        return job.status.last_committed.step
+    return 0 if job.has_store else None
+
+
+def _find_failed_step(job: Job, failures: Sequence[FailureRecord]) -> int | None:
+    """Return the step that the job had reached before a series of failures, or None if it is unknown."""
+    if failures and (job.capabilities.has_steps or failures[0].step > 0):
+        return failures[0].step
+    return None
+
+
+def _find_repeated_steps(
+    job: Job, before: JobStatus, failures: Sequence[FailureRecord]
+) -> tuple[int | None, int | None]:
+    """Return the step that a recovered job had reached and the one from which it resumed. Each is None if unknown."""
+    failed_step, restored = _find_failed_step(job, failures), job.status.restored
+    if job.capabilities.resumes_exactly:
+        return failed_step, restored.step if restored is not None else 0
+    # The job may ignore the restored checkpoint, so only the loss that its first step revealed counts.
+    if failed_step is None or failures[-1].lost_steps is None:
+        return None, None
+    failed_step = get_current_step(before) or failed_step
+    return failed_step, failed_step - failures[-1].lost_steps
 
 
 def _find_consecutive_failures(history: Sequence[FailureRecord]) -> list[FailureRecord]:

@@ -7,6 +7,7 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any
 
+from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
@@ -103,10 +104,13 @@ class Job:
         queues = (Scheduler.KUEUE,) if self.queue is not None else ()
         return queues if gang is None else (*queues, Scheduler(gang))
 
+    @cached_property
+    def capabilities(self) -> Capabilities:
+        return self.spec.capabilities
+
     @property
     def has_store(self) -> bool:
-        """Return whether the job uploads checkpoints to S3."""
-        return self.spec.checkpoint is not None and self.spec.checkpoint.path is not None
+        return self.capabilities.has_store
 
     @property
     def watchdog_config(self) -> Watchdog:
@@ -116,7 +120,7 @@ class Job:
     @property
     def local_tier(self) -> Tier:
         """Return where the pods keep checkpoints before they are uploaded."""
-        return Tier.DIRECTORY if self.spec.uses_checkpoint_directory else Tier.MEMORY
+        return Tier.DIRECTORY if self.capabilities.has_checkpoint_directory else Tier.MEMORY
 
     def restarts_on(self, detector: Detector) -> bool:
         """Return whether the given fault detector is allowed to restart ranks that are still running."""
@@ -385,7 +389,7 @@ class World:
         """Return the job's last completed step, from its status or from more recent agent reports."""
         status = self.job.status
         # The goodput record of a custom script may add up the steps of several attempts.
-        if status.goodput is None or self.job.spec.training is None:
+        if status.goodput is None or not self.job.capabilities.has_steps:
             return status.highest_step
         return max(get_current_step(status), self.completed_step or 0)
 
@@ -416,7 +420,7 @@ class World:
     def awaits_script_step(self) -> bool:
         """Return whether a custom script reported steps in an earlier attempt, but has not yet in this one."""
         status = self.job.status
-        if self.job.spec.training is not None or status.goodput is None:
+        if self.job.capabilities.has_steps or status.goodput is None:
             return False
         return 0 < status.goodput.attempt < status.attempt and not self.has_script_stepped
 
@@ -429,7 +433,7 @@ class World:
         """Return how many seconds a rank may spend in the given phase without making progress."""
         job = self.job
         return compute_timeout_seconds(
-            phase, job.status.phase_durations, job.watchdog_config.timeouts, custom_script=job.spec.training is None
+            phase, job.status.phase_durations, job.watchdog_config.timeouts, has_phases=job.capabilities.has_phases
         )
 
     @cached_property

@@ -45,7 +45,7 @@ DEFAULT_TIMEOUT_SECONDS: Mapping[Phase, float] = {
 
 
 def compute_timeout_seconds(
-    phase: Phase, durations: Iterable[PhaseDuration], timeouts: Timeouts, *, custom_script: bool
+    phase: Phase, durations: Iterable[PhaseDuration], timeouts: Timeouts, *, has_phases: bool
 ) -> float:
     """Return a phase's timeout in seconds: the configured value, else 4 times its p99 duration, else the default."""
     configured = timeouts.get_seconds(phase)
@@ -54,7 +54,7 @@ def compute_timeout_seconds(
     for duration in durations:
         if duration.phase == phase:
             minimum = MIN_TIMEOUT_SECONDS
-            if custom_script:
+            if not has_phases:
                 minimum = MIN_SCRIPT_TIMEOUT_SECONDS
             elif phase == Phase.DATA:
                 minimum = MIN_DATA_TIMEOUT_SECONDS
@@ -88,10 +88,10 @@ def update_phase_durations(stored: tuple[PhaseDuration, ...], reports: Iterable[
     return tuple(PhaseDuration(phase=phase, p99_milliseconds=durations[phase]) for phase in sorted(durations))
 
 
-def update_longest_pause(stored_seconds: int | None, reports: Iterable[Report], *, custom_script: bool) -> int | None:
-    """Return the seconds of the longest known save or evaluation. Only a custom script can hide one inside a step."""
+def update_longest_pause(stored_seconds: int | None, reports: Iterable[Report], *, has_phases: bool) -> int | None:
+    """Return the seconds of the longest known save or evaluation. Without phases, one can hide inside a step."""
     timings = (timing for report in reports for timing in report.phase_times)
-    pauses = [timing.pause_seconds for timing in timings if custom_script or timing.phase is not Phase.STEP]
+    pauses = [timing.pause_seconds for timing in timings if not has_phases or timing.phase is not Phase.STEP]
     return math.ceil(max([stored_seconds or 0, *pauses])) or None
 
 

@@ -37,7 +37,7 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
     usual = Verdict(suspect, longest_seconds if suspect is None else stall.limit_seconds)
     if suspect is None and (idle := find_idle_suspect(world.attempt_reports, stall.seconds)) is not None:
         usual = Verdict(idle, stall.limit_seconds)  # Utilization is too weak a signal for any of the shortcuts below.
-    if world.job.spec.training is not None:
+    if world.job.capabilities.has_phases:
         return usual
     if any(map(is_stopped, stacks)):
         return Verdict(suspect, 0.0)
@@ -67,7 +67,7 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
 
 def describe_ended_rank(world: World) -> str:
     """Describe a rank of a custom script that has ended while the job keeps running, or return an empty string."""
-    if world.job.spec.training is not None:
+    if world.job.capabilities.stops_together:
         return ""
     for slot, report in world.reports.items():
         location = world.current_pods[slot].location

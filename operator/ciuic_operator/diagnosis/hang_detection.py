@@ -49,7 +49,7 @@ def _get_timeout_seconds(world: World, rank: RankState) -> float:
 def _seconds_until_check(world: World, rank: RankState) -> float:
     """Return the seconds until a rank counts as stalled. The result is zero or negative if it already does."""
     seconds = _get_timeout_seconds(world, rank)
-    if world.job.spec.training is None and find_configured_timeout(world, rank) is None:
+    if not world.job.capabilities.has_phases and find_configured_timeout(world, rank) is None:
         is_training = rank.instrumented and rank.phase is Phase.STEP
         if is_training or world.has_halted_rank:
             seconds = EARLY_CHECK_SECONDS

@@ -98,7 +98,7 @@ def find_memory_tier_error(job: Job) -> str | None:
     shards = MEMORY_BUFFERS + PEER_BUFFERS * bool(peers)
     needed = shards * shard_bytes(job) * job.spec.ranks_per_node
     configured = memory_tier_bytes(job)
-    if job.spec.training is None or configured >= needed:
+    if configured >= needed:
         return None
     remedy = "raise it, remove it, or set checkpoint.memory.peers to 0" if peers else "raise it or remove it"
     return (
@@ -202,7 +202,8 @@ def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) ->
     }
     tier = memory_tier_bytes(job) or MARKER_BYTES
     volume = {"emptyDir": {"medium": "Memory", "sizeLimit": str(tier)}}
-    if job.spec.training is not None and job.spec.checkpoint is not None and not memory_tier_bytes(job):
+    has_snapshots = job.spec.checkpoint is not None and not job.capabilities.has_checkpoint_directory
+    if has_snapshots and not memory_tier_bytes(job):
         del volume["emptyDir"]["sizeLimit"]  # The model's size is unknown. The pod's memory limit applies instead.
     _mount(pod, "memory-tier", agent_config.MEMORY_TIER_PATH, volume)
     _add_store_keys(job, pod)
@@ -523,7 +524,9 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         training=spec.training.to_json() if spec.training else None,
         store=store_config(job.namespace, job.name, checkpoint),
         hidden_variables=_list_hidden_variables(job),
-        checkpoint_directory=(checkpoint.directory or "") if checkpoint and spec.uses_checkpoint_directory else None,
+        checkpoint_directory=(checkpoint.directory or "")
+        if checkpoint and job.capabilities.has_checkpoint_directory
+        else None,
         checkpoint_every_steps=checkpoint.every_steps if checkpoint else 0,
         memory_every_steps=checkpoint.memory.every_steps if checkpoint else 0,
         memory_tier_bytes=memory_tier_bytes(job),

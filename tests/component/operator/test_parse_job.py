@@ -125,7 +125,7 @@ def test_invalid_annotations_are_reported(meta: dict[str, str], spec: dict[str, 
 
 def test_annotation_enables_directory_checkpoints_for_a_script() -> None:
     job = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, command=["python", "x.py"])).job
-    assert job.spec.uses_checkpoint_directory and job.has_store and not job.problems
+    assert job.capabilities.has_checkpoint_directory and job.has_store and not job.problems
 
 
 def test_invalid_log_pattern_does_not_make_the_spec_unreadable() -> None:

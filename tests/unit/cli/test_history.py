@@ -124,7 +124,7 @@ def test_entries_without_stages_can_be_rendered(name: str) -> None:
         screen.print(render_history(job))
     text = capture.get()
     assert ("no failures" in text) == (not job["status"].get("failureHistory"))
-    assert format_totals(job["status"], custom_script="command" in job["spec"]) in " ".join(text.split("\n"))
+    assert format_totals(job["status"], resumes_exactly="command" not in job["spec"]) in " ".join(text.split("\n"))
 
 
 def test_status_shows_ettr() -> None:

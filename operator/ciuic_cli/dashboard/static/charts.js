@@ -220,7 +220,7 @@ function renderChart({ title }) {
 export function renderCharts(data) {
   model = data.history ? buildModel(data) : null;
   if (!model?.charts.length) {
-    const help = t(data.job.custom_script ? "curves.scriptHelp" : "curves.emptyHelp");
+    const help = t(data.job.capabilities.has_steps ? "curves.emptyHelp" : "curves.scriptHelp");
     return card(t("curves"), null, model ? empty(t("curves.empty"), help) : empty(t("loading")));
   }
   const [main, ...others] = model.charts;

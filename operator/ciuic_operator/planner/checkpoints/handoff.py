@@ -18,7 +18,7 @@ SLOW_UPLOAD_SECONDS = 20.0
 
 def uses_snapshots(job: Job) -> bool:
     """Return whether the job's checkpoints pass through the memory tier, from which other pods can read them."""
-    return job.has_store and not job.spec.uses_checkpoint_directory
+    return job.has_store and not job.capabilities.has_checkpoint_directory
 
 
 def count_slow_drains(world: World) -> int:

@@ -111,7 +111,7 @@ def _is_saved(world: World) -> bool:
     if find_unsaved_snapshot(world) is not None:
         return False
     reports = [agent.report for agent in world.slot_agents.values() if agent.fresh]
-    if world.job.spec.uses_checkpoint_directory:
+    if world.job.capabilities.has_checkpoint_directory:
         return not any(report.upload.pending for report in reports)
     # The pending uploads of slot 0 include checkpoints that lack the shards of a lost pod.
     return all(report.upload_idle_seconds is None or report.upload_idle_seconds >= COMMIT_SECONDS for report in reports)

@@ -104,7 +104,8 @@ def complete_job(world: World) -> Plan | None:
             return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
     if len(reports) < world.job.nodes:
         return None
-    if not steps and any(received_sigterm(world, pod) for pod in world.current_pods.values()):
+    is_terminating = any(received_sigterm(world, pod) for pod in world.current_pods.values())
+    if is_terminating and not world.job.capabilities.stops_together:
         return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
     if not all(_has_succeeded(report, status.attempt, steps) for report in reports.values()):
         return None

@@ -110,7 +110,11 @@ def _needs_replicas(world: World, status: JobStatus) -> bool:
 
 def _is_draining_directory(world: World, status: JobStatus) -> bool:
     """Return whether a script may be writing a final checkpoint to its checkpoint directory because a pod is terminating."""
-    return status.drain is not None and status.reason == Reason.DRAINING and world.job.spec.uses_checkpoint_directory
+    return (
+        status.drain is not None
+        and status.reason == Reason.DRAINING
+        and world.job.capabilities.has_checkpoint_directory
+    )
 
 
 def _should_claim_run(world: World, status: JobStatus) -> bool:

@@ -55,7 +55,7 @@ def report_running(world: World) -> Plan:
 
 def _describe_training_ranks(world: World) -> str:
     ranks, unreachable = world.job.world_size, len(find_disconnected_pods(world))
-    exited = [rank.rank for rank in world.ranks if rank.exit_code == 0] if world.job.spec.training is None else []
+    exited = [] if world.job.capabilities.stops_together else [rank.rank for rank in world.ranks if rank.exit_code == 0]
     if len(exited) == ranks:
         return "All ranks exited successfully. Waiting for the command to finish"
     if exited:
@@ -75,14 +75,14 @@ def _describe_restore_wait(world: World) -> str:
 
 
 def _has_started_training(world: World, status: JobStatus) -> bool:
-    """Return whether all pods have launched their ranks and, with the built-in trainer, a new step has completed."""
+    """Return whether all pods have launched their ranks and, if they must report steps, a new step has completed."""
     reports = world.reports
     ready = (AgentState.RUNNING, AgentState.EXITED)
     if len(reports) < world.job.nodes:
         return False
     if any(report.attempt != status.attempt or report.state not in ready for report in reports.values()):
         return False
-    if world.job.spec.training is None:
+    if not world.job.capabilities.has_steps:
         return True
     start = status.restored.step if status.restored else 0
     all_exited = all(report.state is AgentState.EXITED for report in reports.values())

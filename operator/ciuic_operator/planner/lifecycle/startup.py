@@ -222,7 +222,7 @@ def _start_checked_ranks(world: World) -> Plan:
         status = update_status(status, highest_step=0)
     elif restored is not None:
         status = update_status(status, highest_step=min(status.highest_step, restored.step))
-    initial_step = 0 if job.spec.training is not None else None  # A custom script may never report steps.
+    initial_step = 0 if job.capabilities.has_steps else None  # A custom script may never report steps.
     step = restored.step if restored else initial_step
     status = update_status(status, ranks_started=True, restored=restored, step=step)
     if job.spec.command is not None and status.launch_mode is None:

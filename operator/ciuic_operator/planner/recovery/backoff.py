@@ -140,8 +140,7 @@ def _used_backoff_seconds(world: World) -> int:
     failed_at = parse_time(job.status.backoff.since) if job.status.backoff and job.status.backoff.since else world.now
     reset_seconds = max(job.watchdog_config.restarts.window_seconds, RECURRENCE_SECONDS)
     has_expired = seconds_since(record.last_restart_time, failed_at) > reset_seconds
-    # A custom script does not have to report steps.
-    has_progressed = world.current_step > record.step or job.spec.training is None
+    has_progressed = world.current_step > record.step or not job.capabilities.has_steps
     return 0 if has_expired and has_progressed else record.backoff_seconds
 
 

@@ -94,9 +94,9 @@ def get_step_seconds(world: World) -> float:
 
 
 def rank_grace_seconds(world: World) -> int:
-    """Return the time that ranks get to stop. With slow steps, the built-in trainer gets half of the pod's grace period."""
+    """Return the time that ranks get to stop. With slow steps, ranks that save get half of the pod's grace period."""
     job, grace = world.job, grace_seconds(world.job)
-    if job.spec.training is not None and STEPS_PER_STOP * get_step_seconds(world) > grace:
+    if job.capabilities.saves_on_request and STEPS_PER_STOP * get_step_seconds(world) > grace:
         return max(grace, termination_grace_seconds(job) // 2)
     return grace
 
@@ -113,7 +113,7 @@ def is_upload_active(world: World, pod: Pod) -> bool:
     report, is_terminating = agent.report, pod.deleting or agent.report.terminating
     if report.upload.failing_seconds and not report.upload.progressing and not is_terminating:
         return False
-    if world.job.spec.uses_checkpoint_directory:
+    if world.job.capabilities.has_checkpoint_directory:
         return is_terminating  # It keeps running until the drain ends, unless its grace period is over.
     return report.upload_idle_seconds is not None and report.upload_idle_seconds < COMMIT_SECONDS
 

@@ -265,7 +265,7 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
 
 def _has_unnumbered_progress(world: World, status: JobStatus, fault: Fault) -> bool:
     """Return whether a custom script made progress in this attempt that its step numbers cannot show."""
-    if world.job.spec.training is not None or any(rank.step and not rank.relative_step for rank in world.ranks):
+    if world.job.capabilities.has_steps or any(rank.step and not rank.relative_step for rank in world.ranks):
         return False
     if status.last_committed is not None and status.last_committed.attempt == status.attempt:
         return True
@@ -318,7 +318,7 @@ def _describe_repeated_failures(world: World, status: JobStatus, count: int, ide
         return ""
     if any(entry.step > recent[0].step or entry.made_progress for entry in recent[1:]):
         return ""
-    if world.job.spec.training is not None:
+    if world.job.capabilities.has_steps:
         return f"{count} times without progress past step {recent[0].step}"
     # A custom script may not report progress, so only failures in quick succession count as a crash loop.
     window_seconds = world.job.watchdog_config.restarts.window_seconds

@@ -175,7 +175,7 @@ def _describe_stall(world: World, stall: Stall) -> str:
     seconds, timeout = int(stall.seconds), f"timeout {int(stall.limit_seconds)} s"
     if stall.seconds < stall.limit_seconds:
         timeout = "checked before its timeout"
-    step = world.current_step if world.job.spec.training is not None else world.completed_step
+    step = world.current_step if world.job.capabilities.has_steps else world.completed_step
     origin = " of this attempt" if any(rank.relative_step for rank in world.ranks) else ""
     summary = f"No rank has made progress for {seconds} s (phase {stall.phase}, {timeout}, step {step}{origin})."
     if stall.phase is Phase.SCRIPT:
@@ -200,10 +200,10 @@ def _describe_verdict(verdict: Verdict) -> str:
 def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
     """Return whether a stall is caused by a data storage outage, which a restart cannot fix.
 
-    A single blocked pod among several is not an outage. Custom scripts and jobs with an explicit data timeout are exempt.
+    A single blocked pod among several is not an outage. Jobs without phases or with a data timeout are exempt.
     """
     spec = world.job.spec
-    if spec.training is None or world.job.watchdog_config.timeouts.data_seconds is not None:
+    if not world.job.capabilities.has_phases or world.job.watchdog_config.timeouts.data_seconds is not None:
         return False
     if len({rank // spec.ranks_per_node for rank in hang_attribution.find_ranks_waiting_for_storage(stacks)}) >= min(
         2, world.job.nodes

@@ -26,7 +26,7 @@ STATES_WITH_RANKS = (AgentState.RUNNING, AgentState.STOPPING, AgentState.KILLING
 def drain_script(world: World) -> Plan | None:
     """Stop all ranks when a pod terminates, and end the attempt once they have exited and their uploads have finished."""
     job, status = world.job, world.job.status
-    if job.spec.training is not None:
+    if job.capabilities.stops_together:
         return None
     drain = status.drain or _detect_drain(world)
     if drain is None:
@@ -48,7 +48,7 @@ def drain_script(world: World) -> Plan | None:
 def wait_for_terminating_ranks(world: World) -> Plan | None:
     """Delay a new attempt while a replaced pod still reports running ranks, which may be writing to a shared volume."""
     job, status = world.job, world.job.status
-    if job.spec.training is not None:
+    if job.capabilities.stops_together:
         return None
     for pod in world.pods:
         is_connected = pod.uid in world.agents and world.agents[pod.uid].fresh

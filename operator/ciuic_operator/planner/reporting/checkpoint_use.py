@@ -46,7 +46,7 @@ def _trains_unprotected(world: World, leader: Report) -> bool:
 
 def _describe_remedy(world: World) -> str:
     checkpoint = world.job.spec.checkpoint
-    if checkpoint is None or not world.job.spec.uses_checkpoint_directory:
+    if checkpoint is None or not world.job.capabilities.has_checkpoint_directory:
         return (
             "Unless the script calls ciuic_trainer.checkpoint, replace checkpoint.memory and checkpoint.everySteps with"
             " checkpoint.directory."
@@ -63,7 +63,7 @@ def _describe_ignored(world: World, status: JobStatus, use: CheckpointUse) -> st
     if not use.ignored or status.restored is None:
         return ""
     remedy = "Continue from the step that checkpoint.load returns."
-    if world.job.spec.uses_checkpoint_directory:
+    if world.job.capabilities.has_checkpoint_directory:
         remedy = "Make the script load the path in the environment variable CIUIC_RESUME_FROM."
     remedy = use.problem or remedy  # A later training stage must not load the checkpoint.
     return f"The checkpoint of step {status.restored.step} was restored, but the script started from step 0. {remedy}"

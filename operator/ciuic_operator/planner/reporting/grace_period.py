@@ -54,7 +54,7 @@ def report_drain_loss(world: World, plan: Plan) -> Plan:
     period_seconds = termination_grace_seconds(world.job)
     if deadline.grace_seconds < period_seconds:
         advice = f"The pod requests {period_seconds} s. Do not shorten that, for example with --grace-period."
-    elif world.job.spec.training is None:
+    elif not world.job.capabilities.saves_on_request:
         return plan  # Many scripts do not save on SIGTERM, however long they get.
     else:
         advice = f"If the step or the upload needed more time, raise {FIELD}."

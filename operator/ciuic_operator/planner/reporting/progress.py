@@ -86,7 +86,7 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
             scope = f" in {len(failing)} of {len(uploads)} pods ({world.current_pods[slot].location})"
         message = f"Checkpoint uploads have been failing{scope} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
         return UploadHealth.FAILING, join_sentences(message)
-    if world.job.spec.uses_checkpoint_directory:  # Only the script knows its checkpoint interval.
+    if world.job.capabilities.has_checkpoint_directory:  # Only the script knows its checkpoint interval.
         was_slow = any(entry.reason == UploadHealth.SLOW for entry in status.conditions)
         if any(upload.pending > 1 and (was_slow or upload.waiting_seconds > STALE_SECONDS) for upload in uploads):
             return UploadHealth.SLOW, "The script saves checkpoints faster than they are uploaded to the store."
@@ -195,7 +195,9 @@ def _update_phase_durations(world: World, status: JobStatus, reports: list[Repor
     key = hash_timing_fields(spec)
     if status.phase_durations_hash != key:
         status = update_status(status, phase_durations=(), longest_pause_seconds=None, phase_durations_hash=key)
-    pause_seconds = update_longest_pause(status.longest_pause_seconds, reports, custom_script=spec.training is None)
+    pause_seconds = update_longest_pause(
+        status.longest_pause_seconds, reports, has_phases=world.job.capabilities.has_phases
+    )
     durations = update_phase_durations(status.phase_durations, reports)
     if len(reports) == world.job.nodes:
         durations = shrink_step_duration(durations, reports, pause_seconds)

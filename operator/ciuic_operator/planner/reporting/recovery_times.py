@@ -35,8 +35,8 @@ def update_accounting(world: World, plan: Plan) -> Plan:
 
 
 def _count_lost_steps(world: World, before: JobStatus, after: JobStatus) -> int | None:
-    """Return how many steps must be repeated if this plan starts the built-in trainer's ranks, otherwise None."""
-    if before.ranks_started or not after.ranks_started or world.job.spec.training is None:
+    """Return how many steps must be repeated if this plan starts ranks that resume exactly, otherwise None."""
+    if before.ranks_started or not after.ranks_started or not world.job.capabilities.resumes_exactly:
         return None
     step = after.restored.step if after.restored is not None else 0
     return goodput.count_lost_steps(before.goodput, step) if before.goodput is not None else 0
@@ -145,20 +145,20 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         record = goodput.start_accounting(world.now, max(start, completed))
     failure = _find_new_failure(before, after)
     until = goodput.parse_timestamp(failure.failed_at) if failure is not None and failure.failed_at else world.now
-    is_script = world.job.spec.training is None
-    if is_script and record.attempt != before.attempt and world.has_script_stepped:
+    capabilities = world.job.capabilities
+    if not capabilities.resumes_exactly and record.attempt != before.attempt and world.has_script_stepped:
         record, after = _record_script_resume(world, record, after)
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
-    elif not is_script or record.attempt == before.attempt:
+    elif capabilities.resumes_exactly or record.attempt == before.attempt:
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
     if after.ranks_started and not before.ranks_started:
         record = goodput.record_resumption(record, world.now)
-        if not is_script:
+        if capabilities.resumes_exactly:
             record = goodput.record_restore(record, after.restored.step if after.restored is not None else 0)
     if after.state is State.SUSPENDED:
         record = goodput.record_suspension(record, world.now)
     # A script may never report a step, and a restored run may already be complete.
-    if (is_script or after.state is State.COMPLETE) and len(record.marks) == 1:
+    if (not capabilities.has_steps or after.state is State.COMPLETE) and len(record.marks) == 1:
         return update_status(after, goodput=record)
     at = (
         record.marks[-1].elapsed_milliseconds

@@ -30,6 +30,7 @@ from ciuic_operator.alerts.model import Alert, Severity
 from ciuic_operator.alerts.triggers import NEEDS_INTERVENTION, detect_alerts, is_waiting, resolve_open_alerts
 from ciuic_operator.core.model import EmitEvent, Pod, World
 from tests.support.builders import (
+    KINDS,
     NOW,
     PODS,
     AgentFailure,
@@ -88,8 +89,10 @@ def test_healthy_job_raises_no_alerts() -> None:
     assert get_alerts(world(job())) == [], "creating pods"
 
 
-def test_restart_alert_has_reason_and_location() -> None:
-    (alert,) = get_alerts(make_world(status(highest_step=17), reports={0: training_report(0), 1: KILLED}))
+@pytest.mark.parametrize("kind", KINDS)
+def test_restart_alert_has_reason_and_location(kind: str) -> None:
+    reports = {0: training_report(0), 1: KILLED}
+    (alert,) = get_alerts(make_world(status(highest_step=17), reports=reports, **KINDS[kind]))
     assert get_kinds([alert]) == [("Restarting", False)] and alert.severity is Severity.WARNING
     assert (alert.reason, alert.slot, alert.rank, alert.node) == ("RankKilled", 1, 1, "node1")
     assert (alert.attempt, alert.restarts, alert.step, alert.lost_steps) == (2, 1, 17, None)
@@ -161,16 +164,35 @@ def test_recovery_cost_includes_failed_recoveries() -> None:
     assert (get_kinds([alert]), alert.lost_steps, alert.seconds) == ([("Recovered", False)], 500, 600)
 
 
-def test_restart_from_step_zero_reports_lost_steps() -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_recovery_alert_has_the_lost_steps_of_the_status(kind: str) -> None:
+    def advance(persisted: JobStatus, reports: dict[int, Report]) -> JobStatus:
+        return planner.plan(make_world(persisted, reports=reports, **KINDS[kind])).status
+
+    def train(attempt: int, step: int, first_step: int) -> dict[int, Report]:
+        ranks = {slot: RankState(rank=slot, phase=Phase.STEP, step=step, first_step=first_step) for slot in (0, 1)}
+        return {slot: training_report(slot, attempt, ranks=(rank,)) for slot, rank in ranks.items()}
+
+    failed = advance(advance(advance(status(), train(1, 1, 0)), train(1, 17, 0)), {0: training_report(0), 1: KILLED})
+    started = advance(failed, {slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(10),)) for slot in (0, 1)})
+    resumed = make_world(started, reports=train(2, 11, 10), **KINDS[kind])
+    (alert,) = get_alerts(resumed)
+    assert (alert.step, alert.checkpoint_step, alert.lost_steps) == (17, 10, 7)
+    assert planner.plan(resumed).status.lost_steps == 7
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if spec(**KINDS[kind]).capabilities.has_store])
+def test_restart_from_step_zero_reports_lost_steps(kind: str) -> None:
     before = restarting(2, 1, failure_history=HISTORY, highest_step=17)
-    (alert,) = get_alerts(make_world(before, reports={0: quiesced_report(0, 2), 1: quiesced_report(1, 2)}))
+    reports = {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)}
+    (alert,) = get_alerts(make_world(before, reports=reports, **KINDS[kind]))
     assert get_kinds([alert]) == [("NoCheckpointYet", False)] and alert.lost_steps == 17
 
 
-def test_custom_script_alerts_have_no_steps() -> None:
+def test_alerts_have_no_steps_if_a_script_reports_none() -> None:
     script = job(status(), command=["python", "x.py"])
-    killed = exited_report(1, -9)
-    (alert,) = get_alerts(world(script, PODS, {0: training_report(0), 1: killed}))
+    killed = exited_report(1, -9, step=0)
+    (alert,) = get_alerts(world(script, PODS, {0: training_report(0, step=0), 1: killed}))
     assert get_kinds([alert]) == [("Restarting", False)] and alert.step is None and alert.lost_steps is None
     again = world(
         job(restarting(2, 1), command=["python", "x.py"]), PODS, {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)}

@@ -11,14 +11,17 @@ from ciuic_api.reasons import Reason
 from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
+from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.core.model import World
 from ciuic_operator.planner.checkpoints.selection import select_tier
 from tests.support.builders import (
+    KINDS,
     PODS,
     Attempt,
     CheckpointRef,
     RankState,
     State,
+    as_kind,
     checkpoint,
     committed,
     exited_report,
@@ -83,12 +86,42 @@ def test_no_rule_can_be_removed(rule: object, monkeypatch: pytest.MonkeyPatch) -
     assert any(find_mismatch(case) for case in CASES)
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_plan_preserves_counters_and_the_committed_checkpoint(case: Case) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_plans_preserve_counters_and_the_committed_checkpoint(kind: str) -> None:
     """Attempt and incarnation numbers never decrease, and the last committed checkpoint is never cleared."""
-    before, after = case.world.job.status, planner.plan(case.world).status
-    assert after.attempt >= before.attempt and after.next_incarnation >= before.next_incarnation
-    assert before.last_committed is None or after.last_committed is not None
+    for case in CASES:
+        before, after = case.world.job.status, planner.plan(as_kind(case.world, kind)).status
+        assert after.attempt >= before.attempt and after.next_incarnation >= before.next_incarnation, case.name
+        assert before.last_committed is None or after.last_committed is not None, case.name
+
+
+def needs_built_in_trainer(case: Case) -> bool:
+    """Return whether a case is about something that only the built-in trainer has or guarantees."""
+    observed = case.world
+    has_stopping_pod = any(not item.active for item in observed.pods) or len(observed.pods) < observed.job.nodes
+    return (
+        observed.job.spec.elastic is not None
+        or bool(observed.schedulers)  # The groups in the cases were built from the trainer's spec.
+        or (observed.job.status.ranks_started and has_stopping_pod)  # Script ranks do not stop together.
+        or any(rank.phase is not Phase.STEP for rank in observed.ranks if rank.exit_code in (None, 0))
+        or any(rank.step == 0 for rank in observed.ranks)  # A script counts as training before its first step.
+        or case.reason
+        in (Reason.INVALID_SPEC, Reason.MEMORY_TIER_TOO_SMALL, Reason.CHECKPOINT_INCOMPATIBLE, Reason.COMPLETED)
+    )
+
+
+@pytest.mark.parametrize("kind", ["script with a directory", "script with snapshots"])
+def test_scripts_with_a_store_get_the_same_decisions_and_alerts(kind: str) -> None:
+    def decide(observed: World) -> tuple[Reason, list[str]]:
+        plan = planner.plan(observed)
+        alerts = detect_alerts(replace(observed.job, status=plan.status), observed.job.status, observed.now)
+        return plan.reason, [str(alert.kind) for alert in alerts]
+
+    cases = [case for case in CASES if not needs_built_in_trainer(case)]
+    assert len(cases) > len(CASES) / 2
+    assert {case.name: decide(as_kind(case.world, kind)) for case in cases} == {
+        case.name: decide(case.world) for case in cases
+    }
 
 
 def test_planning_is_deterministic() -> None:
