@@ -1,7 +1,7 @@
 # Run `make check` before each commit and `make test` before each merge.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy:$(CURDIR)
+export PYTHONPATH := $(CURDIR)/agent:$(CURDIR)/cli:$(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy:$(CURDIR)
 # Tests start hundreds of processes, so they need the bytecode cache.
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"

@@ -89,7 +89,7 @@ spec:
                 remove them'
               rule: has(self.command) || !has(self.args) && self.launchMode != 'PerNode'
             - message: checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove
-                them, or set checkpoint.memory.sizeLimit if the script calls ciuic_trainer.checkpoint
+                them, or set checkpoint.memory.sizeLimit if the script calls ciuic.checkpoint
               rule: '!has(self.command) || !has(self.checkpoint) || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)
                 || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100) && (!has(self.checkpoint.memory)
                 || self.checkpoint.memory.everySteps == 10 && self.checkpoint.memory.peers == 0)'
@@ -1228,7 +1228,7 @@ spec:
               checkpoint:
                 type: object
                 description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
-                  to the checkpoints that the script saves in `directory` or with `ciuic_trainer.checkpoint`.
+                  to the checkpoints that the script saves in `directory` or with `ciuic.checkpoint`.
                 x-kubernetes-validations:
                 - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;
                     change one of the two'
@@ -1338,7 +1338,7 @@ spec:
                       sizeLimit:
                         type: string
                         description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
-                          of 3 snapshots per rank, or 5 with `peers`. With `command`, set it only if the script calls `ciuic_trainer.checkpoint`,
+                          of 3 snapshots per rank, or 5 with `peers`. With `command`, set it only if the script calls `ciuic.checkpoint`,
                           which requires it.
                         pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32

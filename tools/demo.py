@@ -36,7 +36,7 @@ TIMEOUT_SECONDS = 1800.0
 """This includes the time for a remote node to pull the trainer image."""
 KILL_RANK_SCRIPT = f"""
 import os, pathlib, signal, time
-from ciuic_trainer.ipc.progress import ProgressReader
+from ciuic.ipc.progress import ProgressReader
 rank = None
 while rank is None or rank.step < {KILL_AT_STEP}:
     time.sleep(0.01)

@@ -6,7 +6,7 @@ operator/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can se
 docs/api.md, docs/reasons.md            the reference documentation
 docs/cli.md                             the reference of the kubectl plugin
 docs/learning-rate.svg                  a plot of the learning rate schedules
-operator/ciuic_cli/dashboard/static/reasons.json   the explanations of reasons in both languages
+cli/ciuic_cli/dashboard/static/reasons.json   the explanations of reasons in both languages
 deploy/install.yaml                     the chart rendered with its default values
 
 Helm is needed only after a change to the chart. Without Helm, the rendered part of install.yaml is kept and
@@ -25,6 +25,8 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from ciuic_cli.views.lr_plot import render_image
+from ciuic_cli.views.lr_series import Chart, build_chart
 
 from ciuic_api.codegen.crd import custom_resource_definition, record_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
@@ -33,8 +35,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
-from ciuic_cli.views.lr_plot import render_image
-from ciuic_cli.views.lr_series import Chart, build_chart
 from ciuic_operator.alerts.locale_zh import CHINESE
 from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
@@ -47,7 +47,7 @@ CRD = CHART / "templates/crd.yaml"
 GRAFANA_DASHBOARD = "files/grafana-dashboard.json"
 INSTALL = ROOT / "deploy/install.yaml"
 POD_FIELDS = ROOT / "operator/ciuic_api/spec/pod/fields.py"
-DASHBOARD_REASONS = "operator/ciuic_cli/dashboard/static/reasons.json"
+DASHBOARD_REASONS = "cli/ciuic_cli/dashboard/static/reasons.json"
 NAMESPACE = "deepseekjob-system"
 
 CRD_HEAD = """\

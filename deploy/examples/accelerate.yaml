@@ -18,7 +18,7 @@ data:
     from accelerate import Accelerator, DeepSpeedPlugin, InitProcessGroupKwargs
     from transformers import AutoModelForCausalLM, DeepseekV3Config, get_cosine_schedule_with_warmup
 
-    from ciuic_trainer import checkpoint, progress
+    from ciuic import checkpoint, progress
 
     STEPS, SAMPLES, LENGTH = int(sys.argv[1]), 4, 128
     ZERO_3 = {

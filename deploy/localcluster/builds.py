@@ -29,7 +29,7 @@ class Image:
 # The demo and the tests install the chart with these image names.
 IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
-    "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent_image/Dockerfile"),
+    "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent/Dockerfile"),
     "trainer": Image("ciuic/deepseek-train:latest", "trainer_image/Dockerfile"),
     # This stands in for a user's image in tests. It shares the trainer's library layers but has no project code.
     "stock": Image("ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies"),

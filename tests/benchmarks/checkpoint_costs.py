@@ -22,22 +22,22 @@ from pathlib import Path
 from typing import Any
 
 import boto3
+from ciuic.snapshots.memory_tier import MemoryTier, Reservation
+from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.peers import tls
+from ciuic_agent.peers.client import read_shard
+from ciuic_agent.peers.heartbeat import PeerMonitor
+from ciuic_agent.peers.replicator import Replicator
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_store.backends.memory_reader import MemoryReader
+from ciuic_store.backends.s3 import S3Store
+from ciuic_store.manifest import ShardRecord, read_best_checkpoint
+from ciuic_store.repository import CheckpointRepository
 from rich.progress import Progress
 
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Listener
-from ciuic_trainer.agent.checkpoints import pod_tier
-from ciuic_trainer.agent.peers import tls
-from ciuic_trainer.agent.peers.client import read_shard
-from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
-from ciuic_trainer.agent.peers.replicator import Replicator
-from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.checkpointing.manifest import ShardRecord, read_best_checkpoint
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier, Reservation
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import S3Store
 from tests.benchmarks import corpus
 from tests.benchmarks.ranks import WORLD, training, wait
 from tests.support import benchmark_report
@@ -64,7 +64,7 @@ TOKEN = "benchmark-token"
 
 def patch_save(directory: Path) -> None:
     """Also time DeepSpeed's save, and touch the snapshot buffers first to exclude initial page faults."""
-    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
+    checkpoints = importlib.import_module("ciuic_trainer.checkpoints.manager").CheckpointManager
     begin, original = checkpoints.__init__, checkpoints.save
 
     def begin_with_used_buffers(self: Any, *arguments: Any) -> None:
@@ -84,7 +84,7 @@ def patch_save(directory: Path) -> None:
 
 
 def patch_restore(directory: Path) -> None:
-    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
+    checkpoints = importlib.import_module("ciuic_trainer.checkpoints.manager").CheckpointManager
     original = checkpoints.restore
 
     def restore(self: Any, checkpoint: CheckpointId) -> Any:

@@ -13,10 +13,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from ciuic_trainer.train.data.dataset import Split, TokenSplit, read_batch
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import build_sample_order
-from ciuic_trainer.train.data.sources import LocalFiles
+from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import build_sample_order
+from ciuic_trainer.data.sources import LocalFiles
 from tests.benchmarks import corpus
 from tests.support import benchmark_report
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from ciuic_agent.operator_client import OperatorClient
 from kubernetes import client, config, watch
 from rich.progress import Progress
 from urllib3.exceptions import ProtocolError
@@ -28,7 +29,6 @@ from urllib3.exceptions import ProtocolError
 from ciuic_api import names
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive, Metrics, Report
-from ciuic_trainer.agent.operator_client import OperatorClient
 from localcluster import binaries, go_build, locking
 from localcluster.layout import Layout
 from tests.benchmarks.fault_matrix.__main__ import install

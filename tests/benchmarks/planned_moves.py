@@ -12,7 +12,7 @@ from typing import Any
 
 from ciuic_api.names import ANNOTATION_AVOID, LABEL_SLOT
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.train.metrics.log import JSON_LOG_DIR
+from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.support import benchmark_report
 from tests.support.processes import api_server, operator_process
 from tests.support.processes.kubelet import Pods

@@ -5,7 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ciuic_trainer.ipc.progress import ProgressReader
+from ciuic.ipc.progress import ProgressReader
+
 from tests.support.processes.ranks import Attempt
 
 WORLD = 2

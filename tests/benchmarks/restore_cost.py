@@ -17,7 +17,7 @@ from tests.support.processes import ranks
 
 def restore_after_saving(directory: Path) -> None:
     patch_restore(directory)
-    manager = import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
+    manager = import_module("ciuic_trainer.checkpoints.manager").CheckpointManager
     original = manager.save
 
     def save(self: Any, train: Any, **options: bool) -> None:

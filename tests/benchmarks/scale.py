@@ -24,6 +24,7 @@ from unittest.mock import Mock
 
 import msgspec
 import uvloop
+from ciuic_agent.operator_client import compute_report_interval
 
 from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
@@ -41,7 +42,6 @@ from ciuic_operator.core.model import Plan, World
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
 from ciuic_operator.telemetry.metrics import Metrics
-from ciuic_trainer.agent.operator_client import compute_report_interval
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.kube_objects import job_body, pod_token

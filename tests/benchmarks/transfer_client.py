@@ -14,17 +14,18 @@ from inspect import signature
 from pathlib import Path
 from typing import Any
 
+from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic_agent.checkpoints.pod_tier import fetch_checkpoint
+from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.uploader import Uploader
+from ciuic_agent.peers import tls
+from ciuic_agent.peers.client import read_shard
+from ciuic_agent.peers.heartbeat import PeerMonitor
+from ciuic_agent.peers.replicator import Replicator
+from ciuic_agent.ranks.launch import Launcher
+
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.agent.checkpoints.pod_tier import fetch_checkpoint
-from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
-from ciuic_trainer.agent.checkpoints.uploader import Uploader
-from ciuic_trainer.agent.peers import tls
-from ciuic_trainer.agent.peers.client import read_shard
-from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
-from ciuic_trainer.agent.peers.replicator import Replicator
-from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from tests.support.builders import agent_config
 from tests.support.processes.runs import FIRST, new_run
 from tests.support.processes.s3_server import S3Server
@@ -101,7 +102,7 @@ class Pod:
         store = import_module("obstore.store").S3Store(
             self.s3.bucket, endpoint=self.s3.endpoint, client_options={"allow_http": True, "timeout": "300s"}
         )
-        run_concurrently = import_module("ciuic_trainer.agent.util.threads").run_concurrently
+        run_concurrently = import_module("ciuic_agent.util.threads").run_concurrently
 
         def upload(rank: int) -> None:
             store.put(str(rank), self.memory / f"rank-{rank:05d}/buffer-0", chunk_size=8 * MIB, max_concurrency=8)

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect
-
 from ciuic_cli.client import kube
 from ciuic_cli.client.records import read_history
+from playwright.sync_api import Page, expect
+
 from tests.e2e import conftest as e2e
 from tests.support import ROOT
 from tests.support.cluster import jobs
@@ -27,7 +27,7 @@ NAMESPACE, OTHER_NAMESPACE = "research", "other-team"
 STEPS, HANG_STEP = 280, 100
 SCRIPT = f"""
 import time
-from ciuic_trainer import progress
+from ciuic import progress
 for step in range(1, 6):
     time.sleep(1)
     progress.step(step, loss=1 / step, learning_rate=0.01)

@@ -60,7 +60,7 @@ def test_stock_image_runs_with_conflicting_settings_in_a_restricted_namespace(
     job = apply(script("stock", "", nodes=1, image=images.base_name(), command=command, podTemplate=template))
     job.wait_state("Running")
     wait_until("the rank checks its environment", lambda: "checked as 12345" in job.tail(), job.describe)
-    pid = job.execute(0, "/ciuic/bin/python", "-m", "ciuic_trainer.chaos", "stop", "0").split()[-1]
+    pid = job.execute(0, "/ciuic/bin/python", "-m", "ciuic_agent.chaos", "stop", "0").split()[-1]
     assert "wait_forever" in job.execute(0, "/ciuic/bin/py-spy", "dump", "--nonblocking", "--pid", pid)
     deepseek("chaos", "kill", "stock", "-n", namespace)
     job.wait("the next attempt runs", lambda status: (status["attempt"], status["state"]) == (2, "Running"))
@@ -68,7 +68,7 @@ def test_stock_image_runs_with_conflicting_settings_in_a_restricted_namespace(
 
 
 def test_startup_hook_loads_although_the_command_overwrites_pythonpath(apply: Apply) -> None:
-    check = 'import sys; assert "ciuic_trainer.hook.startup" in sys.modules'
+    check = 'import sys; assert "ciuic.hook.startup" in sys.modules'
     command = ["sh", "-c", f"export PYTHONPATH=.; python3 -c '{check}'"]
     apply(script("path", "", nodes=1, image=images.base_name(), command=command)).wait_state("Complete")
 

@@ -12,7 +12,7 @@ from tests.support.cluster.jobs import counting_forever, restarts, script
 pytestmark = pytest.mark.suite("pods")
 
 TALK = (
-    "import os, time\nfrom ciuic_trainer import progress\nfor line in range(5):\n"
+    "import os, time\nfrom ciuic import progress\nfor line in range(5):\n"
     "    print('line', line, 'of', os.environ['RANK'], flush=True)\n    progress.step(line + 1, loss=5.5 - line)\n"
     "    time.sleep(0.3)"
 )

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.suite("pods")
 JOBS = 6
 ENDLESS = """
 import os, time
-from ciuic_trainer import progress
+from ciuic import progress
 progress.step(int(os.environ["CIUIC_ATTEMPT"]))
 while True: time.sleep(1)
 """

@@ -18,11 +18,11 @@ HELD_OUT_LOSS = f"""
 import torch, transformers
 from pathlib import Path
 from ciuic_api.training.spec import Training
-from ciuic_trainer.train.data.dataset import Split, TokenSplit, read_batch
-from ciuic_trainer.train.model.document_mask import compute_position_ids
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import build_sample_order
-from ciuic_trainer.train.data.sources import LocalFiles
+from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+from ciuic_trainer.model.document_mask import compute_position_ids
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import build_sample_order
+from ciuic_trainer.data.sources import LocalFiles
 training = Training.model_validate({{"steps": {STEPS}, "eval": {{"everySteps": 20, "batches": 2}}}})
 model = transformers.AutoModelForCausalLM.from_pretrained("/models/tiny", dtype="auto").eval()
 files = LocalFiles(Path(training.data.path))

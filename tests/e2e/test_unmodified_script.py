@@ -41,7 +41,7 @@ def build_job(run_name: str, *block_points: str) -> dict[str, Any]:
 
 def build_reference_pod() -> dict[str, Any]:
     """Build a plain pod that checks that the image lacks our packages, and then trains without faults."""
-    line = f"! python -c 'import ciuic_trainer' 2>/dev/null && torchrun --nproc-per-node=2 {SCRIPT}"
+    line = f"! python -c 'import ciuic' 2>/dev/null && torchrun --nproc-per-node=2 {SCRIPT}"
     container = CONTAINER | {"image": IMAGE, "imagePullPolicy": "Never", "command": ["sh", "-c", line]}
     spec = {"restartPolicy": "Never", "volumes": [VOLUME], "containers": [container]}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "reference"}, "spec": spec}

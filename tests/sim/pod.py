@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from ciuic.protocol.phases import Phase
+from ciuic_agent import supervisor
+from ciuic_agent.supervisor import Facts, SupervisorState
 from msgspec.structs import replace
 
 from ciuic_api.names import SPARE
@@ -31,9 +34,6 @@ from ciuic_api.wire.messages import (
     Tier,
     UploadState,
 )
-from ciuic_api.wire.phases import Phase
-from ciuic_trainer.agent import supervisor
-from ciuic_trainer.agent.supervisor import Facts, SupervisorState
 from tests.sim.uploader import Uploader, is_on_lineage
 from tests.support import builders
 

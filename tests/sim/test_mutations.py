@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 import pytest
+from ciuic_agent import supervisor
+from ciuic_agent.supervisor import Adopt, Effect, Facts, SupervisorState
 from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
@@ -21,8 +23,6 @@ from ciuic_operator.planner.checkpoints.selection import Selection, Verdict
 from ciuic_operator.planner.lifecycle import startup, suspend
 from ciuic_operator.planner.lifecycle.directives import build_directives
 from ciuic_operator.planner.recovery import failure_policy, hang, lost_pod
-from ciuic_trainer.agent import supervisor
-from ciuic_trainer.agent.supervisor import Adopt, Effect, Facts, SupervisorState
 from tests.sim.scenarios import find_violation, start_scenario
 
 SEEDS = 60

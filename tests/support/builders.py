@@ -4,6 +4,8 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from ciuic.protocol.phases import Phase
+
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink, ObservedCheckpoint, State
 from ciuic_api.wire.agent_config import AgentConfig
@@ -20,7 +22,6 @@ from ciuic_api.wire.messages import (
     StoreState,
     Tier,
 )
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Agent, Job, Pod, World
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)

@@ -8,14 +8,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from ciuic import progress
+from ciuic.ipc import flight_recorder
+from ciuic.ipc.progress import Phase, ProgressReader, create
+from ciuic.ipc.rank_env import ATTEMPT, PROGRESS_FILE
+from ciuic.system import ptrace
+from ciuic_agent.ranks.reporting import MetricsTracker, read_rank_states
 
 from ciuic_api.wire.messages import decode_report, encode
-from ciuic_trainer import progress
-from ciuic_trainer.agent.ranks.reporting import MetricsTracker, read_rank_states
-from ciuic_trainer.ipc import flight_recorder
-from ciuic_trainer.ipc.progress import Phase, ProgressReader, create
-from ciuic_trainer.ipc.rank_env import ATTEMPT, PROGRESS_FILE
-from ciuic_trainer.system import ptrace
 from tests.support.builders import quiesced_report
 from tests.support.waiting import until
 

@@ -20,7 +20,7 @@ from localcluster import locking, packages
 from localcluster.layout import Layout
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCE_DIRECTORIES = ("operator", "trainer_image", "deploy")
+SOURCE_DIRECTORIES = ("agent", "operator", "trainer_image", "deploy")
 PACKAGES = {
     "qemu-system-x86": "qemu-system-x86_64",
     "cpio": "cpio",

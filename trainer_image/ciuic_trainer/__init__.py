@@ -1,1 +1,1 @@
-"""The code that runs in a training pod: the agent (PID 1), the built-in trainer and their shared libraries."""
+"""The built-in trainer, which runs one DeepSpeed ZeRO-3 rank per process. It never imports the agent."""

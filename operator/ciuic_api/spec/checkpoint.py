@@ -51,7 +51,7 @@ class MemoryTier(Schema):
     crash."""
     size_limit: Quantity | None = None
     """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. With `command`, set it only if the script calls `ciuic_trainer.checkpoint`, which requires it."""
+    with `peers`. With `command`, set it only if the script calls `ciuic.checkpoint`, which requires it."""
 
 
 class RetentionPolicy(Schema):
@@ -69,7 +69,7 @@ class RetentionPolicy(Schema):
 
 class Checkpoint(Schema):
     """Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies to the
-    checkpoints that the script saves in `directory` or with `ciuic_trainer.checkpoint`."""
+    checkpoints that the script saves in `directory` or with `ciuic.checkpoint`."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(

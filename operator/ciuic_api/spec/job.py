@@ -3,9 +3,9 @@
 import enum
 from typing import Annotated, Any
 
+from ciuic.protocol.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from pydantic import ConfigDict, Field
 
-from ciuic_api.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from ciuic_api.capabilities import Capabilities, derive_capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher
 from ciuic_api.schema import Schema, bounded, cel, rules
@@ -128,7 +128,7 @@ class JobSpec(Schema):
                 " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
                 " && self.checkpoint.memory.peers == 0)",
                 "checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove"
-                " them, or set checkpoint.memory.sizeLimit if the script calls ciuic_trainer.checkpoint",
+                " them, or set checkpoint.memory.sizeLimit if the script calls ciuic.checkpoint",
             ),
             cel(
                 "!has(self.checkpoint) || !has(self.checkpoint.directory)"

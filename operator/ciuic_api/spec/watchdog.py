@@ -3,10 +3,10 @@
 import enum
 from typing import Annotated, Any
 
+from ciuic.protocol.phases import Phase
 from pydantic import ConfigDict, Field
 
 from ciuic_api.schema import Schema, bounded, cel, rules
-from ciuic_api.wire.phases import Phase
 
 from .log_rules import MAX_LOG_RULES, LogRule
 

@@ -3,6 +3,7 @@
 import enum
 from typing import Annotated, Any
 
+from ciuic.protocol.phases import Phase
 from pydantic import Field, GetJsonSchemaHandler, model_validator
 from pydantic.alias_generators import to_camel
 
@@ -12,7 +13,6 @@ from ciuic_api.schema import Schema, Truncated
 from ciuic_api.spec.scheduling import Scheduler
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_api.wire.messages import FailureKind, Tier, Transport
-from ciuic_api.wire.phases import Phase
 
 from .goodput import Goodput, Stages
 from .preflight import PreflightStatus

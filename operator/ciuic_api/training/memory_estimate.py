@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING
 
-from ciuic_api.units import format_bytes
+from ciuic.protocol.units import format_bytes
 
 from .accumulation import AccumulationMode
 from .deepspeed_config import DeepSpeed, OffloadDevice, Precision

@@ -8,9 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import msgspec
-
-from .records import CheckpointId as CheckpointId
-from .records import Skip as Skip
+from ciuic.protocol.records import CheckpointId as CheckpointId
+from ciuic.protocol.records import Skip as Skip
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 """JSON integers have no size limit. Decoding rejects those that the job status cannot store."""

@@ -8,14 +8,14 @@ import enum
 from typing import Annotated, Literal
 
 import msgspec
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
+from ciuic.protocol.records import RestoreFailure as RestoreFailure
+from ciuic.protocol.records import Rollback as Rollback
 
 from .lineage import Attempt, CheckpointId, Int64
-from .phases import Phase
 from .preflight import BenchmarkRequest, Interface, PreflightMode, ProbeTarget
 from .preflight import Preflight as Preflight
-from .records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
-from .records import RestoreFailure as RestoreFailure
-from .records import Rollback as Rollback
 
 PATH = "/v1/agent"
 HEADER_NAMESPACE = "X-Ciuic-Namespace"

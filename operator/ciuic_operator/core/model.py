@@ -7,6 +7,8 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any
 
+from ciuic.protocol.phases import Phase
+
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
@@ -15,7 +17,6 @@ from ciuic_api.spec.scheduling import QueueRequest, Scheduler, is_externally_sch
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, Revision
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
-from ciuic_api.wire.phases import Phase
 from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 
 from .groups import ChangeGroup, Group, SchedulerState

@@ -7,11 +7,12 @@ import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
+from ciuic.protocol.phases import Phase
+
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Timeouts
 from ciuic_api.status.job import PhaseDuration
 from ciuic_api.wire.messages import RankState, Report
-from ciuic_api.wire.phases import Phase
 
 from .memoization import cache_per_instance
 

@@ -7,8 +7,9 @@ idle GPU is the one that stands out in a hang.
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
+from ciuic.protocol.phases import Phase
+
 from ciuic_api.wire.messages import GpuUsage, Report, Throttle
-from ciuic_api.wire.phases import Phase
 
 from .hang_attribution import Suspect
 

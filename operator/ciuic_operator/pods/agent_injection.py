@@ -7,7 +7,7 @@ from ciuic_api.spec.pod.security import build_restricted_context
 
 from .template_merge import merge_template
 
-AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_trainer.agent")
+AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
 COPY_TARGET = "/target"
 INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
 

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from signal import Signals
 from typing import Any, NamedTuple
 
-from ciuic_api.chaos import Chaos
+from ciuic.protocol.chaos import Chaos
+
 from ciuic_api.conditions import ConditionKind
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR
@@ -36,8 +37,8 @@ from tests.support.cluster.training_nodes import FIRST_NODE, OTHER_NODES, traini
 RANK = 1
 SCRIPT_PRELUDE = """
 import os, pathlib, signal, sys, time
-from ciuic_trainer import chaos
-from ciuic_trainer.ipc.progress import Phase, ProgressReader
+from ciuic_agent import chaos
+from ciuic.ipc.progress import Phase, ProgressReader
 directories = pathlib.Path('/tmp/ciuic').glob('attempt-*')
 newest = max(directories, key=lambda directory: int(directory.name.partition('-')[2]))
 record = ProgressReader(newest / f'progress-{int(sys.argv[2]):05d}')

@@ -8,19 +8,19 @@ from typing import Any
 
 import torch
 import torch.distributed
+from ciuic.engine import collectives
+from ciuic.engine.adapter import Engine
+from ciuic.engine.device import Device
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from ciuic_api.training.spec import Training
-from ciuic_trainer.train import engine_builder
-from ciuic_trainer.train.base.device import Device
-from ciuic_trainer.train.engine import collectives
-from ciuic_trainer.train.engine.adapter import Engine
-from ciuic_trainer.train.kernels import chunked_loss, varlen_attention
-from ciuic_trainer.train.kernels.selection import enable_kernels
-from ciuic_trainer.train.model.document_mask import isolate_documents
-from ciuic_trainer.train.model.precision import PrecisionChoice
+from ciuic_trainer import engine_builder
+from ciuic_trainer.kernels import chunked_loss, varlen_attention
+from ciuic_trainer.kernels.selection import enable_kernels
+from ciuic_trainer.model.document_mask import isolate_documents
+from ciuic_trainer.model.precision import PrecisionChoice
 
 CPU = Device(torch.device("cpu"), torch.cpu, "gloo")
 LARGE_ELEMENTS = 40_000

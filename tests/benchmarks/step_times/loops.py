@@ -16,18 +16,18 @@ from typing import Any
 import deepspeed
 import torch
 from accelerate import Accelerator, DeepSpeedPlugin, InitProcessGroupKwargs, PartialState
+from ciuic.engine.device import Device
 from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 from ciuic_api.training.spec import Training
-from ciuic_trainer.train.__main__ import main as train
-from ciuic_trainer.train.base.device import Device
-from ciuic_trainer.train.data.dataset import Split, TokenSplit, read_batch
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import build_sample_order
-from ciuic_trainer.train.data.sources import LocalFiles
-from ciuic_trainer.train.engine_builder import build_deepspeed_config as engine_settings
-from ciuic_trainer.train.model.build import build_transformers_config
-from ciuic_trainer.train.model.document_mask import compute_position_ids
+from ciuic_trainer.__main__ import main as train
+from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import build_sample_order
+from ciuic_trainer.data.sources import LocalFiles
+from ciuic_trainer.engine_builder import build_deepspeed_config as engine_settings
+from ciuic_trainer.model.build import build_transformers_config
+from ciuic_trainer.model.document_mask import compute_position_ids
 from tests.benchmarks import corpus
 
 ENDLESS = 10**6
@@ -108,7 +108,7 @@ def prepare(file: Path) -> None:
 
 def ciuic(training: Training, file: Path, barrier: StepBarrier) -> None:
     """Run the built-in trainer with a pause after each step."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    loop: Any = importlib.import_module("ciuic_trainer.trainer")
     build_engine, train_step = loop.build_engine, loop.Trainer.train_step
 
     def build(*arguments: Any) -> Any:

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic_store.repository import CheckpointRepository
 
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from tests.support.builders import agent_config
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, RANK_SCRIPT, AgentProcess
@@ -19,7 +19,7 @@ from tests.support.waiting import GUARD_SECONDS
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", GUARD_SECONDS)  # the server can stall under load
+    monkeypatch.setattr("ciuic_store.backends.s3.READ_SECONDS", GUARD_SECONDS)  # the server can stall under load
     gateway = S3Server(tmp_path / "s3")
     gateway.start()
     yield gateway
@@ -92,8 +92,8 @@ def new_agent(agent_server: FakeAgentServer, tmp_path: Path, prefork: bool) -> I
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
     """Capture only the agent's log records."""
-    agent_only = logging.Filter("ciuic_trainer")
-    caplog.set_level(logging.INFO, logger="ciuic_trainer")
+    agent_only = logging.Filter("ciuic_agent")
+    caplog.set_level(logging.INFO, logger="ciuic_agent")
     caplog.handler.addFilter(agent_only)
     yield caplog
     caplog.handler.removeFilter(agent_only)

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 import yaml
+from ciuic.snapshots.shard_format import parse_shard
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, Report
-from ciuic_trainer.checkpointing.shard_format import parse_shard
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support import ROOT, WORKLOADS
@@ -28,7 +28,7 @@ PLAIN = """
 import os, time
 import torch
 import torch.distributed as dist
-from ciuic_trainer import checkpoint, progress
+from ciuic import checkpoint, progress
 
 dist.init_process_group("gloo")
 torch.manual_seed(dist.get_rank())

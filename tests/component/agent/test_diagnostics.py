@@ -14,14 +14,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from ciuic_agent.diagnostics import stacks
+from ciuic_agent.diagnostics.collect import MAX_CHILDREN, _read_cpu_seconds, inspect_ranks
+from ciuic_agent.diagnostics.recorder import MAX_LOCAL_FILES, DiagnosticsRecorder
+from ciuic_agent.ranks.group import RankInfo
+from ciuic_cli.commands.diagnostics import build_read_command, parse_diagnostics
 
 from ciuic_api.wire.messages import MAX_OUTPUT_LINES, Diagnostics, Report, Stack
-from ciuic_cli.commands.diagnostics import build_read_command, parse_diagnostics
 from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
-from ciuic_trainer.agent.diagnostics import stacks
-from ciuic_trainer.agent.diagnostics.collect import MAX_CHILDREN, _read_cpu_seconds, inspect_ranks
-from ciuic_trainer.agent.diagnostics.recorder import MAX_LOCAL_FILES, DiagnosticsRecorder
-from ciuic_trainer.agent.ranks.group import RankInfo
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
@@ -139,7 +139,7 @@ def test_all_ranks_and_a_limited_number_of_children_are_inspected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stacks, "READ_TIMEOUT_SECONDS", 600.0)
-    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.CHILDREN_TIMEOUT_SECONDS", 600.0)
+    monkeypatch.setattr("ciuic_agent.diagnostics.collect.CHILDREN_TIMEOUT_SECONDS", 600.0)
     workers = [MAX_CHILDREN + 3, *[16] * 7]
     ranks = [
         subprocess.Popen(
@@ -224,10 +224,10 @@ def test_unreadable_processes_do_not_exceed_the_diagnostics_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     time = TimeoutClock(threads=8)
-    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.time", time)
-    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect._read_cpu_seconds", lambda pid: time.monotonic() / 2)
+    monkeypatch.setattr("ciuic_agent.diagnostics.collect.time", time)
+    monkeypatch.setattr("ciuic_agent.diagnostics.collect._read_cpu_seconds", lambda pid: time.monotonic() / 2)
     monkeypatch.setattr(stacks, "read_stacks", time.read)
-    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.list_descendants", lambda pid: [1] * MAX_CHILDREN)
+    monkeypatch.setattr("ciuic_agent.diagnostics.collect.list_descendants", lambda pid: [1] * MAX_CHILDREN)
     summaries, details = inspect_ranks([make_rank_info(number, os.getpid(), tmp_path) for number in range(8)])
     assert len(summaries) == 8 and all(rank["children_left_out"] > 0 for rank in details["ranks"])
     assert time.longest_seconds < DIAGNOSTICS_TIMEOUT_SECONDS - 1, "time must remain to send the report"

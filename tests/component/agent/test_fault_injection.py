@@ -6,12 +6,12 @@ import sys
 from functools import partial
 
 import pytest
+from ciuic.protocol.chaos import Chaos
+from ciuic_agent.diagnostics import stacks
 
-from ciuic_api.chaos import Chaos
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Report
 from ciuic_operator.diagnosis import hang_attribution
-from ciuic_trainer.agent.diagnostics import stacks
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_diagnostics import get_innermost_function, request_diagnostics
 from tests.component.agent.test_hangs import SCRIPT
@@ -42,7 +42,7 @@ def inject_fault(agent: AgentProcess, fault: Chaos, rank: int = 0) -> subprocess
         "CIUIC_SCRATCH_PATH": str(agent.scratch),
         agent_config.ENV: agent_config.encode(agent.config),
     }
-    command = [sys.executable, "-m", "ciuic_trainer.chaos", fault.value, str(rank)]
+    command = [sys.executable, "-m", "ciuic_agent.chaos", fault.value, str(rank)]
     return subprocess.run(command, env=environment, capture_output=True, text=True)
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.ranks.processes import start_rank
 
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.agent.ranks.processes import start_rank
 from tests.support.builders import agent_config
 from tests.support.waiting import eventually
 
@@ -197,7 +197,7 @@ async def test_fork_matches_exec(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(source)
     monkeypatch.chdir(tmp_path)
-    caplog.set_level(logging.INFO, "ciuic_trainer")
+    caplog.set_level(logging.INFO, "ciuic_agent")
     python_path = os.pathsep.join([str(tmp_path / "site"), os.environ["PYTHONPATH"]])
     environ = {"PATH": os.environ["PATH"], "PYTHONPATH": python_path, "OMP_NUM_THREADS": "2"} | case.environ
 

@@ -10,9 +10,9 @@ from tests.support.processes.hooked import HookedAttempt
 SCRIPT = """
 import json, os, pathlib, sys, time, warnings
 import torch, transformers, deepspeed
-from ciuic_trainer.hook import activity, registration
-from ciuic_trainer.ipc import flight_recorder
-from ciuic_trainer.ipc.progress import ProgressReader
+from ciuic.hook import activity, registration
+from ciuic.ipc import flight_recorder
+from ciuic.ipc.progress import ProgressReader
 
 import transformers.trainer as trainer_module
 trainer_module.DEFAULT_CALLBACKS = [transformers.DefaultFlowCallback]  # ms-swift replaces this list too.

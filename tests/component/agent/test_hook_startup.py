@@ -7,20 +7,20 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
+from ciuic.hook.startup import find_launcher
+from ciuic.ipc import workers
+from ciuic.ipc.progress import Phase, Source
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.util.site_packages import install_pth_files
 
-from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.agent.util.site_packages import install_pth_files
-from ciuic_trainer.hook.startup import find_launcher
-from ciuic_trainer.ipc import workers
-from ciuic_trainer.ipc.progress import Phase, Source
 from tests.support.builders import agent_config
 from tests.support.processes.hooked import HookedAttempt
 
 PRELUDE = """
 import os, subprocess, sys, threading
-from ciuic_trainer import progress
-from ciuic_trainer.hook import registration
-from ciuic_trainer.hook.heartbeats import heartbeats
+from ciuic import progress
+from ciuic.hook import registration
+from ciuic.hook.heartbeats import heartbeats
 def step(): heartbeats.count_optimizer_step(None)
 """
 
@@ -134,7 +134,7 @@ def test_process_without_rank_variables_registers_when_it_joins(attempt: HookedA
 def test_cuda_graph_replay_is_activity(attempt: HookedAttempt) -> None:
     attempt.run("""
         from unittest.mock import MagicMock
-        from ciuic_trainer.hook.activity import _ForwardProbe
+        from ciuic.hook.activity import _ForwardProbe
         probe, torch = _ForwardProbe(), MagicMock()
         probe.attach_torch(torch)
         probe.poll()

@@ -20,7 +20,7 @@ from tests.support.processes.agents import AgentProcess, start_directive
 
 WORKER = """
 import os, pathlib, signal, sys, time
-from ciuic_trainer import progress
+from ciuic import progress
 
 rank, signals = int(os.environ["RANK"]), []
 signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
@@ -32,7 +32,7 @@ while not (order.exists() and order.read_text()):
 exec(order.read_text())
 """
 EXIT_AFTER_SIGTERM = "while not signals: time.sleep(0.01)\nsys.exit(40 + len(signals))"
-COUNT_OPTIMIZER_STEP = "from ciuic_trainer.hook.heartbeats import heartbeats; heartbeats.count_optimizer_step(None)"
+COUNT_OPTIMIZER_STEP = "from ciuic.hook.heartbeats import heartbeats; heartbeats.count_optimizer_step(None)"
 TORCHRUN = f"{sys.executable} torchrun"
 
 

@@ -15,9 +15,9 @@ class FakeMain(types.ModuleType):
         if name != "main": raise AttributeError(name)
         os.kill(os.getpid(), signal.SIGTERM)
         return lambda _, signals: print([signal.Signals(number).name for number in signals])
-sys.modules["ciuic_trainer.agent.bootstrap"] = types.SimpleNamespace(set_up_agent=lambda environ: None)
-sys.modules["ciuic_trainer.agent.main"] = FakeMain("main")
-runpy.run_module("ciuic_trainer.agent", run_name="__main__")
+sys.modules["ciuic_agent.bootstrap"] = types.SimpleNamespace(set_up_agent=lambda environ: None)
+sys.modules["ciuic_agent.main"] = FakeMain("main")
+runpy.run_module("ciuic_agent", run_name="__main__")
 """
 BLOCKING_DNS = """
 import os, socket, time

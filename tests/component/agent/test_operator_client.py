@@ -4,10 +4,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from ciuic_agent import operator_client
+from ciuic_agent.operator_client import OperatorClient
 
 from ciuic_api.wire.messages import Directive, PeerHealth, RankState, Report
-from ciuic_trainer.agent import operator_client
-from ciuic_trainer.agent.operator_client import OperatorClient
 from tests.support.builders import agent_config, quiesced_report, training_report
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.api_server import free_ports

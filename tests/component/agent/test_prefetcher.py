@@ -10,13 +10,13 @@ from tempfile import TemporaryDirectory
 
 import pytest
 from botocore.stub import Stubber
+from ciuic_agent.data.cache import CacheFullError, ShardCache
+from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_store import data_requests
+from ciuic_store.data_requests import DataFile
+from ciuic_store.manifest import DamagedCheckpointError
 
 from ciuic_api.wire.agent_config import STORE_KEYS
-from ciuic_trainer.agent.data.cache import CacheFullError, ShardCache
-from ciuic_trainer.agent.data.prefetcher import Prefetcher
-from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
-from ciuic_trainer.storage import data_requests
-from ciuic_trainer.storage.data_requests import DataFile
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start
 from tests.support.fakes.agent_server import FakeAgentServer
@@ -73,7 +73,7 @@ class Pod:
 def test_shards_are_downloaded_and_reused_from_the_cache(
     s3: S3Server, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     first = Pod(s3, tmp_path / "first", tmp_path / "disk")
     first.request(0, 1, 2)
     until(lambda: first.has(0, 1, 2))

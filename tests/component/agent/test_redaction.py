@@ -2,10 +2,11 @@
 
 import sys
 
+from ciuic_agent.ranks.exit_cause import LINE_CHARACTERS
+from ciuic_agent.ranks.log_watch import QUOTED_CHARACTERS
+
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX
 from ciuic_api.wire.messages import LogPattern
-from ciuic_trainer.agent.ranks.exit_cause import LINE_CHARACTERS
-from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support.fakes.agent_server import FakeAgentServer
@@ -15,7 +16,7 @@ from tests.support.waiting import eventually
 # The padding puts the token across the positions at which quoted lines are truncated.
 SCRIPT = f"""
 import os, pathlib, sys
-from ciuic_trainer.ipc import messages
+from ciuic.ipc import messages
 assert not any(name.startswith("{REDACT_ENV_PREFIX}") for name in os.environ)
 token = os.environ["TOKEN"]
 socket = pathlib.Path(os.environ["CIUIC_SCRATCH_PATH"], "messages.sock")

@@ -14,18 +14,18 @@ from typing import Any
 import pytest
 from botocore.awsrequest import AWSResponse
 from botocore.httpsession import URLLib3Session
+from ciuic_agent.checkpoints.run_scanner import RunScanner
+from ciuic_store.backends.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
+from ciuic_store.backends.memory_reader import MemoryReader
+from ciuic_store.backends.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store
+from ciuic_store.manifest import ShardRecord, compute_checksums
+from ciuic_store.repository import CheckpointRepository
 from urllib3 import HTTPResponse
 from urllib3.exceptions import SSLError
 
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, StoreState
-from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
-from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
-from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, WORLD, config, content, put
 from tests.support.processes.s3_server import S3Server
@@ -49,7 +49,7 @@ def test_transfers_succeed_on_a_throttling_store(
             return AWSResponse(request.url, 503, {}, HTTPResponse(BytesIO(SLOW_DOWN), preload_content=False))
         return original(self, request)
 
-    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", overloaded)
     checkpoint, size_bytes = CheckpointId(10, 1), 2 * PART_BYTES + 17
     key, busy = f"{PREFIX}/steps/{checkpoint}/rank-00000", S3Store(s3.config())
@@ -151,7 +151,7 @@ def test_scan_reports_store_problems(
     s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch, problem: str, state: StoreState, expected: str
 ) -> None:
     if problem == "silent":
-        monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", READ_SECONDS)
+        monkeypatch.setattr("ciuic_store.backends.s3.READ_SECONDS", READ_SECONDS)
     unresponsive = socket.create_server(("127.0.0.1", 0))  # accepts connections but never responds
     changes: dict[str, dict[str, Any]] = {
         "bucket": {"bucket": "nowhere"},
@@ -187,7 +187,7 @@ def test_scan_reports_store_problems(
 def test_multipart_upload_to_a_stopped_store_raises_unreachable(
     s3: S3Server, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     s3.stop()
     with pytest.raises(StoreUnreachableError):
         put(run, CheckpointId(10, 1), 0, 3 * PART_BYTES)
@@ -302,7 +302,7 @@ def test_commit_retries_throttled_record_reads(
     s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ranks, checkpoint, requests = 40, CheckpointId(10, 1), Counter[str]()
-    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     run = CheckpointRepository(S3Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
     for rank in range(ranks):
         record = ShardRecord(
@@ -334,7 +334,7 @@ def test_shard_is_not_uploaded_again_after_a_lost_completion_response(
         is_completion = request.method == "POST" and "uploadId=" in request.url
         return response(request.url, 504) if is_completion and answer.status_code == 200 else answer
 
-    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", time_out_completion)
     put(run, CheckpointId(10, 1), 0, 2 * PART_BYTES + 1)
     assert sent.count("PUT") == 3 + 1, "three parts and the record"

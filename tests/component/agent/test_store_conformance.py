@@ -18,17 +18,17 @@ from typing import Any, cast
 
 import msgspec
 import pytest
+from ciuic_agent.checkpoints.run_scanner import RunScanner
+from ciuic_store.backends.base import PART_BYTES, Store, call_with_retries
+from ciuic_store.backends.factory import open_store, parse_url
+from ciuic_store.backends.s3 import S3Store
+from ciuic_store.claims import AmbiguousOwnerError
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.run_options import list_current_checkpoints
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Owner, RetentionPolicy
-from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
-from ciuic_trainer.checkpointing.claims import AmbiguousOwnerError
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.commands.run_options import list_current_checkpoints
-from ciuic_trainer.storage.base import PART_BYTES, Store, call_with_retries
-from ciuic_trainer.storage.factory import open_store, parse_url
-from ciuic_trainer.storage.s3 import S3Store
 from tests.support.builders import agent_config
 from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
 from tests.support.processes.agents import attempt_link
@@ -108,7 +108,7 @@ def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
     patch = stack.enter_context(pytest.MonkeyPatch.context())
     patch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
-    patch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", GUARD_SECONDS)  # The servers can stall under load.
+    patch.setattr("ciuic_store.backends.s3.READ_SECONDS", GUARD_SECONDS)  # The servers can stall under load.
     if name == "directory":
         return StoreConfig(bucket="claim", prefix="runs", directory=str(directory))
     if name == "versitygw":

@@ -8,18 +8,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.snapshots.memory_tier import MemoryTier, ShardCorrupt
+from ciuic_agent.checkpoints.pod_tier import fetch_checkpoint, list_verified_snapshots
+from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
+from ciuic_store.backends.factory import open_store
+from ciuic_store.backends.memory_reader import MemoryReader, TransferCanceledError
+from ciuic_store.backends.transfer_pool import TransferPool
+from ciuic_store.checksums import ChecksumReader
+from ciuic_store.manifest import compute_checksums
+from ciuic_store.repository import CheckpointRepository
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_trainer.agent.checkpoints.pod_tier import fetch_checkpoint, list_verified_snapshots
-from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
-from ciuic_trainer.checkpointing.checksums import ChecksumReader
-from ciuic_trainer.checkpointing.manifest import compute_checksums
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier, ShardCorrupt
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
-from ciuic_trainer.storage.factory import open_store
-from ciuic_trainer.storage.memory_reader import MemoryReader, TransferCanceledError
-from ciuic_trainer.storage.transfer_pool import TransferPool
 from tests.component.agent.test_uploader import CHECKPOINT, DATA, make_filled_tier, start_uploader, upload_other_shard
 from tests.support.processes.runs import FIRST, PREFIX, WORLD, content, read, save
 from tests.support.processes.s3_server import S3Server
@@ -50,7 +50,7 @@ def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
 def test_corrupt_or_canceled_upload_keeps_the_stored_object(
     backend: str, s3: S3Server, credentials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciuic_trainer.storage.base.MAX_PARTS", 2)
+    monkeypatch.setattr("ciuic_store.backends.base.MAX_PARTS", 2)
     store = open_store(s3.config()) if backend == "s3" else open_directory(tmp_path)
     data = memoryview(random.Random(0).randbytes(2 * PART_BYTES + 17))
     reader = ChecksumReader(MemoryReader(data, crc32=zlib.crc32(data)))

@@ -16,7 +16,7 @@ time.sleep(3600)
 """
 SILENT_RANK = """
 import time
-from ciuic_trainer import progress
+from ciuic import progress
 for step in range(1, 36000):
     progress.step(step)
     time.sleep(0.1)

@@ -10,25 +10,25 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.wire.messages import RetentionPolicy
-from ciuic_trainer.agent.checkpoints import uploader
-from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
-from ciuic_trainer.agent.checkpoints.uploader import Uploader
-from ciuic_trainer.agent.util.threads import Worker
-from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage.base import (
+from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic_agent.checkpoints import uploader
+from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.uploader import Uploader
+from ciuic_agent.util.threads import Worker
+from ciuic_store.backends.base import (
     PART_ATTEMPTS,
     PART_BACKOFF_SECONDS,
     PART_BYTES,
     StoreUnreachableError,
     compute_backoff_seconds,
 )
-from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import S3Store
+from ciuic_store.backends.memory_reader import MemoryReader
+from ciuic_store.backends.s3 import S3Store
+from ciuic_store.manifest import ShardRecord, compute_checksums
+from ciuic_store.repository import CheckpointRepository
+
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.messages import RetentionPolicy
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import save
 from tests.support.processes.s3_server import S3Server
@@ -107,7 +107,7 @@ async def test_upload_retries_back_off(
         time.sleep(0.01)
 
     monkeypatch.setattr(Worker, "sleep", sleep)
-    monkeypatch.setattr("ciuic_trainer.storage.base.PART_BACKOFF_SECONDS", (0.0, 0.0))  # disables the per-part backoff
+    monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))  # disables the per-part backoff
     s3.stop()
     start_uploader(run, make_filled_tier(tmp_path))
     tries = await eventually("9 tries", lambda: delays[8:] and delays[:9])

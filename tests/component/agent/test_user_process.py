@@ -1,23 +1,19 @@
 """The code that runs inside a user's process works on Python 3.9 and without our dependencies."""
 
-import json
 import os
-import re
 import subprocess
 import sys
-from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
+from ciuic.ipc import messages
+from ciuic_agent.prefork.interpreter import build_python_path
+from ciuic_agent.util.rank_messages import decode_rank_message
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.agent.prefork.interpreter import build_python_path
-from ciuic_trainer.agent.util.rank_messages import decode_rank_message
-from ciuic_trainer.ipc import messages
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import start_ranks
-from tests.contract.test_layout import CONTRACTS, TOOLS
-from tests.support import ROOT
+from tests.contract.test_layout import CONTRACTS
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.oldest_python import install_oldest_python
 from tests.support.processes.agents import get_process_name
@@ -25,17 +21,16 @@ from tests.support.processes.ranks import single_rank_env
 from tests.support.waiting import GUARD_SECONDS
 
 IMPORT_ALL = """
-import importlib, json, pkgutil, sys
+import importlib, pkgutil, sys
 from unittest.mock import Mock
-sys.modules.update({name: Mock() for name in ("torch", "torch.distributed", "torch.nn")})
-for name in sys.argv[1:]:
-    for child in pkgutil.walk_packages(getattr(importlib.import_module(name), "__path__", []), name + "."):
-        importlib.import_module(child.name)
-print(json.dumps([module.__file__ for name, module in sys.modules.items() if name.startswith("ciuic_")]))
+sys.modules.update({name: Mock() for name in ("deepspeed", "torch", "torch.distributed", "torch.nn")})
+import ciuic
+for module in pkgutil.walk_packages(ciuic.__path__, "ciuic."):
+    importlib.import_module(module.name)
 """
 REPORT_PROGRESS = """
 import accelerate, signal, sys
-from ciuic_trainer import progress
+from ciuic import progress
 assert sys.version_info[:2] == (3, 9)
 progress.step(7, loss=0.5)
 with progress.phase("eval"):
@@ -45,7 +40,7 @@ SAVE_AND_LOAD = """
 import os, sys
 sys.modules.update(dict.fromkeys(sys.argv[1:]))
 import torch
-from ciuic_trainer import checkpoint
+from ciuic import checkpoint
 saved, loaded = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
 assert checkpoint.load(saved) == 0
 checkpoint.save(3, saved, final=True)
@@ -57,25 +52,13 @@ assert torch.equal(loaded.weight, saved.weight) and torch.rand(1) == draw
 """
 
 
-def expand_braces(pattern: str) -> list[str]:
-    match = re.fullmatch(r"(.*?)\{(.*?)\}(.*)", pattern)
-    if match is None:
-        return [pattern]
-    return [expanded for option in match[2].split(",") for expanded in expand_braces(match[1] + option + match[3])]
-
-
-def test_every_module_imports_on_python_39_and_is_linted_for_it() -> None:
-    output = subprocess.check_output(
-        [install_oldest_python(), "-Sc", IMPORT_ALL, *CONTRACTS["user-process"]["source_modules"]],
+def test_every_module_imports_on_python_39() -> None:
+    subprocess.run(
+        [install_oldest_python(), "-Sc", IMPORT_ALL],
         env={"PYTHONPATH": build_python_path({})},
+        check=True,
         timeout=GUARD_SECONDS,
     )
-    files = [
-        str(Path(file).resolve().relative_to(ROOT)) for file in json.loads(output) if not file.endswith("__init__.py")
-    ]
-    patterns = [pattern for key in TOOLS["ruff"]["per-file-target-version"] for pattern in expand_braces(key)]
-    assert files
-    assert [file for file in files if not any(fnmatch(file, pattern) for pattern in patterns)] == []
 
 
 @pytest.mark.parametrize("prefork", [True, False], ids=["fork", "exec"])

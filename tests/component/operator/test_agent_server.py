@@ -9,11 +9,11 @@ from datetime import UTC, datetime
 
 import aiohttp
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api.wire import messages
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metrics, RankState, Report
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.agent_server import certificates, server
 from ciuic_operator.agent_server.auth import Claim, Peer, Refused
 from ciuic_operator.agent_server.server import CLOSE_MALFORMED, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, AgentServer

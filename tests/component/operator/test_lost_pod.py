@@ -8,9 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier
+from ciuic.snapshots.memory_tier import MemoryTier
+
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.train.metrics.log import JSON_LOG_DIR
+from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.component.operator.test_long_training import RANK, newest, supervise_operator
 from tests.support import ROOT
 from tests.support.processes.kubelet import Pods

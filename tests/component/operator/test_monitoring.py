@@ -29,7 +29,7 @@ from tools.gen import CHART, find_helm
 RUNBOOK = "https://docs.example.com/monitoring/"
 SCRIPT = """
 import itertools, os, pathlib, time
-from ciuic_trainer import progress
+from ciuic import progress
 
 first = 2 if os.environ["CIUIC_RESUME_FROM"] else 0
 progress.restored(first)

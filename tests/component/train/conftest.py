@@ -6,9 +6,9 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 import pytest
+from ciuic_store.backends import s3 as store
 
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.storage import s3 as store
 from tests.support.processes.ranks import fork_server
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import GUARD_SECONDS

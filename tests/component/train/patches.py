@@ -17,9 +17,9 @@ def with_fp16(*patches: Any) -> None:
 
 def with_fp8(*patches: Any) -> None:
     """Report FP8 support on a CPU, remove the minimum layer size and apply further patches."""
-    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
+    device: Any = importlib.import_module("ciuic.engine.device")
     device.Device.has_fp8 = property(lambda _: True)
-    layers: Any = importlib.import_module("ciuic_trainer.train.model.linear_precision")
+    layers: Any = importlib.import_module("ciuic_trainer.model.linear_precision")
     layers.SMALL_INPUT = layers.SMALL_OUTPUT = 0
     for patch in patches:
         patch()
@@ -61,7 +61,7 @@ def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> Non
 
     kernels: Any = importlib.import_module("torch.nn.attention.varlen")
     kernels.varlen_attn = varlen_attn
-    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
+    device: Any = importlib.import_module("ciuic.engine.device")
     device.Device.has_varlen_attention = property(lambda _: True)
     for patch in patches:
         patch()
@@ -69,7 +69,7 @@ def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> Non
 
 def after_build(inspect_engine: Any) -> None:
     """Call `inspect_engine(engine)` as soon as the engine is built."""
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
@@ -132,7 +132,7 @@ def compare_with_pretrained(directory: Path) -> None:
 
 def print_bytes_read() -> None:
     """Print a READ line with the number of bytes of pretrained weights that this rank read."""
-    files: Any = importlib.import_module("ciuic_trainer.train.model.weight_files")
+    files: Any = importlib.import_module("ciuic_trainer.model.weight_files")
     sizes: list[int] = []
 
     def counted(read: Any) -> Any:

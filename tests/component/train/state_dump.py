@@ -21,7 +21,7 @@ OPAQUE = (types.ModuleType, type, logging.Logger)
 
 def write_state(directory: Path, before_step: int) -> None:
     """Patch a rank to write its trainer's state to a file just before the given step."""
-    stepper: Any = importlib.import_module("ciuic_trainer.train.step").Stepper
+    stepper: Any = importlib.import_module("ciuic_trainer.step").Stepper
     original = stepper.run_step
 
     def run_step(self: Any, *arguments: Any) -> Any:

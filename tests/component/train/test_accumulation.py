@@ -30,13 +30,13 @@ def compare_with_one_process() -> None:
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_grad
 
-    from ciuic_trainer.train.data.batch import Batch
-    from ciuic_trainer.train.data.dataset import read_batch
-    from ciuic_trainer.train.data.sampler import SampleOrder
-    from ciuic_trainer.train.model.build import build_model, compute_loss_sum, find_biased_routers
-    from ciuic_trainer.train.model.document_mask import isolate_documents
-    from ciuic_trainer.train.model.moe_balance import compute_balance_loss
-    from ciuic_trainer.train.step import StepClassifier, Stepper, StepResult
+    from ciuic_trainer.data.batch import Batch
+    from ciuic_trainer.data.dataset import read_batch
+    from ciuic_trainer.data.sampler import SampleOrder
+    from ciuic_trainer.model.build import build_model, compute_loss_sum, find_biased_routers
+    from ciuic_trainer.model.document_mask import isolate_documents
+    from ciuic_trainer.model.moe_balance import compute_balance_loss
+    from ciuic_trainer.step import StepClassifier, Stepper, StepResult
 
     original = Stepper.run_step
 
@@ -133,7 +133,7 @@ LOADS = {1: IDLE, 2: IDLE, 3: IDLE, 4: BUSY, 5: IDLE, 6: IDLE, 7: IDLE, 8: LOW_M
 
 def read_loads(first_step: int) -> None:
     """Replace the Prometheus monitor on rank 0 with fixed readings."""
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     steps = itertools.count(first_step)
 
     class FakeLoadMonitor:
@@ -171,9 +171,9 @@ def use_fake_gpus(driver: Path, environment: dict[str, str]) -> None:
     os.environ.update(environment)
     pynvml: Any = importlib.import_module("pynvml")
     pynvml.nvmlLib = ctypes.CDLL(str(driver / "libnvidia-ml.so.1"))
-    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
+    device: Any = importlib.import_module("ciuic.engine.device")
     device.Device.get_nvml_uuid = lambda _self: f"GPU-{os.environ['RANK']}"
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     trainer.LoadMonitor = partial(trainer.LoadMonitor, poll_seconds=0.005)
 
 

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc.messages import Sender
+from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier
+from ciuic.snapshots.shard_format import parse_shard
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.memory_tier import HEADER_BYTES, MemoryTier
-from ciuic_trainer.checkpointing.shard_format import parse_shard
-from ciuic_trainer.ipc.messages import Sender
 from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
 
 ELEMENTS = 1 << 22
@@ -29,9 +29,8 @@ class Rank:
     def __init__(self, directory: Path) -> None:
         import torch
         import torch.distributed
-
-        from ciuic_trainer.train.checkpoints.async_writer import SnapshotWriter
-        from ciuic_trainer.train.checkpoints.snapshot import Snapshot
+        from ciuic.snapshots.async_writer import SnapshotWriter
+        from ciuic.snapshots.snapshot import Snapshot
 
         torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
         env = single_rank_env(directory)
@@ -107,7 +106,7 @@ def test_commit_error_is_raised_at_the_next_snapshot(context: ForkServerContext,
 
 
 def exit_during_commit(directory: Path) -> None:
-    from ciuic_trainer.train.__main__ import exit_immediately
+    from ciuic_trainer.__main__ import exit_immediately
 
     rank, exiting = Rank(directory), threading.Event()
     atexit.register(exiting.set)

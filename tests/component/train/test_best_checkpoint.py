@@ -8,8 +8,8 @@ from tests.support.processes.ranks import call
 
 def collect_best_steps() -> list[int | None]:
     from ciuic_api.wire.lineage import CheckpointId
-    from ciuic_trainer.train.checkpoints.manager import update_best_checkpoint
-    from ciuic_trainer.train.checkpoints.state import TrainState
+    from ciuic_trainer.checkpoints.manager import update_best_checkpoint
+    from ciuic_trainer.checkpoints.state import TrainState
 
     train = TrainState()
     best_steps = []

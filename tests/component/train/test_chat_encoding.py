@@ -9,9 +9,9 @@ import pytest
 from transformers import AutoTokenizer
 
 from ciuic_api.training.spec import PromptFormat
-from ciuic_trainer.train.data.dataset import NO_LOSS, TOKEN_MASK
-from ciuic_trainer.train.preparation.encoder import Encoder
-from ciuic_trainer.train.preparation.examples import InvalidRecordError, parse_example
+from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK
+from ciuic_trainer.preparation.encoder import Encoder
+from ciuic_trainer.preparation.examples import InvalidRecordError, parse_example
 from tests.support.chat_models import TEMPLATES, get_template, make_messages, write_tokenizer
 
 CALL = {"role": "assistant", "content": "", "tool_calls": [{"name": "add"}]}

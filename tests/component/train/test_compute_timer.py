@@ -9,9 +9,10 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+from ciuic.ipc.progress import ProgressReader
+
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO
-from ciuic_trainer.ipc.progress import ProgressReader
-from ciuic_trainer.train.metrics.compute_timer import WINDOW_STEPS
+from ciuic_trainer.metrics.compute_timer import WINDOW_STEPS
 from tests.support.processes.ranks import Attempt, job
 from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps

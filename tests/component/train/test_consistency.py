@@ -16,7 +16,7 @@ from tests.support.workloads.injections import DRIFTING_BUFFER, inject_at_steps
 
 
 def describe_mismatches(*cases: dict[str, list[int]]) -> list[str | None]:
-    from ciuic_trainer.train.checkpoints.consistency import describe_mismatch
+    from ciuic_trainer.checkpoints.consistency import describe_mismatch
 
     return [describe_mismatch(case) for case in cases]
 
@@ -67,7 +67,7 @@ def test_every_world_size_starts_with_the_same_model_and_samples(
 def read_deterministic_settings() -> dict[str, Any]:
     import torch
 
-    from ciuic_trainer.train.base.rank_setup import DETERMINISTIC_ENV, make_deterministic
+    from ciuic_trainer.rank_setup import DETERMINISTIC_ENV, make_deterministic
 
     os.environ["NCCL_ALGO"] = "Tree"
     make_deterministic()

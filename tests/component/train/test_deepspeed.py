@@ -33,7 +33,7 @@ SHORT_RUN: dict[str, Any] = {
 
 def print_engine() -> None:
     """Print an ENGINE line with DeepSpeed's effective configuration."""
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
@@ -261,11 +261,11 @@ def test_every_key_of_the_installed_deepspeed_is_known(context: ForkServerContex
 def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
     """Return the settings of the loss scaler that DeepSpeed builds from an fp16 configuration."""
     import torch
+    from ciuic.engine.device import Device
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
     from deepspeed.runtime.precision_config import DeepSpeedFP16Config
 
-    from ciuic_trainer.train.base.device import Device
-    from ciuic_trainer.train.engine_builder import build_deepspeed_config
+    from ciuic_trainer.engine_builder import build_deepspeed_config
 
     fields = Training.model_validate(
         {"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}
@@ -296,9 +296,8 @@ def test_loss_scale_settings_are_applied(context: ForkServerContext) -> None:
 def scales_after_a_change() -> list[float]:
     """Return the loss scale after resuming, for every pair of dynamic fp16, bf16 and static fp16."""
     import torch
+    from ciuic.engine.adapter import get_scaler_state, set_scaler_state
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
-
-    from ciuic_trainer.train.engine.adapter import get_scaler_state, set_scaler_state
 
     def scalers(power: int) -> list[Any]:
         config = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}

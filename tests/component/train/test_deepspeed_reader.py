@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 import torch
+from ciuic_store.errors import ExportError
 
 from ciuic_trainer.commands.deepspeed_reader import DeepSpeedCheckpoint
-from ciuic_trainer.commands.errors import ExportError
 
 MODEL, OPTIMIZER = "mp_rank_00_model_states.pt", "zero_pp_rank_{}_mp_rank_00_optim_states.pt"
 PARTITIONS = [1.0, 2.0, 3.0], [0.0, 4.0, 5.0]

@@ -7,18 +7,18 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.accelerators import Vendor, serialize_vendor
 
-from ciuic_api.accelerators import Vendor, serialize_vendor
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
-from ciuic_trainer.ipc.rank_env import RankEnv
 from tests.support.processes.ranks import call, single_rank_env
 
 
 def join_single_rank_group(env: RankEnv) -> int:
     import torch.distributed
 
-    from ciuic_trainer.train.base.rank_setup import join_process_group, open_device
+    from ciuic_trainer.rank_setup import join_process_group, open_device
 
     join_process_group(env, open_device(env, deterministic=False))
     return int(torch.distributed.get_world_size())
@@ -33,7 +33,7 @@ def plugin_is_imported(directory: Path) -> bool:
     """Open a device with a fake vendor plugin, and return whether the plugin was imported."""
     import sys
 
-    from ciuic_trainer.train.base.rank_setup import open_device
+    from ciuic_trainer.rank_setup import open_device
 
     (directory / "its_plugin.py").touch()
     sys.path.append(str(directory))
@@ -50,7 +50,7 @@ def choose_implementations() -> list[str | None]:
     """Return the expert implementation for 128-byte rows, and for 120-byte rows, which grouped_mm rejects."""
     import torch
 
-    from ciuic_trainer.train.model.build import build_transformers_config, choose_expert_implementation
+    from ciuic_trainer.model.build import build_transformers_config, choose_expert_implementation
 
     def choose(hidden_size: int) -> str | None:
         config = build_transformers_config(Model(hidden_size=hidden_size), 64)
@@ -66,9 +66,9 @@ def test_fastest_working_expert_implementation_is_chosen(context: ForkServerCont
 def choose_for_device(kind: str, capability: tuple[int, int], precision: str) -> tuple[str, str]:
     """Return the precision and warnings for a fake device."""
     import torch
+    from ciuic.engine.device import Device
 
-    from ciuic_trainer.train.base.device import Device
-    from ciuic_trainer.train.model.precision import choose_precision
+    from ciuic_trainer.model.precision import choose_precision
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
     training = Training.model_validate({"steps": 1, "precision": precision}).with_deepspeed_overrides(2)
@@ -108,8 +108,8 @@ def test_precision_depends_on_device_capability(
 def without_large_layers() -> tuple[str, tuple[str, ...]]:
     import torch
 
-    from ciuic_trainer.train.model.linear_precision import get_effective_precision
-    from ciuic_trainer.train.model.precision import PrecisionChoice
+    from ciuic_trainer.model.linear_precision import get_effective_precision
+    from ciuic_trainer.model.precision import PrecisionChoice
 
     choice = get_effective_precision(PrecisionChoice(torch.bfloat16, fp8=True), torch.nn.Linear(64, 64))
     return choice.name, choice.warnings
@@ -123,10 +123,10 @@ def test_fp8_without_large_layers_falls_back_with_a_warning(context: ForkServerC
 def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     """Request fp16 on a CPU without it. Return the precision, whether loss scaling is enabled, and the warnings."""
     import torch
+    from ciuic.engine.device import Device
 
-    from ciuic_trainer.train.base.device import Device
-    from ciuic_trainer.train.engine_builder import build_deepspeed_config
-    from ciuic_trainer.train.model.precision import choose_precision
+    from ciuic_trainer.engine_builder import build_deepspeed_config
+    from ciuic_trainer.model.precision import choose_precision
 
     operators: Any = torch.ops.mkldnn
     operators._is_mkldnn_fp16_supported = lambda: False

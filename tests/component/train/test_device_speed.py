@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc.progress import Phase, ProgressReader
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
@@ -19,7 +19,7 @@ SLOWDOWN = 100.0
 
 
 def slow_down_rank_1() -> None:
-    timer: Any = importlib.import_module("ciuic_trainer.train.metrics.compute_timer").ComputeTimer
+    timer: Any = importlib.import_module("ciuic_trainer.metrics.compute_timer").ComputeTimer
     seconds = timer.seconds
     if os.environ["RANK"] == "1":
         timer.seconds = lambda self: SLOWDOWN * seconds(self)

@@ -22,8 +22,8 @@ def compute_document_losses(scoring_func: ScoringFunc, separated: bool) -> list[
     import torch
     from torch.nn.functional import cross_entropy
 
-    from ciuic_trainer.train.model.build import build_model, build_transformers_config
-    from ciuic_trainer.train.model.document_mask import isolate_documents
+    from ciuic_trainer.model.build import build_model, build_transformers_config
+    from ciuic_trainer.model.document_mask import isolate_documents
 
     torch.manual_seed(1)
     model = build_model(build_transformers_config(Model(scoring_func=scoring_func), 64))
@@ -55,7 +55,7 @@ def test_preceding_document_affects_the_loss_without_isolation(context: ForkServ
 def compute_example_positions() -> list[list[int]]:
     import torch
 
-    from ciuic_trainer.train.model.document_mask import compute_position_ids
+    from ciuic_trainer.model.document_mask import compute_position_ids
 
     return compute_position_ids(
         torch.tensor([[4, 4, END, 4, END, END, 4, 4], [END, 4, 4, 4, 4, 4, 4, END]]), END

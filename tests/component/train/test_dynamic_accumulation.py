@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.training.accumulation import LoadQueries
-from ciuic_trainer.train.optim.dynamic_accumulation import (
+from ciuic_trainer.optim.dynamic_accumulation import (
     AccumulationState,
     LoadMonitor,
     read_prometheus_load,

@@ -5,7 +5,7 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.train.data.dataset import Split
+from ciuic_trainer.data.dataset import Split
 from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import shard_bytes, training
 from tests.component.train.test_world_size import Run
@@ -18,9 +18,9 @@ SEED, LENGTH, SAMPLES_PER_STEP = 7, 64, 8
 def get_epoch_rng_state(epoch: int, rank: int) -> bytes:
     """Return PyTorch's RNG state at the start of an epoch."""
     import torch
+    from ciuic.engine.device import Device
 
-    from ciuic_trainer.train.base.device import Device
-    from ciuic_trainer.train.base.rank_setup import seed_everything
+    from ciuic_trainer.rank_setup import seed_everything
 
     seed_everything(Device(torch.device("cpu"), torch.cpu, "gloo"), SEED, epoch, rank)
     return bytes(torch.get_rng_state().numpy())

@@ -11,6 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from ciuic.errors import ConfigurationError
+from ciuic.snapshots.shard_format import parse_shard
+from ciuic_store.manifest import Manifest
+from ciuic_store.stored_state import RunMetadata
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
@@ -19,21 +23,17 @@ from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.manifest import Manifest
-from ciuic_trainer.checkpointing.shard_format import parse_shard
-from ciuic_trainer.checkpointing.stored_state import RunMetadata
 from ciuic_trainer.commands.consolidate import list_weights
 from ciuic_trainer.commands.export import read_model
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.data.dataset import read_manifest
-from ciuic_trainer.train.export.completion import CompletionExport
-from ciuic_trainer.train.export.description import describe_model
-from ciuic_trainer.train.export.weights import Weight, write_weights
-from ciuic_trainer.train.export.writer import write_model
-from ciuic_trainer.train.model.build import build_transformers_config
-from ciuic_trainer.train.model.hf_names import FileTensor
-from ciuic_trainer.train.model.weight_files import INDEX
-from ciuic_trainer.train.pretrained.folders import LocalFolder
+from ciuic_trainer.data.dataset import read_manifest
+from ciuic_trainer.export.completion import CompletionExport
+from ciuic_trainer.export.description import describe_model
+from ciuic_trainer.export.weights import Weight, write_weights
+from ciuic_trainer.export.writer import write_model
+from ciuic_trainer.model.build import build_transformers_config
+from ciuic_trainer.model.hf_names import FileTensor
+from ciuic_trainer.model.weight_files import INDEX
+from ciuic_trainer.pretrained.folders import LocalFolder
 from tests.benchmarks import environments
 from tests.support.processes.ranks import single_rank_env
 from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, full_tensor, shard

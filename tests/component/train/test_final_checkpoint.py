@@ -10,9 +10,10 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+from ciuic.ipc.progress import ProgressReader
+
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE
-from ciuic_trainer.ipc.progress import ProgressReader
 from tests.support.processes.ranks import Job, job
 from tests.support.workloads.injections import inject_at_steps
 

@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_store import command as checkpoints
 from tokenizers import Tokenizer
 
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.agent.data.prefetcher import Prefetcher
-from ciuic_trainer.commands import checkpoints
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
 from tests.component.train.test_pretrained import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
 from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
@@ -55,10 +55,10 @@ def train_with_plain_loop(
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    from ciuic_trainer.train.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
-    from ciuic_trainer.train.data.mixture import Mixture
-    from ciuic_trainer.train.data.sampler import build_sample_order
-    from ciuic_trainer.train.data.sources import LocalFiles
+    from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
+    from ciuic_trainer.data.mixture import Mixture
+    from ciuic_trainer.data.sampler import build_sample_order
+    from ciuic_trainer.data.sources import LocalFiles
 
     model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
     tokenizer = AutoTokenizer.from_pretrained(training.model.pretrained, chat_template=template)
@@ -174,9 +174,9 @@ def open_data(directory: Path, data: dict[str, Any], model: Path | None = None) 
     from dataclasses import replace
 
     import torch.distributed
+    from ciuic.errors import ConfigurationError
 
-    from ciuic_trainer.train.base.errors import ConfigurationError
-    from ciuic_trainer.train.preparation.job_data import JobData
+    from ciuic_trainer.preparation.job_data import JobData
 
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
     env = replace(single_rank_env(directory), dataset_dir=directory / "datasets", data_dir=directory / "requests")

@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc import messages
+from ciuic.ipc.progress import ProgressReader
+from ciuic_agent.util.rank_messages import decode_rank_message
 
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Rollback
-from ciuic_trainer.agent.util.rank_messages import decode_rank_message
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.ipc import messages
-from ciuic_trainer.ipc.progress import ProgressReader
-from ciuic_trainer.train.data.dataset import Split, TokenSplit
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import build_sample_order
-from ciuic_trainer.train.data.sources import LocalFiles
+from ciuic_trainer.data.dataset import Split, TokenSplit
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import build_sample_order
+from ciuic_trainer.data.sources import LocalFiles
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.workloads.injections import (
     POISONED_MODULE,

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.snapshots.shard_format import parse_shard
+from ciuic_agent.checkpoints import pod_tier
+from ciuic_store.backends.s3 import S3Store
+from ciuic_store.repository import CheckpointRepository
 
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.agent.checkpoints import pod_tier
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.checkpointing.shard_format import parse_shard
-from ciuic_trainer.storage.s3 import S3Store
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
@@ -26,7 +26,7 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 
 def save_with_deepspeed(directory: Path) -> None:
     """Patch a rank to write a native DeepSpeed checkpoint whenever the trainer saves."""
-    from ciuic_trainer.train.checkpoints.manager import CheckpointManager
+    from ciuic_trainer.checkpoints.manager import CheckpointManager
 
     original = CheckpointManager.save
 
@@ -43,7 +43,7 @@ def train_with_deepspeed(directory: Path, settings: dict[str, Any]) -> None:
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_state
 
-    from ciuic_trainer.train.checkpoints.manager import CheckpointManager
+    from ciuic_trainer.checkpoints.manager import CheckpointManager
 
     def train(self: CheckpointManager, *_: object, **__: object) -> None:
         trainer_model = self._engine.wrapped.module
@@ -77,8 +77,7 @@ def train_with_deepspeed(directory: Path, settings: dict[str, Any]) -> None:
 def find_mismatches(directory: Path, shards: list[bytes]) -> list[str]:
     """Return the tensors that differ between the shards and `whole.pt`. This must run in a process with torch."""
     import torch
-
-    from ciuic_trainer.checkpointing.layout import iter_partitions
+    from ciuic.snapshots.layout import iter_partitions
 
     full_tensors = torch.load(directory / "whole.pt")
     ranks = [parse_shard(memoryview(shard)) for shard in shards]

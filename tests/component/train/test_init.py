@@ -23,13 +23,12 @@ FAULTS: tuple[tuple[str, Any, str], ...] = (
 
 def inject_init_faults() -> None:
     """Apply each fault in turn and print a REFUSED line with its error. The last fault remains in the model."""
-    engine: Any = importlib.import_module("ciuic_trainer.train.engine_builder")
+    engine: Any = importlib.import_module("ciuic_trainer.engine_builder")
     initialize = engine.initialize_weights
 
     def initialize_and_corrupt(model: Any, seed: int, *, fresh: bool) -> None:
         import torch.distributed
-
-        from ciuic_trainer.train.base.errors import TrainerError
+        from ciuic.errors import TrainerError
 
         for name, corrupt, _ in FAULTS:
             initialize(model, seed, fresh=fresh)
@@ -56,7 +55,7 @@ def test_each_fault_is_found_by_all_ranks(context: ForkServerContext, data: Path
 
 
 def round_differently_on_rank_1() -> None:
-    engine: Any = importlib.import_module("ciuic_trainer.train.engine_builder")
+    engine: Any = importlib.import_module("ciuic_trainer.engine_builder")
     reset = engine.reset_buffers
 
     def reset_buffers(model: Any, device: Any) -> None:
@@ -70,7 +69,7 @@ def round_differently_on_rank_1() -> None:
 
 def print_buffers() -> None:
     """Print a BUFFERS line with the sum of each buffer before training."""
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:

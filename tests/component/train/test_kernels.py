@@ -32,11 +32,11 @@ def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str
     """Return the largest relative difference that a kernel makes to the loss or a gradient, or why it is unavailable."""
     import torch
 
-    from ciuic_trainer.train.kernels.checks import UnavailableError
-    from ciuic_trainer.train.kernels.chunked_loss import compute_cross_entropy, enable_chunked_loss
-    from ciuic_trainer.train.kernels.varlen_attention import enable_varlen_attention
-    from ciuic_trainer.train.model.build import build_model, build_transformers_config
-    from ciuic_trainer.train.model.document_mask import isolate_documents
+    from ciuic_trainer.kernels.checks import UnavailableError
+    from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy, enable_chunked_loss
+    from ciuic_trainer.kernels.varlen_attention import enable_varlen_attention
+    from ciuic_trainer.model.build import build_model, build_transformers_config
+    from ciuic_trainer.model.document_mask import isolate_documents
 
     with_varlen_attention()
     fields = {"config": SIZES | config, "parameters": 1} if config else {}
@@ -109,7 +109,7 @@ def call_real_kernel() -> list[int]:
     """Call PyTorch's kernel without a GPU, which checks the arguments and computes only the output shape."""
     import torch
 
-    from ciuic_trainer.train.kernels.varlen_attention import run_kernel
+    from ciuic_trainer.kernels.varlen_attention import run_kernel
 
     query, key = (torch.empty(10, heads, 64, dtype=torch.bfloat16, device="meta") for heads in (4, 2))
     boundaries = torch.empty(3, dtype=torch.int32, device="meta")
@@ -123,7 +123,7 @@ def test_arguments_suit_the_installed_kernel(context: ForkServerContext) -> None
 def check_fused_adamw(broken: bool) -> str | None:
     import torch
 
-    from ciuic_trainer.train.kernels import fused_adamw
+    from ciuic_trainer.kernels import fused_adamw
 
     if broken:
         torch._fused_adamw_ = lambda *_, **__: None

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc.progress import Phase, ProgressReader
+from ciuic_agent.data.prefetcher import Prefetcher
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.agent.data.prefetcher import Prefetcher
-from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
 from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS
 from tests.component.train.test_training import training
@@ -61,7 +61,7 @@ def save_pretrained(directory: Path, fields: dict[str, Any]) -> None:
     from transformers import AutoModelForCausalLM
 
     from ciuic_api.training.model import Model
-    from ciuic_trainer.train.model.build import build_transformers_config, find_biased_routers
+    from ciuic_trainer.model.build import build_transformers_config, find_biased_routers
 
     model = AutoModelForCausalLM.from_config(build_transformers_config(Model.model_validate(fields), 64))
     if not fields:

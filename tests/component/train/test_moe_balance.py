@@ -11,14 +11,9 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkR
 
 from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.training.spec import Training
-from ciuic_trainer.train.data.batch import Batch
-from ciuic_trainer.train.model.build import (
-    build_model,
-    build_transformers_config,
-    compute_loss_sum,
-    find_biased_routers,
-)
-from ciuic_trainer.train.model.moe_balance import ExpertBalance, compute_balance_loss
+from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.model.build import build_model, build_transformers_config, compute_loss_sum, find_biased_routers
+from ciuic_trainer.model.moe_balance import ExpertBalance, compute_balance_loss
 
 SAMPLES, TOKENS, EXPERTS, TOP_K = 3, 16, 8, 2
 

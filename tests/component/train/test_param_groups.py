@@ -10,7 +10,7 @@ def collect_weight_decays() -> dict[str, float]:
     """Return the weight decay of each parameter of a linear layer and a norm."""
     import torch
 
-    from ciuic_trainer.train.optim.param_groups import build_parameter_groups
+    from ciuic_trainer.optim.param_groups import build_parameter_groups
 
     model = torch.nn.ModuleDict({"linear": torch.nn.Linear(4, 4), "norm": torch.nn.LayerNorm(4)})
     for parameter in model.parameters():
@@ -33,7 +33,7 @@ def collect_warmup_steps() -> dict[str, float]:
     """Return the warm-up steps of each parameter of a three-layer model."""
     import torch
 
-    from ciuic_trainer.train.optim.param_groups import build_parameter_groups
+    from ciuic_trainer.optim.param_groups import build_parameter_groups
 
     names = ("embedding.weight", "layers.0.norm", "layers.1.norm", "layers.2.norm", "head.weight")
     model = torch.nn.Module()
@@ -59,7 +59,7 @@ def test_later_layers_warm_up_longer(context: ForkServerContext) -> None:
 
 
 def test_layers_are_assigned_regardless_of_naming() -> None:
-    from ciuic_trainer.train.optim.param_groups import assign_layers
+    from ciuic_trainer.optim.param_groups import assign_layers
 
     paths = [
         "transformer.wte.weight",

@@ -29,7 +29,7 @@ MIXED = {
 
 def print_layers() -> None:
     """Print a LAYERS line with each linear layer's output dtype, or fp8."""
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
@@ -65,7 +65,7 @@ def print_kept_weights() -> None:
 
     The first steps use each expert implementation. The last step disables activation checkpointing as a control.
     """
-    step: Any = importlib.import_module("ciuic_trainer.train.step")
+    step: Any = importlib.import_module("ciuic_trainer.step")
     losses, steps = step.compute_loss_sum, [0]
 
     def token_losses(engine: Any, tokens: Any) -> Any:
@@ -127,9 +127,9 @@ def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path
 def compiled_fp8() -> None:
     """Enable FP8 compilation, and print a FRAMES line with torch.compile's counters after training."""
     with_fp8()
-    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
+    device: Any = importlib.import_module("ciuic.engine.device")
     device.Device.benefits_from_compile = property(lambda _: True)
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     train = trainer.train
 
     def trained(*arguments: Any) -> Any:
@@ -158,7 +158,7 @@ def compile_with_failure() -> tuple[str | None, list[str]]:
     import torch
     from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
-    from ciuic_trainer.train.model.linear_precision import compile_fp8
+    from ciuic_trainer.model.linear_precision import compile_fp8
 
     sizes: list[int] = []
 
@@ -186,7 +186,7 @@ def list_fp8_layers(model_type: str, sizes: dict[str, Any]) -> list[tuple[str, s
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    from ciuic_trainer.train.model.linear_precision import compute_in_fp8
+    from ciuic_trainer.model.linear_precision import compute_in_fp8
 
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, vocab_size=256, **sizes))

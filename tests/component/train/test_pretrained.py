@@ -10,6 +10,12 @@ from typing import Any
 
 import pytest
 import torch
+from ciuic.errors import ConfigurationError
+from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_store.backends.factory import open_store, parse_url
+from ciuic_store.backends.memory_reader import MemoryReader
+from ciuic_store.manifest import ShardRecord
+from ciuic_store.repository import CheckpointRepository
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
@@ -17,21 +23,15 @@ from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_trainer.agent.data.prefetcher import Prefetcher
-from ciuic_trainer.checkpointing.manifest import ShardRecord
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.commands import export
-from ciuic_trainer.storage.factory import open_store, parse_url
-from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.model.build import build_transformers_config
-from ciuic_trainer.train.model.hf_names import FileTensor
-from ciuic_trainer.train.model.pretrained import WeightIndex, read_tensors
-from ciuic_trainer.train.model.weight_files import LocalWeightFiles
-from ciuic_trainer.train.pretrained import hub
-from ciuic_trainer.train.pretrained.architecture import resolve_model
-from ciuic_trainer.train.pretrained.model_files import compute_revision
-from ciuic_trainer.train.pretrained.source import Pretrained
+from ciuic_trainer.model.build import build_transformers_config
+from ciuic_trainer.model.hf_names import FileTensor
+from ciuic_trainer.model.pretrained import WeightIndex, read_tensors
+from ciuic_trainer.model.weight_files import LocalWeightFiles
+from ciuic_trainer.pretrained import hub
+from ciuic_trainer.pretrained.architecture import resolve_model
+from ciuic_trainer.pretrained.model_files import compute_revision
+from ciuic_trainer.pretrained.source import Pretrained
 from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.fakes.hub import serve_mirror

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc.progress import Phase, ProgressReader
+from ciuic.protocol.accelerators import serialize_vendor
 
-from ciuic_api.accelerators import serialize_vendor
 from ciuic_api.spec.job import CustomAccelerator
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.memory_estimate import estimate_memory
-from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from tests.component.train.patches import print_state_bytes, with_logits_limit
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, Job, job

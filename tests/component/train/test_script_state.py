@@ -1,4 +1,4 @@
-"""Tests the `ciuic_trainer.checkpoint` API for custom scripts."""
+"""Tests the `ciuic.checkpoint` API for custom scripts."""
 
 import multiprocessing
 import os
@@ -16,9 +16,8 @@ from tests.support.processes.ranks import call, single_rank_env
 def collect_validation_errors() -> list[str]:
     """Return the validation errors for a state that holds an integer and for one that holds a NumPy array."""
     import numpy as np
-
-    from ciuic_trainer.checkpoint import _require_loadable
-    from ciuic_trainer.train.base.errors import TrainerError
+    from ciuic.checkpoint import _require_loadable
+    from ciuic.errors import TrainerError
 
     errors = []
     for position in (7, np.arange(3)):
@@ -41,8 +40,7 @@ def test_unloadable_state_is_rejected(context: ForkServerContext) -> None:
 def measure_moment_bytes() -> tuple[int, int]:
     """Return the estimated and actual size of the Adam moments in bytes."""
     import torch
-
-    from ciuic_trainer.checkpoint import _estimate_moment_bytes
+    from ciuic.checkpoint import _estimate_moment_bytes
 
     frozen, trained = torch.nn.Linear(64, 64).requires_grad_(False), torch.nn.Linear(64, 8)
     optimizer = torch.optim.AdamW([*frozen.parameters(), *trained.parameters()])
@@ -62,8 +60,7 @@ def test_moment_estimate_ignores_frozen_parameters(context: ForkServerContext) -
 
 def save_without_an_agent() -> int:
     import torch
-
-    from ciuic_trainer import checkpoint
+    from ciuic import checkpoint
 
     model = torch.nn.Linear(2, 2)
     completed = checkpoint.load(model)
@@ -77,8 +74,7 @@ def test_checkpointing_is_disabled_without_an_agent(context: ForkServerContext) 
 
 def save_without_a_group(directory: Path) -> int:
     import torch
-
-    from ciuic_trainer import checkpoint
+    from ciuic import checkpoint
 
     os.environ |= single_rank_env(directory).to_environ()
     model = torch.nn.Linear(4, 4)
@@ -95,8 +91,7 @@ def collect_learning_rates(directory: Path) -> list[float]:
     """Return the learning rate after a checkpoint, without and with a restart. Only the engine is passed to the API."""
     import deepspeed
     import torch
-
-    from ciuic_trainer import checkpoint
+    from ciuic import checkpoint
 
     env = single_rank_env(directory)
     deepspeed.ops.__compatible_ops__ = {}  # Avoid compiling extensions.
@@ -132,7 +127,7 @@ def test_engine_scheduler_is_restored(context: ForkServerContext, tmp_path: Path
 
 def make_pools() -> int:
     """Create worker pools as a script might for tokenization, and return the number of SIGTERMs handled."""
-    from ciuic_trainer.checkpoint import _reset_signal_in_children
+    from ciuic.checkpoint import _reset_signal_in_children
 
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))

@@ -13,7 +13,7 @@ RANKS = 2
 
 
 def limit_memory_of_rank_1(limit_bytes: int) -> None:
-    from ciuic_trainer.system import cgroup_memory
+    from ciuic.system import cgroup_memory
 
     def read_fake_stats() -> cgroup_memory.MemoryStats:
         return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)

@@ -17,7 +17,7 @@ WRITE = """
 import sys
 from pathlib import Path
 from ciuic_api.training.spec import TrackerKind
-from ciuic_trainer.train.metrics.trackers import open_trackers
+from ciuic_trainer.metrics.trackers import open_trackers
 
 trackers = open_trackers((TrackerKind.WANDB, TrackerKind.MLFLOW), Path(sys.argv[1]), "team/tiny", 1)
 for step in (1, 2):

@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc import messages
+from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic.snapshots.shard_format import parse_shard
 
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.learning_rate import compute_learning_rate, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.ipc import messages
 from tests.component.train.test_guards import receive_all
 from tests.support.processes.ranks import Attempt, Job, call, job
 from tests.support.waiting import until
@@ -193,9 +193,9 @@ def test_a_changed_schedule_regroups_the_parameters(context: ForkServerContext, 
 
 def lr_factor_without_plateau() -> float:
     """Return the learning rate factor of a job that resumes with reduceOnPlateau turned off."""
-    from ciuic_trainer.train.checkpoints.state import TrainState
-    from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
-    from ciuic_trainer.train.trainer import apply_spec_changes, compute_lr_factor
+    from ciuic_trainer.checkpoints.state import TrainState
+    from ciuic_trainer.optim.reduce_on_plateau import PlateauState
+    from ciuic_trainer.trainer import apply_spec_changes, compute_lr_factor
 
     state, changed = TrainState(step=9, reduce_on_plateau=PlateauState(factor=0.5)), Training(steps=99)
     apply_spec_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
@@ -204,8 +204,8 @@ def lr_factor_without_plateau() -> float:
 
 def collect_best_losses() -> list[float | None]:
     """Return the best losses after resuming with the same and then a larger evaluation set."""
-    from ciuic_trainer.train.checkpoints.state import TrainState
-    from ciuic_trainer.train.trainer import apply_spec_changes
+    from ciuic_trainer.checkpoints.state import TrainState
+    from ciuic_trainer.trainer import apply_spec_changes
 
     best = CheckpointId(60, 1)
     state, results = TrainState(best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
@@ -226,10 +226,10 @@ def test_disabling_reduce_on_plateau_restores_the_scheduled_rate(context: ForkSe
 
 def collect_source_positions() -> list[tuple[int, ...]]:
     """Change the source weights. Return the source positions before, after and twelve samples later, and the baseline size."""
-    from ciuic_trainer.train.checkpoints.state import TrainState
-    from ciuic_trainer.train.data.mixture import Mixture
-    from ciuic_trainer.train.optim.guards import GuardState
-    from ciuic_trainer.train.trainer import apply_spec_changes
+    from ciuic_trainer.checkpoints.state import TrainState
+    from ciuic_trainer.data.mixture import Mixture
+    from ciuic_trainer.optim.guards import GuardState
+    from ciuic_trainer.trainer import apply_spec_changes
 
     state = TrainState(
         consumed_samples=60,

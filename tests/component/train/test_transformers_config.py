@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from ciuic.errors import ConfigurationError
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoConfig, AutoModelForCausalLM, models
 from transformers.models.auto.configuration_auto import model_type_to_module_name
@@ -13,8 +14,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
 from ciuic_api.training.model import Model, Preset
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.model.build import build_transformers_config
+from ciuic_trainer.model.build import build_transformers_config
 
 LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}
 """DeepSeek-V2-Lite is the only preset without query compression and expert groups."""

@@ -16,9 +16,9 @@ import pytest
 from huggingface_hub import snapshot_download
 
 from ciuic_api.training.spec import PromptFormat
-from ciuic_trainer.train.data.dataset import NO_LOSS, TOKEN_MASK
-from ciuic_trainer.train.preparation.encoder import Encoder
-from ciuic_trainer.train.preparation.examples import parse_example
+from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK
+from ciuic_trainer.preparation.encoder import Encoder
+from ciuic_trainer.preparation.examples import parse_example
 from tests.benchmarks import environments
 from tests.component.train.test_fine_tuning import LINES, train_with_plain_loop
 from tests.support.chat_models import make_messages

@@ -14,7 +14,7 @@ HEAVY = ("torch.", "deepspeed.", "transformers.", "numpy.", "pydantic.")
 
 
 def list_late_imports(configuration: Path) -> list[str]:
-    from ciuic_trainer.train.__main__ import main
+    from ciuic_trainer.__main__ import main
 
     before = set(sys.modules)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -35,7 +35,7 @@ COUNTING = WORKLOADS / "counting.py"
 RANK = WORKLOADS / "rank.py"
 REPORT_STEPS = """
 import itertools, time
-from ciuic_trainer import progress
+from ciuic import progress
 for step in itertools.count(int(time.time() * 10) % 10**9):
     progress.step(step)
     time.sleep(0.2)

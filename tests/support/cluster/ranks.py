@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from signal import Signals
 
-from ciuic_trainer.ipc.progress import Progress, ProgressReader
+from ciuic.ipc.progress import Progress, ProgressReader
+
 from localcluster import cgroups
 from tests.support.waiting import GUARD_SECONDS, until
 

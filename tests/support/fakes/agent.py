@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 
 import aiohttp
 import msgspec
+from ciuic.protocol.phases import Phase
 
 from ciuic_api import names
 from ciuic_api.wire import agent_config, messages
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import AgentFailure, AgentState, Directive, Preflight, RankState, Report
-from ciuic_api.wire.phases import Phase
 
 PERIOD_SECONDS = 0.2
 

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from ciuic_trainer.storage.base import ObjectInfo, ObjectNotFoundError
+from ciuic_store.backends.base import ObjectInfo, ObjectNotFoundError
 
 MODIFIED = datetime(2026, 1, 1, tzinfo=UTC)
 

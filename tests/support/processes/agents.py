@@ -10,20 +10,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ciuic.prefork import fork_server
+from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
+from ciuic_agent.ranks.processes import list_descendants
+
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Restore
-from ciuic_trainer.agent.prefork import fork_server
-from ciuic_trainer.agent.ranks.processes import list_descendants
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 from tests.support import WORKLOADS
 from tests.support.waiting import eventually
 
 RANK_SCRIPT = WORKLOADS / "rank.py"
 JOB_UID = "11111111-2222-3333-4444-555555555555"
 NO_HEARTBEAT_PROGRAM = (
-    "import os\nfrom ciuic_trainer.agent import bootstrap, main, operator_client\n"
+    "import os\nfrom ciuic_agent import bootstrap, main, operator_client\n"
     "operator_client.REPORT_INTERVAL_SECONDS = operator_client.MAX_REPORT_INTERVAL_SECONDS = 3600.0\n"
     "main.main(bootstrap.set_up_agent(os.environ))\n"
 )
@@ -85,7 +86,7 @@ class AgentProcess:
             self.process = subprocess.Popen(
                 [
                     sys.executable,
-                    *(("-c", NO_HEARTBEAT_PROGRAM) if self.no_heartbeats else ("-m", "ciuic_trainer.agent")),
+                    *(("-c", NO_HEARTBEAT_PROGRAM) if self.no_heartbeats else ("-m", "ciuic_agent")),
                 ],
                 env=environment,
                 cwd=self.directory,

@@ -7,6 +7,6 @@ import gc
 import importlib
 
 gc.disable()
-importlib.import_module("ciuic_trainer.train.warm_imports")
+importlib.import_module("ciuic_trainer.warm_imports")
 gc.freeze()
 gc.enable()

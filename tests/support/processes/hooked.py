@@ -6,7 +6,8 @@ import sys
 import textwrap
 from pathlib import Path
 
-from ciuic_trainer.ipc import flight_recorder, progress, rank_env, workers
+from ciuic.ipc import flight_recorder, progress, rank_env, workers
+
 from tests.support.waiting import GUARD_SECONDS
 
 

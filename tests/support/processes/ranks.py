@@ -18,13 +18,14 @@ from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 from typing import Any
 
+from ciuic.ipc import progress
+from ciuic.ipc.progress import Progress, ProgressReader
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
+
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
-from ciuic_trainer.ipc import progress
-from ciuic_trainer.ipc.progress import Progress, ProgressReader
-from ciuic_trainer.ipc.rank_env import RankEnv
-from ciuic_trainer.train.metrics.log import JSON_LOG_DIR
+from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.support.processes.api_server import free_ports
 
 STALL_TIMEOUT_SECONDS = 600.0
@@ -226,6 +227,6 @@ def run_rank(environ: dict[str, str], output: Path, patch: Patch | None) -> None
     os.environ |= environ
     if patch is not None:
         patch()
-    from ciuic_trainer.train.__main__ import main
+    from ciuic_trainer.__main__ import main
 
     sys.exit(main([], os.environ))

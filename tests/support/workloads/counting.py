@@ -10,8 +10,7 @@ import sys
 import time
 
 import torch.distributed as dist
-
-from ciuic_trainer import checkpoint, progress
+from ciuic import checkpoint, progress
 
 
 class Total:

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ciuic_api.chaos import Chaos
-from ciuic_trainer.ipc import fault_injection
+from ciuic.ipc import fault_injection
+from ciuic.protocol.chaos import Chaos
 
 POISONED_MODULE = "model.layers.1.mlp"
 DRIFTING_BUFFER = "model.layers.1.mlp.gate.e_score_correction_bias"
@@ -19,12 +19,12 @@ POISONED_PARAMETER = "model.layers.1.self_attn.o_proj.weight"
 def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = None) -> None:
     """Make one module overflow whenever it processes `sample`. `exclusion_limit` overrides the limit on excluded samples."""
     if exclusion_limit is not None:
-        monitor: Any = importlib.import_module("ciuic_trainer.train.anomaly_monitor")
+        monitor: Any = importlib.import_module("ciuic_trainer.anomaly_monitor")
         monitor.MAX_EXCLUDED_SAMPLES, monitor.BAD_MICRO_BATCHES = exclusion_limit, 0
-    from ciuic_trainer.train.data.dataset import Split, TokenSplit
-    from ciuic_trainer.train.data.sources import LocalFiles
+    from ciuic_trainer.data.dataset import Split, TokenSplit
+    from ciuic_trainer.data.sources import LocalFiles
 
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     build = trainer.build_engine
 
     def build_engine(training: Any, *arguments: Any) -> Any:
@@ -50,7 +50,7 @@ def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = No
 
 def simulate_faulty_device(rank: int) -> None:
     """Make every loss of one rank NaN, as a faulty device would."""
-    step: Any = importlib.import_module("ciuic_trainer.train.step")
+    step: Any = importlib.import_module("ciuic_trainer.step")
     losses = step.compute_loss_sum
 
     def token_losses(*arguments: Any) -> Any:
@@ -61,7 +61,7 @@ def simulate_faulty_device(rank: int) -> None:
 
 def inject_at_steps(faults: Mapping[int, str]) -> None:
     """Inject the named fault at each given step, counted from the start of the attempt."""
-    stepper = importlib.import_module("ciuic_trainer.train.step").Stepper
+    stepper = importlib.import_module("ciuic_trainer.step").Stepper
     original, counter = stepper.run_step, {"steps": 0}
 
     def run_step(self: Any, *arguments: Any) -> Any:
@@ -74,7 +74,7 @@ def inject_at_steps(faults: Mapping[int, str]) -> None:
 
 def inject_without_tolerance(faults: Mapping[int, str]) -> None:
     """Inject faults and diagnose the first bad step. In a test's small window, two spikes would mask the third."""
-    monitor: Any = importlib.import_module("ciuic_trainer.train.anomaly_monitor")
+    monitor: Any = importlib.import_module("ciuic_trainer.anomaly_monitor")
     monitor.SKIPS_ALLOWED = 0
     inject_at_steps(faults)
 
@@ -82,7 +82,7 @@ def inject_without_tolerance(faults: Mapping[int, str]) -> None:
 def print_cursors(faults: Mapping[int, str]) -> None:
     """Print the data cursor of each step, and inject the given faults."""
     inject_at_steps(faults)
-    stepper = importlib.import_module("ciuic_trainer.train.step").Stepper
+    stepper = importlib.import_module("ciuic_trainer.step").Stepper
     original = stepper.run_step
 
     def run_step(self: Any, order: Any, cursor: int, *arguments: Any) -> Any:
@@ -93,7 +93,7 @@ def print_cursors(faults: Mapping[int, str]) -> None:
 
 
 def poison_before_saving() -> None:
-    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
+    checkpoints = importlib.import_module("ciuic_trainer.checkpoints.manager").CheckpointManager
     save = checkpoints.save
 
     def poisoned(self: Any, *arguments: Any, **options: Any) -> None:
@@ -106,8 +106,8 @@ def poison_before_saving() -> None:
 def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
     """Kill one rank just before it writes the snapshot of `step`. Scaling the gradients gives each attempt a distinct state."""
     writer, stepper = (
-        importlib.import_module("ciuic_trainer.train.checkpoints.async_writer").SnapshotWriter,
-        importlib.import_module("ciuic_trainer.train.step").Stepper,
+        importlib.import_module("ciuic.snapshots.async_writer").SnapshotWriter,
+        importlib.import_module("ciuic_trainer.step").Stepper,
     )
     write, run_step = writer.write, stepper.run_step
 
@@ -125,7 +125,7 @@ def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
 
 def print_clipped_norms() -> None:
     """Print a CLIPPED line with the global gradient norm after clipping at each step."""
-    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     build = trainer.build_engine
 
     def build_engine(training: Any, *arguments: Any) -> Any:
@@ -180,7 +180,7 @@ def _gradient(stepper: Any, factor: float, rank: int | None) -> Iterator[None]:
 
 @contextmanager
 def _loss(_stepper: Any) -> Iterator[None]:
-    step: Any = importlib.import_module("ciuic_trainer.train.step")
+    step: Any = importlib.import_module("ciuic_trainer.step")
     original = step.compute_loss_sum
     step.compute_loss_sum = lambda engine, tokens: original(engine, tokens) * 4
     try:

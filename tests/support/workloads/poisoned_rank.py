@@ -4,7 +4,7 @@ import os
 import sys
 from pathlib import Path
 
-from ciuic_trainer.train import __main__ as entry
+from ciuic_trainer import __main__ as entry
 from tests.support.workloads.injections import poison_sample
 
 if __name__ == "__main__":

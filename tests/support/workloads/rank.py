@@ -134,11 +134,11 @@ def train(control: str, size_bytes: str = "65536") -> None:
 
     The state depends on rank, step and attempt, so restoring the wrong checkpoint is detected.
     """
-    from ciuic_api.wire.records import CheckpointId
-    from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-    from ciuic_trainer.ipc.messages import CheckpointWritten, Sender
-    from ciuic_trainer.ipc.progress import Phase, ProgressWriter
-    from ciuic_trainer.ipc.rank_env import RankEnv
+    from ciuic.ipc.messages import CheckpointWritten, Sender
+    from ciuic.ipc.progress import Phase, ProgressWriter
+    from ciuic.ipc.rank_env import RankEnv
+    from ciuic.protocol.records import CheckpointId
+    from ciuic.snapshots.memory_tier import MemoryTier
 
     stop_signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stop_signals.append(number))
@@ -189,8 +189,8 @@ def train(control: str, size_bytes: str = "65536") -> None:
 
 def data(url: str, size_bytes: str, crc32: str) -> None:
     """Request a token file from the agent and wait for it."""
-    from ciuic_trainer.ipc.rank_env import RankEnv
-    from ciuic_trainer.storage import data_requests
+    from ciuic.ipc.rank_env import RankEnv
+    from ciuic_store import data_requests
 
     directory = RankEnv.from_environ(os.environ).data_dir
     assert directory is not None
@@ -204,10 +204,11 @@ def data(url: str, size_bytes: str, crc32: str) -> None:
 
 def diverge() -> None:
     """Request a rollback that skips the next 16 samples, then exit."""
+    from ciuic.ipc.messages import RankWarning, RollbackRequested, Sender
+    from ciuic.ipc.rank_env import RankEnv
+
     from ciuic_api.wire.lineage import Skip
     from ciuic_api.wire.messages import Rollback
-    from ciuic_trainer.ipc.messages import RankWarning, RollbackRequested, Sender
-    from ciuic_trainer.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
     sender = Sender(env.messages_socket)
@@ -220,10 +221,11 @@ def diverge() -> None:
 
 def report_corruption() -> None:
     """Report a restore failure for a checkpoint that the agent has verified."""
+    from ciuic.ipc.messages import RestoreFailed, Sender
+    from ciuic.ipc.rank_env import RankEnv
+
     from ciuic_api.wire.lineage import CheckpointId
     from ciuic_api.wire.messages import RestoreFailure
-    from ciuic_trainer.ipc.messages import RestoreFailed, Sender
-    from ciuic_trainer.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
     failure = RestoreFailure(checkpoint=CheckpointId(5, 1), message="it differs from what was saved")
@@ -233,7 +235,7 @@ def report_corruption() -> None:
 
 def log(text: str) -> None:
     """Write a log file and exit successfully."""
-    from ciuic_trainer.ipc.rank_env import RankEnv
+    from ciuic.ipc.rank_env import RankEnv
 
     directory = RankEnv.from_environ(os.environ).log_dir
     directory.mkdir(parents=True)
@@ -242,9 +244,10 @@ def log(text: str) -> None:
 
 def log_and_wait(trigger: str) -> None:
     """Write a checkpoint that cannot be committed, then log a last line and fail when the trigger appears."""
+    from ciuic.ipc.rank_env import RankEnv
+    from ciuic.snapshots.memory_tier import MemoryTier
+
     from ciuic_api.wire.lineage import CheckpointId
-    from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-    from ciuic_trainer.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
     env.log_dir.mkdir(parents=True)
@@ -295,8 +298,8 @@ def bar(trigger: str) -> None:
 
 def profile(trigger: str) -> None:
     """Write a profiler trace when the trigger file appears, then exit successfully."""
-    from ciuic_trainer.ipc.messages import ProfileWritten, Sender
-    from ciuic_trainer.ipc.rank_env import RankEnv
+    from ciuic.ipc.messages import ProfileWritten, Sender
+    from ciuic.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
     while not Path(trigger).exists():
@@ -313,8 +316,8 @@ def accept_rendezvous() -> None:
 
 def read(trigger: str) -> None:
     """Load data repeatedly, then complete the first step when the trigger file appears."""
-    from ciuic_trainer.ipc.progress import Phase, ProgressWriter
-    from ciuic_trainer.ipc.rank_env import RankEnv
+    from ciuic.ipc.progress import Phase, ProgressWriter
+    from ciuic.ipc.rank_env import RankEnv
 
     progress = ProgressWriter(RankEnv.from_environ(os.environ).progress_file, 1)
     progress.enter(Phase.COMPILE)

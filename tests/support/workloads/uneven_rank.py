@@ -7,11 +7,12 @@ import sys
 import time
 from typing import Any
 
-from ciuic_trainer.ipc.progress import Phase
-from ciuic_trainer.train import __main__ as entry
-from ciuic_trainer.train.checkpoints.manager import CheckpointManager
-from ciuic_trainer.train.metrics.evaluate import Evaluation
-from ciuic_trainer.train.step import Stepper
+from ciuic.ipc.progress import Phase
+
+from ciuic_trainer import __main__ as entry
+from ciuic_trainer.checkpoints.manager import CheckpointManager
+from ciuic_trainer.metrics.evaluate import Evaluation
+from ciuic_trainer.step import Stepper
 
 PAUSE_SECONDS = float(os.environ["PAUSE_SECONDS"])
 STEP_SECONDS = float(os.environ["STEP_SECONDS"])

@@ -4,12 +4,12 @@ import os
 import socket
 
 import pytest
+from ciuic.ipc.progress import Activity, Progress, Source
+from ciuic_agent.ranks import activity
+from ciuic_agent.ranks.activity import ActivityTracker, ProcessSample
+from ciuic_agent.ranks.reporting import MetricsTracker, add_step_origin
 
 from ciuic_api.wire.messages import RankState
-from ciuic_trainer.agent.ranks import activity
-from ciuic_trainer.agent.ranks.activity import ActivityTracker, ProcessSample
-from ciuic_trainer.agent.ranks.reporting import MetricsTracker, add_step_origin
-from ciuic_trainer.ipc.progress import Activity, Progress, Source
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
+from ciuic.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
+from ciuic_agent.ranks.exit_cause import describe_failure
 
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, FailureKind
-from ciuic_trainer.agent.ranks.exit_cause import describe_failure
-from ciuic_trainer.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"
 MISSING = "training.data.path: /cache/tokens/manifest.json cannot be read; make the directory"

@@ -6,11 +6,10 @@ import time
 from pathlib import Path
 
 import pytest
-
-from ciuic_api.chaos import Chaos
-from ciuic_trainer.ipc import fault_injection
-from ciuic_trainer.system import cgroup_memory
-from ciuic_trainer.system.cgroup_memory import MemoryStats
+from ciuic.ipc import fault_injection
+from ciuic.protocol.chaos import Chaos
+from ciuic.system import cgroup_memory
+from ciuic.system.cgroup_memory import MemoryStats
 
 
 def test_memory_fault_requires_a_memory_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -21,8 +20,7 @@ def test_memory_fault_requires_a_memory_limit(tmp_path: Path, monkeypatch: pytes
 
 def test_slowdown_helper_exits_quietly_when_the_rank_is_killed() -> None:
     source = (
-        "import signal; from ciuic_trainer.ipc import fault_injection;"
-        " fault_injection.FAULT_HANDLERS['slow'](); signal.pause()"
+        "import signal; from ciuic.ipc import fault_injection; fault_injection.FAULT_HANDLERS['slow'](); signal.pause()"
     )
     with subprocess.Popen([sys.executable, "-c", source], stderr=subprocess.PIPE) as rank:
         assert rank.stderr is not None

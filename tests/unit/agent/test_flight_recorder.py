@@ -4,8 +4,9 @@ import json
 from pathlib import Path
 from typing import Any
 
+from ciuic_agent.diagnostics.collectives import read_dump, select_for_report
+
 from ciuic_api.wire.messages import Collective
-from ciuic_trainer.agent.diagnostics.collectives import read_dump, select_for_report
 
 
 def test_report_covers_all_process_groups() -> None:

@@ -5,9 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
-
-from ciuic_trainer.agent.prefork.fork_client import Program, parse_command, plan_preload
-from ciuic_trainer.agent.prefork.script_imports import find_preload
+from ciuic.prefork.script_imports import find_preload
+from ciuic_agent.prefork.fork_client import Program, parse_command, plan_preload
 
 HERE = str(Path(sys.executable).parent)
 

@@ -5,13 +5,13 @@ import socket
 from pathlib import Path
 
 import pytest
+from ciuic.ipc.progress import Phase, ProgressReader
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.system.cgroup_cpu import count_usable_cpus
+from ciuic_agent.ranks.launch import Launcher
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.ipc.progress import Phase, ProgressReader
-from ciuic_trainer.ipc.rank_env import RankEnv
-from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 from tests.support.builders import agent_config
 
 CONTAINER_ENV = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}

@@ -6,13 +6,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from ciuic.hook import launcher_support
+from ciuic.ipc.launchers import Topology
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.ranks.variables import expand_command
 
 from ciuic_api.wire.agent_config import decode, encode
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.agent.ranks.variables import expand_command
-from ciuic_trainer.hook import launcher_support
-from ciuic_trainer.ipc.launchers import Topology
 from tests.support.builders import agent_config
 
 TOPOLOGY = Topology(nodes=2, ranks_per_node=4, node_rank=1, master_addr="10.0.0.1", master_port=20000)

@@ -6,8 +6,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-
-from ciuic_trainer.agent.util import log
+from ciuic_agent.util import log
 
 
 def test_blocked_output_drops_lines_and_reports_their_number(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,9 +1,9 @@
 """Tests of log rule matching, with a fake clock."""
 
 import pytest
+from ciuic_agent.ranks.log_watch import QUOTED_CHARACTERS, LogWatcher
 
 from ciuic_api.wire.messages import FailureKind, LogObservation, LogPattern
-from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS, LogWatcher
 
 FATAL = LogPattern(name="fatal", pattern=r"CUDA error: \w+")
 BEATS = LogPattern(name="beats", pattern=r"^step \d+", stop="^done$", report_absence=True)

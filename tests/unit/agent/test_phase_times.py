@@ -6,10 +6,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-
-from ciuic_trainer.agent.ranks.phase_times import percentile, summarize_phase_times
-from ciuic_trainer.ipc import phase_durations, progress
-from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic.ipc import phase_durations, progress
+from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic_agent.ranks.phase_times import percentile, summarize_phase_times
 
 Update = Callable[[ProgressWriter], None]
 

@@ -4,7 +4,8 @@ import os
 import threading
 from functools import partial
 
-from ciuic_trainer.agent.ranks.output import RankOutput, render_line
+from ciuic_agent.ranks.output import RankOutput, render_line
+
 from tests.support.waiting import eventually
 
 

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from ciuic_trainer.agent.ranks.reporting import StartupStage, find_startup_stage
-from ciuic_trainer.ipc import progress
-from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic.ipc import progress
+from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic_agent.ranks.reporting import StartupStage, find_startup_stage
 
 
 def test_slowest_rank_determines_the_startup_stage(tmp_path: Path) -> None:

@@ -3,9 +3,8 @@
 from dataclasses import replace
 
 import pytest
-
-from ciuic_trainer.agent.health.resource_pressure import Headroom, Volume, compute_headroom, update_warnings
-from ciuic_trainer.system.cgroup_memory import MemoryStats
+from ciuic.system.cgroup_memory import MemoryStats
+from ciuic_agent.health.resource_pressure import Headroom, Volume, compute_headroom, update_warnings
 
 GIB = 2**30
 

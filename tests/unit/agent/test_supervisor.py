@@ -5,11 +5,9 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
-from ciuic_trainer.agent import supervisor
-from ciuic_trainer.agent.ranks.processes import RankProcess, RankProcesses
-from ciuic_trainer.agent.supervisor import (
+from ciuic_agent import supervisor
+from ciuic_agent.ranks.processes import RankProcess, RankProcesses
+from ciuic_agent.supervisor import (
     KILL_TIMEOUT_SECONDS,
     UPLOAD_REQUEST_WAIT_SECONDS,
     Adopt,
@@ -18,6 +16,8 @@ from ciuic_trainer.agent.supervisor import (
     Kill,
     SupervisorState,
 )
+
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 
 NEXT = Directive(attempt=2, run=False, slot=0)
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 import urllib3
-from kubernetes import client, stream
-from typer.testing import CliRunner
-
 from ciuic_cli import __main__ as main
 from ciuic_cli.client.job_summary import summarize_job
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
+from kubernetes import client, stream
+from typer.testing import CliRunner
+
 from tests.support import ROOT
 from tests.unit.cli.recordings import load_recording, update_status
 
@@ -275,7 +275,7 @@ def test_chaos_targets_the_active_pod_of_the_rank(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(Cluster, "execute", execute)
     result = run(monkeypatch, chaos_api, "chaos", "gil", "tiny", "--rank", "1")
     assert result.stdout == "Injected a fault into rank 1 (pod tiny-1-1, node node1): gil\n"
-    assert executed == [("tiny-1-1", ("/ciuic/bin/python", "-m", "ciuic_trainer.chaos", "gil", "1"))]
+    assert executed == [("tiny-1-1", ("/ciuic/bin/python", "-m", "ciuic_agent.chaos", "gil", "1"))]
     failed = run(monkeypatch, chaos_api, "chaos", "kill", "tiny", "--rank", "1")
     assert str(failed.exception) == "it is not running in this pod (rank 1 (pod tiny-1-1, node node1))"
     assert run(monkeypatch, chaos_api, "chaos", "delete-pod", "tiny", "--rank", "1").exit_code == 0

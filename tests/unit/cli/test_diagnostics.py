@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-
 from ciuic_cli.commands.diagnostics import (
     explain_missing,
     format_ranges,
@@ -16,6 +15,7 @@ from ciuic_cli.commands.diagnostics import (
 )
 from ciuic_cli.common.console import create_console
 from ciuic_cli.common.errors import CliError
+
 from tests.unit.cli.recordings import load_recording
 
 FAILURE = {
@@ -27,7 +27,7 @@ FAILURE = {
 WAITING_THREADS = (
     {
         "name": "MainThread",
-        "frames": ["torch/distributed/distributed_c10d.py:2501 all_reduce", "ciuic_trainer/train/trainer.py:90 run"],
+        "frames": ["torch/distributed/distributed_c10d.py:2501 all_reduce", "ciuic_trainer/trainer.py:90 run"],
     },
     {"name": "collectives", "frames": ["python3.11/threading.py:331 wait"]},
 )

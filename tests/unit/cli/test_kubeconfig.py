@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 import yaml
-
 from ciuic_cli.client.kube import connect
 from ciuic_cli.common.errors import CliError
 

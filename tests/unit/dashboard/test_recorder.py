@@ -6,12 +6,12 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar
 
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api import records
 from ciuic_api.records import Failures, History, Part, RankTable, Sample
 from ciuic_api.status.job import Failure, JobStatus, State
 from ciuic_api.wire.messages import Diagnostics, GpuUsage, Metrics, RankOutput, RankState, Report, Stack
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.errors import NotFound, Unavailable
 from ciuic_operator.core.model import World
 from ciuic_operator.records import history

@@ -5,11 +5,11 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
 from ciuic_api.status.job import FailureRecord, LineageLink
 from ciuic_api.wire.messages import RankState, Report, Tier
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core import goodput
 from ciuic_operator.core.goodput import (

@@ -4,13 +4,13 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as replace_struct
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import ExcludedNode, ExclusionReason, PhaseDuration
 from ciuic_api.wire.messages import Diagnostics, GpuFault, RankState, Report
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import Job, Node, Plan
 from ciuic_operator.core.phase_timeouts import hash_timing_fields

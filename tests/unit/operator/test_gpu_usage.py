@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import Diagnostics, GpuUsage, RankState, Stack, Throttle
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, training_report, world

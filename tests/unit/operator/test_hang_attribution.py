@@ -81,16 +81,15 @@ def test_rank_missing_from_the_rendezvous_is_the_suspect() -> None:
     file, function = RENDEZVOUS_FRAME
     assert f"def {function}(" in (ROOT / "trainer_image" / file).read_text()
     stacks = [
-        Stack(rank=number, frames=(f"{file}:135 {function}", "ciuic_trainer/train/trainer.py:83 train"))
-        for number in (0, 2)
+        Stack(rank=number, frames=(f"{file}:135 {function}", "ciuic_trainer/trainer.py:83 train")) for number in (0, 2)
     ]
     stacks.insert(
         1,
         Stack(
             rank=1,
             frames=(
-                "ciuic_trainer/train/base/rank_setup.py:110 open_device",
-                "ciuic_trainer/train/trainer.py:80 train",
+                "ciuic_trainer/rank_setup.py:110 open_device",
+                "ciuic_trainer/trainer.py:80 train",
             ),
         ),
     )

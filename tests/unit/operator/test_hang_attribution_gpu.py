@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import pytest
+from ciuic_agent.diagnostics.collectives import select_for_report
 
 from ciuic_api.wire.messages import Collective, Stack
 from ciuic_operator.diagnosis.hang_attribution import find_suspect
-from ciuic_trainer.agent.diagnostics.collectives import select_for_report
 
 RANKS, SEEDS = 4, 25
 Group = tuple[int, ...]

@@ -4,13 +4,13 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import ReplaceStragglers, Watchdog
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.messages import RankState, Report
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import CreatePod, EmitEvent, Plan
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from ciuic_api.training.memory_estimate import split_samples
-from ciuic_trainer.train.data.batch_split import BatchSplit
+from ciuic_trainer.data.batch_split import BatchSplit
 
 
 @pytest.mark.parametrize(

@@ -5,19 +5,19 @@ import zlib
 
 import msgspec
 import pytest
+from ciuic.snapshots.shard_format import parse_shard
+from ciuic_store.manifest import DamagedCheckpointError, read_manifest
+from ciuic_store.stored_state import RunMetadata, convert_strictly
 
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Owner
-from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, read_manifest
-from ciuic_trainer.checkpointing.shard_format import parse_shard
-from ciuic_trainer.checkpointing.stored_state import RunMetadata, convert_strictly
-from ciuic_trainer.train.data.dataset import read_manifest as read_data_manifest
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.optim.dynamic_accumulation import AccumulationState
-from ciuic_trainer.train.optim.guards import GuardState
-from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
+from ciuic_trainer.data.dataset import read_manifest as read_data_manifest
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.optim.dynamic_accumulation import AccumulationState
+from ciuic_trainer.optim.guards import GuardState
+from ciuic_trainer.optim.reduce_on_plateau import PlateauState
 from tests.support.golden_checkpoint import CHECKPOINT, DIRECTORY, LINEAGE, RUN_DIRECTORY, SKIPS, training_spec
 
 MANIFEST = (RUN_DIRECTORY / f"manifests/{CHECKPOINT}.json").read_bytes()

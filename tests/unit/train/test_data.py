@@ -8,14 +8,14 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from ciuic.errors import ConfigurationError
+from ciuic.ipc import progress
+from ciuic.ipc.progress import Phase, ProgressWriter
 from tokenizers import Tokenizer
 
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.ipc import progress
-from ciuic_trainer.ipc.progress import Phase, ProgressWriter
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.data import sources
-from ciuic_trainer.train.data.dataset import (
+from ciuic_trainer.data import sources
+from ciuic_trainer.data.dataset import (
     DTYPE,
     FORMAT,
     MANIFEST,
@@ -28,9 +28,9 @@ from ciuic_trainer.train.data.dataset import (
     read_batch,
     read_manifest,
 )
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import LATEST_ORDER, WINDOW_SHARDS, build_sample_order
-from ciuic_trainer.train.data.sources import LocalFiles
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import LATEST_ORDER, WINDOW_SHARDS, build_sample_order
+from ciuic_trainer.data.sources import LocalFiles
 
 LENGTH = 16
 WINDOW = WINDOW_SHARDS[LATEST_ORDER]

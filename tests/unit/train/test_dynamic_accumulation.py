@@ -5,12 +5,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.training.accumulation import Accumulation, compute_micro_steps
-from ciuic_trainer.train.optim.dynamic_accumulation import (
-    AccumulationState,
-    GpuLoad,
-    parse_query_values,
-    update_accumulation,
-)
+from ciuic_trainer.optim.dynamic_accumulation import AccumulationState, GpuLoad, parse_query_values, update_accumulation
 
 IDLE, BUSY = GpuLoad(40, 50), GpuLoad(60, 50)
 FULL, LOW_MEMORY = GpuLoad(40, 19), GpuLoad(90, 4)

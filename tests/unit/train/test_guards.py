@@ -9,9 +9,9 @@ import pytest
 
 from ciuic_api.training.guards import Guards
 from ciuic_api.wire.lineage import Skip
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import build_sample_order
-from ciuic_trainer.train.optim.guards import (
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import build_sample_order
+from ciuic_trainer.optim.guards import (
     RECENT_STEPS,
     GuardState,
     StepStart,

@@ -13,7 +13,7 @@ from ciuic_api.training.learning_rate import (
     compute_warmup_steps,
     group_layers,
 )
-from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
+from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 
 STEPS = 110
 

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import build_sample_order
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import build_sample_order
 
 WEIGHTS = (7, 2, 0, 1)
 START = Mixture(weights=WEIGHTS, consumed_per_source=(0,) * 4)

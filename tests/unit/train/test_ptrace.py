@@ -5,8 +5,7 @@ import os
 from typing import Any
 
 import pytest
-
-from ciuic_trainer.system import ptrace
+from ciuic.system import ptrace
 
 
 def test_rank_and_forked_workers_allow_tracing(monkeypatch: pytest.MonkeyPatch) -> None:

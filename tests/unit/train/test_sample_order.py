@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from ciuic_api.training.spec import OverlongRecords, Training
-from ciuic_trainer.train.data.epochs import count_total_steps, describe_short_run
-from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.packing import RECORD_DTYPE, pack_shard
-from ciuic_trainer.train.data.sampler import OrderVersion, SourceSampler, build_sample_order
+from ciuic_trainer.data.epochs import count_total_steps, describe_short_run
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.packing import RECORD_DTYPE, pack_shard
+from ciuic_trainer.data.sampler import OrderVersion, SourceSampler, build_sample_order
 
 
 @pytest.mark.parametrize(

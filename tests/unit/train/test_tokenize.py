@@ -9,14 +9,14 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet
 import pytest
+from ciuic.errors import ConfigurationError
 from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer, models, processors
 
 from ciuic_trainer.commands.tokenize import Options, main, tokenize
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.data.dataset import DOCUMENT_START, MANIFEST, NO_LOSS, TOKEN_MASK, TOKENIZER, Manifest, Split
-from ciuic_trainer.train.preparation import builder, readers
-from ciuic_trainer.train.preparation.encoder import END_TOKEN
+from ciuic_trainer.data.dataset import DOCUMENT_START, MANIFEST, NO_LOSS, TOKEN_MASK, TOKENIZER, Manifest, Split
+from ciuic_trainer.preparation import builder, readers
+from ciuic_trainer.preparation.encoder import END_TOKEN
 
 OPTIONS = Options(vocabulary=300, document_lines=1, held_out_every=4)
 TEXTS = [f"the {n}th of these\nhas two lines" for n in range(12)]

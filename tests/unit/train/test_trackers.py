@@ -10,14 +10,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from ciuic.errors import ConfigurationError
 
 from ciuic_api.training.spec import TrackerKind
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.metrics import rotating_file
-from ciuic_trainer.train.metrics.log import Log
-from ciuic_trainer.train.metrics.rotating_file import RotatingFile
-from ciuic_trainer.train.metrics.tensorboard import EventFile, crc32c
-from ciuic_trainer.train.metrics.trackers import extract_metrics, open_trackers
+from ciuic_trainer.metrics import rotating_file
+from ciuic_trainer.metrics.log import Log
+from ciuic_trainer.metrics.rotating_file import RotatingFile
+from ciuic_trainer.metrics.tensorboard import EventFile, crc32c
+from ciuic_trainer.metrics.trackers import extract_metrics, open_trackers
 
 
 def test_only_finite_numbers_become_metrics() -> None:

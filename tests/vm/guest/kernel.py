@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from ciuic.probes import verbs_probe
+from ciuic.system import cgroup_memory
+from ciuic_agent.health.resource_pressure import compute_headroom, update_warnings
+from ciuic_agent.rdma import check, ports, transport
 
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Preflight
 from ciuic_operator import huge_pages
-from ciuic_trainer.agent.health.resource_pressure import compute_headroom, update_warnings
-from ciuic_trainer.agent.rdma import check, ports, transport, verbs_probe
-from ciuic_trainer.system import cgroup_memory
 from tests.vm.guest.shell import TIMEOUT_SECONDS, require_guest, run, wait_until
 
 MIB = 2**20

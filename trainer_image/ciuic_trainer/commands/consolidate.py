@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from functools import partial
 
 import torch
+from ciuic.snapshots.layout import iter_partitions
+from ciuic.snapshots.resharding import BUFFER_PREFIX
+from ciuic.snapshots.shard_format import Shard
 
-from ciuic_trainer.checkpointing.layout import iter_partitions
-from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX
-from ciuic_trainer.checkpointing.shard_format import Shard
-from ciuic_trainer.train.export.weights import Weight
+from ciuic_trainer.export.weights import Weight
 
 
 def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:

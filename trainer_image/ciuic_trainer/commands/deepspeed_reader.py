@@ -12,11 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-
-from ciuic_trainer.checkpointing.layout import Layout, iter_partitions
-from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX, PARTITIONED
-
-from .errors import ExportError
+from ciuic.snapshots.layout import Layout, iter_partitions
+from ciuic.snapshots.resharding import BUFFER_PREFIX, PARTITIONED
+from ciuic_store.errors import ExportError
 
 
 class DeepSpeedCheckpoint:

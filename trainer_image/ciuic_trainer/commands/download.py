@@ -4,14 +4,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.errors import ExportError
+from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.stored_state import RunMetadata, convert_strictly
 from tqdm import tqdm
-
-from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, Manifest
-from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.checkpointing.stored_state import RunMetadata, convert_strictly
-from ciuic_trainer.storage.base import ObjectNotFoundError
-
-from .errors import ExportError
 
 
 def read_run_metadata(run: CheckpointRepository, manifest: Manifest) -> RunMetadata:

@@ -16,24 +16,30 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from ciuic.errors import ConfigurationError
+from ciuic.snapshots.shard_format import Shard, ShardFormatError, parse_shard
+from ciuic_store.backends.base import StoreError
+from ciuic_store.errors import ExportError
+from ciuic_store.manifest import Manifest
+from ciuic_store.run_options import (
+    add_checkpoint_option,
+    add_export_options,
+    add_run_options,
+    open_run,
+    select_checkpoint,
+)
 from tqdm import tqdm
 
 from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model, ScoringFunc
-from ciuic_trainer.checkpointing.manifest import Manifest
-from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse_shard
-from ciuic_trainer.storage.base import StoreError
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.data.dataset import MANIFEST, TOKENIZER, parse_manifest
-from ciuic_trainer.train.export.description import Description, describe_model
-from ciuic_trainer.train.export.writer import write_model
-from ciuic_trainer.train.pretrained.folders import LocalFolder
+from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
+from ciuic_trainer.export.description import Description, describe_model
+from ciuic_trainer.export.writer import write_model
+from ciuic_trainer.pretrained.folders import LocalFolder
 
 from .consolidate import list_weights
 from .download import download_parameters, read_run_metadata
-from .errors import ExportError
 from .inputs import fetch_pretrained, open_input
-from .run_options import add_checkpoint_option, add_export_options, add_run_options, open_run, select_checkpoint
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -12,17 +12,17 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from ciuic.errors import ConfigurationError
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from tqdm import tqdm
 
 from ciuic_api.training.spec import PromptFormat
-from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.data.dataset import MANIFEST, Manifest, Split
-from ciuic_trainer.train.preparation.builder import BuildOptions, build_dataset, read_examples, write_manifest
-from ciuic_trainer.train.preparation.encoder import END_TOKEN, Encoder
-from ciuic_trainer.train.preparation.examples import Text
-from ciuic_trainer.train.preparation.raw_files import TOKEN_SUFFIXES, RawFile, find_local_files, split_suffixes
-from ciuic_trainer.train.preparation.readers import OnRead
+from ciuic_trainer.data.dataset import MANIFEST, Manifest, Split
+from ciuic_trainer.preparation.builder import BuildOptions, build_dataset, read_examples, write_manifest
+from ciuic_trainer.preparation.encoder import END_TOKEN, Encoder
+from ciuic_trainer.preparation.examples import Text
+from ciuic_trainer.preparation.raw_files import TOKEN_SUFFIXES, RawFile, find_local_files, split_suffixes
+from ciuic_trainer.preparation.readers import OnRead
 
 _ALPHABET = 256
 

@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from ciuic_api.accelerators import TRANSPORT_BACKENDS
+from ciuic.protocol.accelerators import TRANSPORT_BACKENDS
+
 from ciuic_api.schema import without_nulls
 
 from .settings import Rdma, RdmaMode

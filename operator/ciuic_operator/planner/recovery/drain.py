@@ -4,11 +4,12 @@ A terminating pod signals its ranks. All ranks of the job then stop after the sa
 immediately would lose the steps since the previous checkpoint.
 """
 
+from ciuic.protocol.phases import Phase
+
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_plan
 from ciuic_operator.diagnosis.faults import EVICTIONS, received_sigterm

@@ -8,12 +8,13 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 
+from ciuic.protocol.phases import Phase
+
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import Diagnostics, Stack
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import make_plan
 from ciuic_operator.core.status import (

@@ -48,7 +48,7 @@ def _describe_remedy(world: World) -> str:
     checkpoint = world.job.spec.checkpoint
     if checkpoint is None or not world.job.capabilities.has_checkpoint_directory:
         return (
-            "Unless the script calls ciuic_trainer.checkpoint, replace checkpoint.memory and checkpoint.everySteps with"
+            "Unless the script calls ciuic.checkpoint, replace checkpoint.memory and checkpoint.everySteps with"
             " checkpoint.directory."
         )
     if checkpoint.directory is None:

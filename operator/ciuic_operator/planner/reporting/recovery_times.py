@@ -2,12 +2,13 @@
 
 from dataclasses import replace
 
+from ciuic.protocol.phases import Phase
+
 from ciuic_api.reasons import Reason
 from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, FailureRecord, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Plan, World, find_completed_step
 from ciuic_operator.core.status import follows_failure, update_status

@@ -5,6 +5,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
 from ciuic_api.names import SPARE
@@ -24,7 +25,6 @@ from ciuic_api.wire.messages import (
     Stack,
     UploadState,
 )
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.alerts.model import Alert, Severity
 from ciuic_operator.alerts.triggers import NEEDS_INTERVENTION, detect_alerts, is_waiting, resolve_open_alerts

@@ -4,15 +4,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.accelerators import parse_vendor
+from ciuic_agent.preflight.network import resolve_interfaces
+from ciuic_agent.ranks.launch import Launcher
 
-from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Interface
 from ciuic_operator.pods.builder import Platform, build_rank_pod
-from ciuic_trainer.agent.preflight.network import resolve_interfaces
-from ciuic_trainer.agent.ranks.launch import Launcher
-from ciuic_trainer.ipc.rank_env import RankEnv
 from tests.support.builders import job
 
 PLATFORM = Platform(server_url="wss://agent-server.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")

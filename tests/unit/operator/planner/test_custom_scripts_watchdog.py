@@ -5,12 +5,12 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import Diagnostics, Metrics, RankState, Stack
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan
 from ciuic_operator.core.status import find_active_condition, update_status
 from ciuic_operator.planner import plan

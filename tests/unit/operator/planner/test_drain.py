@@ -4,13 +4,13 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE as STOPPED
 from ciuic_api.wire.messages import Metrics, RankState, Report, UploadState
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import Agent, CreatePod, DeletePod, Node, Pod, World
 from ciuic_operator.pods.builder import grace_seconds, termination_grace_seconds

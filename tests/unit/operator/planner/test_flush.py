@@ -4,6 +4,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import (
@@ -15,7 +16,6 @@ from ciuic_api.status.job import (
     RestartBackoff,
 )
 from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import DeleteJob, Node, Plan, World
 from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS

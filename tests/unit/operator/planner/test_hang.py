@@ -5,13 +5,13 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import FailureRecord, JobStatus, PhaseDuration, State
 from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
-from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import EmitEvent, Node, Plan, World
 from ciuic_operator.core.phase_timeouts import hash_timing_fields
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
@@ -152,8 +152,8 @@ def test_stall_without_a_suspect_is_a_hang_after_three_timeouts() -> None:
     assert still(3 * TIMEOUT + 1).reason is Reason.HANG
 
 
-FROM_S3 = ("ciuic_trainer/train/data/remote_files.py:32 wait", "ciuic_trainer/train/data/dataset.py:158 read")
-FROM_DISK = ("ciuic_trainer/train/data/dataset.py:147 __getitem__", "ciuic_trainer/train/data/dataset.py:158 read")
+FROM_S3 = ("ciuic_trainer/data/remote_files.py:32 wait", "ciuic_trainer/data/dataset.py:158 read")
+FROM_DISK = ("ciuic_trainer/data/dataset.py:147 __getitem__", "ciuic_trainer/data/dataset.py:158 read")
 
 
 @pytest.mark.parametrize(

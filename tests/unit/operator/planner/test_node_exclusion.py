@@ -5,6 +5,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from ciuic_agent.ranks.exit_cause import classify_error
 
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
@@ -14,7 +15,6 @@ from ciuic_operator import planner
 from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, World
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS, UNSCHEDULABLE_SECONDS, decide_exclusion
-from ciuic_trainer.agent.ranks.exit_cause import classify_error
 from tests.support.builders import (
     NOW,
     PODS,

@@ -6,10 +6,10 @@ from types import FrameType
 from typing import Any
 
 import pytest
+from ciuic.protocol.phases import Phase
 
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.lineage import filter_by_lineage
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.core.model import World

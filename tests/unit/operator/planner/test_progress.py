@@ -3,12 +3,12 @@
 import math
 
 import pytest
+from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import SlowRank, State
 from ciuic_api.wire.messages import Metrics, RankState
-from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from tests.support.builders import PODS, job, status, training_report, world
 

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, FailureRecord, Quarantined, RestartCounts
 from ciuic_api.wire.messages import FailureKind, LogObservation, PeerHealth, Report, Tier
-from ciuic_api.wire.phases import Phase
 from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
 from ciuic_operator.diagnosis.log_rules import get_active_rules

@@ -1,0 +1,13 @@
+"""Everything that runs inside a user's process. It needs only Python 3.9 and, for checkpoints, PyTorch.
+
+Scripts can import two modules, and both do nothing outside a DeepSeekJob:
+
+    from ciuic import checkpoint, progress
+
+The agent puts this package on the `PYTHONPATH` of every rank, so there is nothing to install. The other modules are
+internal. `hook` observes scripts that import nothing of ours, `prefork` starts ranks from a warm process, and `ipc` has the
+files and sockets through which a rank talks to its agent. The built-in trainer uses the same modules as any script.
+
+This package imports no other package of the project, because the user's image has none of their dependencies and may have
+an older Python. For the same reason, importing it must stay cheap and must not import PyTorch.
+"""

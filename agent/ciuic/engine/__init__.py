@@ -1,0 +1,1 @@
+"""The typed interfaces to a rank's accelerator and its DeepSpeed engine."""

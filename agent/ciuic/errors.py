@@ -1,0 +1,35 @@
+"""Errors that end a rank with a one-line message instead of a traceback."""
+
+from ciuic.protocol.records import Rollback
+
+
+class TrainerError(Exception):
+    """Training failed for a known reason. The message states the problem and the remedy."""
+
+
+class ConfigurationError(TrainerError):
+    """The training configuration is invalid or does not match the data or the accelerator."""
+
+
+class RestoreError(TrainerError):
+    """The checkpoint is damaged, or belongs to a different rank, world size, model or dataset."""
+
+
+class DamagedError(RestoreError):
+    """The state restored from this rank's checkpoint shard differs from what was saved."""
+
+
+class PeerDamagedError(RestoreError):
+    """This rank's checkpoint shard is intact, but the shard of another rank is damaged."""
+
+
+class DivergedError(TrainerError):
+    """Training has diverged and skipping steps does not help. The error carries a rollback request."""
+
+    def __init__(self, message: str, rollback: Rollback) -> None:
+        super().__init__(message)
+        self.rollback = rollback
+
+
+class RankMismatchError(TrainerError):
+    """State that must be identical on all ranks differs between them."""

@@ -1,0 +1,139 @@
+"""Fits torchrun, `accelerate launch` and `deepspeed` to the job, and connects their workers to the agent."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from ciuic.ipc import launchers, rank_env, workers
+from ciuic.ipc.launchers import Topology
+
+from .patching import after_import, before_call, guarded, log, wrap
+
+DEEPSPEED_HOSTFILE = "/job/hostfile"
+"""The default value of DeepSpeed's --hostfile option."""
+ACCELERATE_MODES = ("multi_gpu", "use_deepspeed", "use_fsdp", "use_megatron_lm", "tpu", "mpirun_hostfile")
+"""Without one of these options, `accelerate launch` starts a single process, whatever --num_processes says."""
+
+
+def install(directory: Path) -> None:
+    """Prepare this process for running a launcher."""
+    if launchers.TOPOLOGY not in os.environ:
+        return
+    topology = Topology(*json.loads(os.environ[launchers.TOPOLOGY]))
+
+    def validate_accelerate(original: Callable[..., Any], options: Any) -> Any:
+        guarded(set_accelerate_topology)(topology, options)
+        result = original(options)  # This reads the config file.
+        guarded(select_accelerate_mode)(options)
+        return result
+
+    def parse_deepspeed(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        options = original(*args, **kwargs)
+        guarded(configure_deepspeed)(topology, directory, options)
+        return options
+
+    def start_torchrun(config: Any, *_args: Any, **_kwargs: Any) -> None:
+        configure_torchrun(topology, config)
+        # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
+        launchers.write_world_size(directory, config.max_nodes * config.nproc_per_node)
+
+    after_import("torch.distributed.launcher.api", lambda module: before_call(module, "launch_agent", start_torchrun))
+    after_import(
+        "accelerate.commands.launch", lambda module: wrap(module, "_validate_launch_command", validate_accelerate)
+    )
+    after_import("deepspeed.launcher.runner", lambda module: wrap(module, "parse_args", parse_deepspeed))
+    after_import("trl.cli.commands.training", lambda _: wrap(sys.modules.get("subprocess"), "run", run_trl_script))
+    if launchers.OUTPUT_INODE in os.environ and "LOCAL_RANK" not in os.environ:
+        after_import("subprocess", lambda module: wrap(module.Popen, "poll", partial(_poll_child, directory)))
+
+
+def configure_torchrun(topology: Topology, config: Any) -> None:
+    """Adjust torchrun's LaunchConfig, so that each pod has the same ranks in every attempt and finds their checkpoints."""
+    if topology.nodes == 1 and config.max_nodes == 1:
+        return
+    if config.rdzv_endpoint.startswith("localhost") or config.max_nodes == 1:
+        # A standalone launch would otherwise follow the PET_ variables and wait for nodes that cannot reach it.
+        config.min_nodes = config.max_nodes = 1
+        config.rdzv_backend, config.rdzv_endpoint = "c10d", "localhost:0"
+    elif config.rdzv_backend != "static" and config.min_nodes <= topology.nodes <= config.max_nodes:
+        log(
+            f"using static rendezvous instead of {config.rdzv_backend}, so that this pod keeps its ranks after a restart"
+        )
+        host = f"[{topology.master_addr}]" if ":" in topology.master_addr else topology.master_addr
+        config.min_nodes = config.max_nodes = topology.nodes
+        config.rdzv_backend, config.rdzv_endpoint = "static", f"{host}:{topology.master_port}"
+        config.rdzv_configs["rank"] = topology.node_rank
+
+
+def set_accelerate_topology(topology: Topology, options: Any) -> None:
+    """Fill in the options that are not on the command line. One config file cannot be right for every pod."""
+    defaults = {
+        "num_machines": topology.nodes,
+        "num_processes": topology.world_size,
+        "machine_rank": topology.node_rank,
+        "main_process_ip": topology.master_addr,
+        "main_process_port": topology.master_port,
+    }
+    for name, value in defaults.items():
+        if getattr(options, name) is None:
+            setattr(options, name, value)
+
+
+def select_accelerate_mode(options: Any) -> None:
+    """Make Accelerate start its workers through torchrun, instead of through SSH or as one independent process per pod."""
+    if options.deepspeed_multinode_launcher in (None, "pdsh"):
+        options.deepspeed_multinode_launcher = "standard"
+    if any(getattr(options, mode, None) for mode in ACCELERATE_MODES):
+        return
+    if options.cpu or options.use_cpu or os.environ.get(rank_env.ACCELERATOR) == "cpu":
+        os.environ["ACCELERATE_USE_CPU"] = "true"
+    options.multi_gpu, options.cpu = True, False
+
+
+def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> None:
+    """Give DeepSpeed's launcher the hostfile, node rank and rendezvous address, unless the user has provided them."""
+    if topology.nodes == 1 and os.environ.get("CUDA_VISIBLE_DEVICES") and options.hostfile == DEEPSPEED_HOSTFILE:
+        options.node_rank = 0
+        return  # DeepSpeed ignores this variable if there is a hostfile.
+    if options.hostfile == DEEPSPEED_HOSTFILE and not Path(DEEPSPEED_HOSTFILE).exists():
+        options.hostfile = str(launchers.get_hostfile(directory))
+    options.no_ssh = options.no_ssh_check = True
+    if not options.master_addr:
+        options.master_addr, options.master_port = topology.master_addr, topology.master_port
+    if getattr(options, "node_rank", -1) < 0:
+        options.node_rank = topology.node_rank
+
+
+def run_trl_script(run: Callable[..., Any], /, args: Any, *positional: Any, **options: Any) -> Any:
+    """Wrap `subprocess.run` in TRL's front end, which skips torchrun in a pod with one device even if there are more pods."""
+    if isinstance(args, list) and len(args) > 1 and args[0] == sys.executable and "/trl/scripts/" in str(args[1]):
+        args = [args[0], "-m", "torch.distributed.run", *args[1:]]
+    return run(args, *positional, **options)
+
+
+def redirect_output(directory: Path, local_rank: int) -> None:
+    """Move this worker's output from the launcher's pipe to its rank's pipe. The user's redirections are left alone."""
+    for descriptor in (1, 2):
+        with suppress(OSError):
+            if str(os.fstat(descriptor).st_ino) == os.environ.get(launchers.OUTPUT_INODE):
+                pipe = os.open(launchers.get_output_pipe(directory, local_rank), os.O_WRONLY | os.O_NONBLOCK)
+                os.set_blocking(pipe, True)
+                os.dup2(pipe, descriptor)
+                os.close(pipe)
+
+
+def _poll_child(directory: Path, original: Callable[[Any], int | None], child: Any) -> int | None:
+    """Record a worker's exit. During a graceful stop, hide it, or the launcher would kill workers that are still saving."""
+    exit_code = original(child)
+    if exit_code is None or child.pid not in {worker.pid for worker in workers.read_workers(directory).values()}:
+        return exit_code
+    launchers.write_exit(directory, child.pid, exit_code, time.monotonic())
+    return None if launchers.get_stop_marker(directory).exists() else exit_code

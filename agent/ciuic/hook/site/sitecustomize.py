@@ -1,0 +1,40 @@
+"""Starts the DeepSeekJob startup hook and runs the `sitecustomize` module that this file hides, if there is one.
+
+Every Python program of the command imports this file, so its syntax must be valid in any Python version.
+"""
+
+# ruff: noqa: PTH100, PTH118, PTH120
+
+import os
+import sys
+
+
+def _install_hook(directory):  # type: (str) -> None
+    root = os.path.normpath(os.path.join(directory, "..", "..", ".."))
+    original_path = sys.path[:]
+    # In a source checkout, ciuic_api is in a sibling directory.
+    sys.path[:0] = [root, os.path.join(os.path.dirname(root), "operator")]
+    try:
+        from ciuic.hook import startup
+
+        startup.install()
+    except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
+        sys.stderr.write("DeepSeekJob: the startup hook could not start: " + repr(error) + "\n")
+    finally:
+        sys.path[:] = original_path
+
+
+def _main():  # type: () -> None
+    directory = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != directory]
+    this_module = sys.modules.pop(__name__)
+    try:
+        # If there is no other module, this raises the ImportError that `site` expects and ignores.
+        __import__(__name__)
+    finally:
+        if "CIUIC_ATTEMPT_DIR" in os.environ and sys.version_info >= (3, 9):
+            _install_hook(directory)
+        sys.modules.setdefault(__name__, this_module)
+
+
+_main()

@@ -1,0 +1,86 @@
+"""The entry point of the startup hook, for new interpreters and for ranks from the fork server."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ciuic.ipc import workers
+
+from . import activity, frameworks, launcher_support, registration, trainer_resume
+from .patching import after_import, before_call, guarded
+
+LAUNCHERS = {
+    "torchrun": "torchrun",
+    "torch.distributed.run": "torchrun",
+    "torch.distributed.launch": "torchrun",
+    "accelerate-launch": "accelerate launch",
+    "accelerate.commands.launch": "accelerate launch",
+    "deepspeed": "deepspeed",
+    "deepspeed.launcher.runner": "deepspeed",
+    "deepspeed.launcher.launch": "deepspeed",
+}
+"""Maps the name of a Python program or module to the launcher that it belongs to."""
+
+
+@guarded
+def install() -> None:
+    """Install the hook in this process, if it belongs to an attempt. Further calls have no effect."""
+    if workers.ATTEMPT_DIR in os.environ:
+        _install(Path(os.environ[workers.ATTEMPT_DIR]))
+
+
+def find_launcher(arguments: Sequence[str]) -> str | None:
+    """Return the launcher that an interpreter with these command-line arguments runs, or None."""
+    remaining = iter(arguments)
+    for argument in remaining:
+        program = re.sub(r"^-[BOPqsu]*m", "", argument)
+        if argument in ("-W", "-X"):
+            next(remaining, None)
+        elif program and not program.startswith("-"):
+            name = program.rpartition("/")[2]
+            return LAUNCHERS.get(f"accelerate-{next(remaining, '')}" if name == "accelerate" else name)
+    return None
+
+
+def _watch_launcher(module_name: str, function: str, launcher: str) -> None:
+    """Detect a launcher that a front end, such as `trl sft`, calls as a function."""
+
+    def register(*_args: Any, **_kwargs: Any) -> None:
+        registration.get().register_launcher(launcher)
+
+    after_import(module_name, lambda module: before_call(module, function, register))
+
+
+def _watch_process_group(c10d: Any) -> None:
+    def register(group: Any) -> None:
+        if group is not None:
+            registration.get().join(group.rank(), group.size())
+
+    # Unlike init_process_group, this function is not imported under other names before it can be wrapped.
+    before_call(c10d, "_update_default_pg", register)
+
+
+@functools.cache
+def _install(directory: Path) -> None:
+    registration.initialize(directory)
+    process = registration.get()
+    if process.has_training_ancestor():
+        return
+    arguments = os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:]
+    is_multiprocessing_child = any(argument.startswith("from multiprocessing.") for argument in arguments)
+    if launcher := find_launcher(arguments):
+        process.register_launcher(launcher)
+    elif os.environ.get("LOCAL_RANK", "").isdecimal() and not is_multiprocessing_child:
+        process.advance(workers.Stage.STARTED)
+    launcher_support.install(directory)
+    _watch_launcher("torch.distributed.launcher.api", "launch_agent", "torchrun")
+    _watch_launcher("accelerate.commands.launch", "_validate_launch_command", "accelerate launch")
+    after_import("torch.distributed.distributed_c10d", _watch_process_group)
+    activity.install()
+    frameworks.install()
+    trainer_resume.install()

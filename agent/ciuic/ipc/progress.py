@@ -1,0 +1,305 @@
+"""A per-rank record in shared memory with the rank's phase, step and time of last progress.
+
+The rank writes the record, and the agent reads it once per second. The file is memory-mapped, so it remains readable if the
+rank holds the GIL, hangs in a collective or is killed. Writes alternate between two slots, each with a sequence number and a
+checksum. Readers use the newest valid slot, so they never see a partially written record.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import mmap
+import os
+import struct
+import time
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from ciuic.protocol.phases import Phase as Phase
+
+from . import phase_durations
+
+_SLOT_OFFSETS_BYTES = (0, 256)
+_BODY = struct.Struct("<QQQQQIddddQQdBQQdd")
+"""A binary progress record holds a sequence number followed by the `Progress` fields, in the order that the writer packs them."""
+_CRC = struct.Struct("<I")
+_ACTIVITY = struct.Struct("<QQ")
+_ACTIVITY_OFFSET_BYTES = 496
+
+
+_PHASES = tuple(Phase)
+_DURATIONS_OFFSET_BYTES = 512
+FILE_BYTES = _DURATIONS_OFFSET_BYTES + phase_durations.size_bytes(len(_PHASES))
+
+
+class Source(enum.IntEnum):
+    """The origin of a rank's step numbers."""
+
+    EXPLICIT = 0
+    """The built-in trainer or the progress API reports them."""
+    FRAMEWORK = 1
+    """The startup hook reads them from a training framework."""
+    COUNTED = 2
+    """The startup hook counts optimizer steps, so the numbers are relative to the start of the process."""
+
+
+@dataclass(frozen=True)
+class Activity:
+    """Counters that change while a rank does work other than steps. Only a change is meaningful, not its size."""
+
+    collectives: int = 0
+    forward_passes: int = 0
+
+
+class ActivityWriter:
+    """Writes a rank's activity counters. They are outside of the progress record, so another thread can write them."""
+
+    def __init__(self, path: Path) -> None:
+        self._map = _map(path, writable=True)
+
+    def write(self, activity: Activity) -> None:
+        packed = _ACTIVITY.pack(activity.collectives, activity.forward_passes)
+        self._map[_ACTIVITY_OFFSET_BYTES : _ACTIVITY_OFFSET_BYTES + _ACTIVITY.size] = packed
+
+
+@dataclass(frozen=True)
+class Progress:
+    attempt: int
+    phase: Phase = Phase.INIT
+    step: int = 0
+    """Completed optimizer steps."""
+    micro_step: int = 0
+    """Completed micro-steps within the current step."""
+    pid: int = 0
+    updated_at_seconds: float = 0.0
+    """The `time.monotonic()` value at the last progress. All processes in a pod share this clock."""
+    metrics_step: int = 0
+    """The step at which the loss and throughput were measured."""
+    loss: float | None = None
+    eval_loss: float | None = None
+    tokens_per_second: float | None = None
+    skipped_steps: int = 0
+    """The number of completed steps whose optimizer update was skipped by a numerical guard."""
+    compute_seconds: float = 0.0
+    """This rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
+    source: Source = Source.EXPLICIT
+    first_step: int = 0
+    """The number of steps that were already completed when this process began to train."""
+    total_steps: int = 0
+    """The step at which training ends, or 0 if unknown."""
+    learning_rate: float | None = None
+    gradient_norm: float | None = None
+
+
+class ProgressWriter:
+    """Writes a rank's progress record. Each call takes a few microseconds and does no file I/O."""
+
+    def __init__(self, path: Path, attempt: int, *, phase: Phase = Phase.INIT) -> None:
+        self._map = _map(path, writable=True)
+        self._sequence = max((s for s, _ in _read_slots(self._map)), default=0)
+        self._current = Progress(attempt=attempt, phase=phase, pid=os.getpid())
+        self._interval_start_seconds = time.monotonic()
+        self._longest_interval_seconds = 0.0
+        self.has_explicit_steps = False
+        self._write(self._current)
+
+    @property
+    def current(self) -> Progress:
+        return self._current
+
+    def enter(self, phase: Phase) -> None:
+        self._write(replace(self._current, phase=phase))
+
+    @contextmanager
+    def within(self, phase: Phase) -> Iterator[None]:
+        """Enter `phase` for the duration of a block. The previous phase and its timer resume afterward."""
+        before, since_seconds = self._current.phase, self._interval_start_seconds
+        self._write(replace(self._current, phase=phase), record_duration=False)
+        paused_seconds = self._interval_start_seconds = self._current.updated_at_seconds
+        try:
+            yield
+        finally:
+            self.enter(before)
+            self._interval_start_seconds -= paused_seconds - since_seconds
+
+    def restored(self, step: int) -> None:
+        self._write(replace(self._current, step=step, first_step=step, micro_step=0))
+
+    def set_total_steps(self, steps: int) -> None:
+        self._write(replace(self._current, total_steps=steps))
+
+    def set_source(self, source: Source) -> None:
+        """Set the origin of the following step numbers. It is published with the next update."""
+        self.has_explicit_steps = source is Source.EXPLICIT
+        if source is not self._current.source:
+            self._current = replace(self._current, source=source)
+
+    def micro_step(self, completed: int) -> None:
+        self._write(replace(self._current, micro_step=completed))
+
+    def step(
+        self,
+        completed: int,
+        *,
+        loss: float | None = None,
+        tokens_per_second: float | None = None,
+        skipped_steps: int = 0,
+    ) -> None:
+        """Record the number of completed optimizer steps and, if given, the loss and throughput."""
+        updated = replace(self._current, step=completed, micro_step=0, skipped_steps=skipped_steps)
+        if loss is not None or tokens_per_second is not None:
+            updated = replace(updated, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
+        self._write(updated)
+
+    def eval_loss(self, loss: float) -> None:
+        self._write(replace(self._current, eval_loss=loss))
+
+    def set_optimizer_metrics(self, learning_rate: float | None, gradient_norm: float | None = None) -> None:
+        """Set the metrics that are not None. This is not progress, so they are only published with the next update."""
+        current = self._current
+        learning_rate = current.learning_rate if learning_rate is None else float(learning_rate)
+        gradient_norm = current.gradient_norm if gradient_norm is None else float(gradient_norm)
+        if (learning_rate, gradient_norm) != (current.learning_rate, current.gradient_norm):
+            self._current = replace(current, learning_rate=learning_rate, gradient_norm=gradient_norm)
+
+    def set_compute_seconds(self, seconds: float | None) -> None:
+        """Set the rank's compute time per micro-step. This is not progress, so it is only published with the next update."""
+        self._current = replace(self._current, compute_seconds=seconds or 0.0)
+
+    def _record_duration(self, before: Progress, updated: Progress) -> None:
+        """Record a duration sample when a phase or training step ends.
+
+        For a step, the sample is the longest interval between progress updates, because the optimizer update can take much
+        longer than a micro-step.
+        """
+        advanced = before.phase is Phase.STEP and (before.step, before.micro_step) != (updated.step, updated.micro_step)
+        if not advanced and updated.phase is before.phase:
+            return
+        seconds = updated.updated_at_seconds - self._interval_start_seconds
+        self._interval_start_seconds = updated.updated_at_seconds
+        if before.phase is Phase.STEP:
+            seconds = self._longest_interval_seconds = max(seconds, self._longest_interval_seconds)
+            if updated.step == before.step:
+                return
+            self._longest_interval_seconds = 0.0
+        phase_durations.add(self._map, _DURATIONS_OFFSET_BYTES, _PHASES.index(before.phase), seconds)
+
+    def _write(self, progress: Progress, *, record_duration: bool = True) -> None:
+        before = self._current
+        self._current = progress = replace(progress, updated_at_seconds=time.monotonic())
+        if record_duration:
+            self._record_duration(before, progress)
+        self._sequence += 1
+        body = _BODY.pack(
+            self._sequence,
+            progress.attempt,
+            progress.step,
+            progress.micro_step,
+            progress.pid,
+            _PHASES.index(progress.phase),
+            progress.updated_at_seconds,
+            _pack_optional(progress.loss),
+            _pack_optional(progress.eval_loss),
+            _pack_optional(progress.tokens_per_second),
+            progress.metrics_step,
+            progress.skipped_steps,
+            progress.compute_seconds,
+            progress.source,
+            progress.first_step,
+            progress.total_steps,
+            _pack_optional(progress.learning_rate),
+            _pack_optional(progress.gradient_norm),
+        )
+        offset = _SLOT_OFFSETS_BYTES[self._sequence % 2]
+        self._map[offset : offset + _BODY.size + _CRC.size] = body + _CRC.pack(zlib.crc32(body))
+
+
+class ProgressReader:
+    """Reads a rank's progress record from shared memory."""
+
+    def __init__(self, path: Path) -> None:
+        self._map = _map(path, writable=False)
+
+    def read(self) -> Progress | None:
+        """Return the newest valid progress record, or None if the rank has not written one."""
+        for _ in range(8):  # Both slots can be torn if the reader is descheduled between reading them.
+            slots = _read_slots(self._map)
+            if slots:
+                return max(slots, key=lambda slot: slot[0])[1]
+            if not any(self._map[: _SLOT_OFFSETS_BYTES[1] + _BODY.size]):
+                return None
+        return None
+
+    def read_activity(self) -> Activity:
+        return Activity(*_ACTIVITY.unpack_from(self._map, _ACTIVITY_OFFSET_BYTES))
+
+    def read_phase_durations(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
+        """Return, for each phase, the total sample count and the most recent durations in seconds, oldest first."""
+        durations = phase_durations.read(self._map, _DURATIONS_OFFSET_BYTES, len(_PHASES))
+        return {_PHASES[phase]: samples for phase, samples in durations.items()}
+
+    def close(self) -> None:
+        self._map.close()
+
+
+def create(path: Path) -> None:
+    """Atomically create an empty progress file. It must exist before the rank starts."""
+    temporary = path.with_name(f".{path.name}")
+    temporary.write_bytes(bytes(FILE_BYTES))
+    temporary.rename(path)
+
+
+def _map(path: Path, *, writable: bool) -> mmap.mmap:
+    with path.open("r+b" if writable else "rb") as file:
+        return mmap.mmap(file.fileno(), FILE_BYTES, access=mmap.ACCESS_WRITE if writable else mmap.ACCESS_READ)
+
+
+def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
+    """Return the sequence number and progress record of each slot that has a valid checksum."""
+    records = []
+    for offset in _SLOT_OFFSETS_BYTES:
+        raw = mapping[offset : offset + _BODY.size + _CRC.size]
+        body = raw[: _BODY.size]
+        if not any(body) or _CRC.unpack(raw[_BODY.size :])[0] != zlib.crc32(body):
+            continue
+        sequence, attempt, step, micro_step, pid, phase, updated_at, *numbers, learning_rate, norm = _BODY.unpack(body)
+        loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds, source, first_step, total_steps = numbers
+        progress = Progress(
+            attempt=attempt,
+            phase=_PHASES[phase],
+            step=step,
+            micro_step=micro_step,
+            pid=pid,
+            updated_at_seconds=updated_at,
+            metrics_step=metrics_step,
+            loss=_unpack_optional(loss),
+            eval_loss=_unpack_optional(eval_loss),
+            tokens_per_second=_unpack_optional(rate),
+            skipped_steps=skipped_steps,
+            compute_seconds=compute_seconds,
+            source=Source(source),
+            first_step=first_step,
+            total_steps=total_steps,
+            learning_rate=_unpack_optional(learning_rate),
+            gradient_norm=_unpack_optional(norm),
+        )
+        records.append((sequence, progress))
+    return records
+
+
+def _pack_optional(value: float | None) -> float:
+    return _ABSENT if value is None else value
+
+
+def _unpack_optional(value: float) -> float | None:
+    """Decode an optional float. One reserved NaN bit pattern means None, so that a real NaN loss is still reported."""
+    return None if struct.pack("<d", value) == _ABSENT_BYTES else value
+
+
+_ABSENT_BYTES = struct.pack("<Q", 0x7FF8_C1C1_C1C1_C1C1)
+_ABSENT = struct.unpack("<d", _ABSENT_BYTES)[0]
+assert math.isnan(_ABSENT)

@@ -1,0 +1,1 @@
+"""Programs that the agent runs with the job's own Python to check a node."""

@@ -1,0 +1,426 @@
+"""The memory tier of one rank: a directory of two or three preallocated buffers in a memory-backed volume.
+
+The trainer writes a snapshot of its shard to a free buffer and continues. The agent uploads it from there. Training never
+waits for a reader: if no buffer is free, the snapshot is skipped. A buffer's commit marker is written last, so a rank that
+dies while writing leaves a buffer that is recognizably incomplete. The newest complete snapshot is never overwritten.
+A reader pins a buffer with a shared flock, which is released if its process dies.
+
+A checkpoint is only usable if every rank has it, so all ranks must make the same decision. Before writing, the trainer
+all-reduces the results of `reserve` and `upload_pending`, and takes or uploads a snapshot only if every rank can.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import mmap
+import os
+import struct
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+
+from ciuic.protocol.records import CheckpointId
+
+BUFFERS = 3
+HEADER_BYTES = 4096
+GROWTH_BYTES = 64 * 1024
+"""Buffers are allocated with this much extra space, because the length of a shard's JSON header varies between steps."""
+
+_MAGIC = b"CIUICMT1"
+_FIELDS = struct.Struct("<8sQQIIQII")
+"""A buffer header holds: magic, step, attempt, rank, world size, payload size, payload CRC-32 and the upload flag."""
+_CRC = struct.Struct("<I")
+_WORD = struct.Struct("<Q")
+_COMMIT_OFFSET = 512
+_UPLOAD_FINISHED_OFFSET = 1024
+_UPLOAD_REQUESTED_OFFSET = 1536
+_COMMITTED = 0x636F6D6D69747465
+_UPLOAD_FINISHED = 0x736574746C656421
+_UPLOAD_REQUESTED = 0x77616E7465642121
+
+
+class MemoryTierError(Exception):
+    """The base class for errors in reading or writing in-memory snapshots."""
+
+
+class MemoryTierFull(MemoryTierError):
+    """The memory-backed volume is too small for the snapshot buffers."""
+
+
+class SnapshotNotFoundError(MemoryTierError):
+    """No complete buffer holds the requested checkpoint, or its buffer is being overwritten."""
+
+
+class ShardCorrupt(MemoryTierError):
+    """The payload does not match its checksum."""
+
+
+@dataclass(frozen=True)
+class SnapshotHeader:
+    """Describes the snapshot in a complete buffer. The payload's checksum is only verified by `open_verified`."""
+
+    checkpoint: CheckpointId
+    rank: int
+    world_size: int
+    size_bytes: int
+    crc32: int
+    persist: bool
+    """True if the snapshot has been marked for upload to S3."""
+    upload_finished: bool
+    """True if the snapshot's upload has finished or was canceled."""
+
+    @property
+    def pending(self) -> bool:
+        return self.persist and not self.upload_finished
+
+
+class Buffer:
+    """One open buffer file, locked for as long as the object is open."""
+
+    def __init__(self, path: Path, lock: int) -> None:
+        """Open and lock the buffer file. Raises BlockingIOError if a conflicting lock is held."""
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            fcntl.flock(self._descriptor, lock | fcntl.LOCK_NB)
+        except OSError:
+            os.close(self._descriptor)
+            raise
+
+    def read_header(self) -> SnapshotHeader | None:
+        return _read_header(self._descriptor)
+
+    def close(self) -> None:
+        if self._descriptor >= 0:
+            fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # An open mapping would keep the lock after close().
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def __enter__(self) -> Buffer:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+class Reservation(Buffer):
+    """A buffer that is locked for writing. Its previous snapshot remains valid until `begin` is called."""
+
+    def begin(self, size_bytes: int) -> None:
+        """Invalidate the buffer until the next `commit`, and allocate space for a payload of `size_bytes`."""
+        os.pwrite(self._descriptor, _WORD.pack(0), _COMMIT_OFFSET)
+        os.pwrite(self._descriptor, _WORD.pack(0), _UPLOAD_FINISHED_OFFSET)
+        os.pwrite(self._descriptor, _WORD.pack(0), _UPLOAD_REQUESTED_OFFSET)
+        _allocate(self._descriptor, HEADER_BYTES + size_bytes)
+
+    def stat(self) -> os.stat_result:
+        return os.fstat(self._descriptor)
+
+    def map_buffer(self) -> mmap.mmap:
+        """Map the whole buffer into memory. The mapping may be reused, but only written while the buffer is reserved."""
+        return mmap.mmap(self._descriptor, 0)
+
+    def write(self, chunk: memoryview, offset_bytes: int) -> None:
+        """Write part of the payload with `pwrite`, which avoids page faults and a SIGBUS on a full volume."""
+        while chunk.nbytes:
+            written = os.pwrite(self._descriptor, chunk, HEADER_BYTES + offset_bytes)
+            chunk, offset_bytes = chunk[written:], offset_bytes + written
+
+    def commit(self, header: SnapshotHeader) -> None:
+        """Write the header, mark the snapshot as complete and release the buffer."""
+        fields = _FIELDS.pack(
+            _MAGIC,
+            header.checkpoint.step,
+            header.checkpoint.attempt,
+            header.rank,
+            header.world_size,
+            header.size_bytes,
+            header.crc32,
+            header.persist,
+        )
+        os.pwrite(self._descriptor, fields + _CRC.pack(zlib.crc32(fields)), 0)
+        os.pwrite(self._descriptor, _WORD.pack(_COMMITTED), _COMMIT_OFFSET)
+        self.close()
+
+
+class PinnedBuffer(Buffer):
+    """A complete buffer that cannot be overwritten while this object is open."""
+
+    def payload(self) -> memoryview:
+        """Return a read-only view of the snapshot. It is only valid while the buffer is pinned."""
+        header = self.read_header()
+        assert header is not None
+        mapping = mmap.mmap(self._descriptor, HEADER_BYTES + header.size_bytes, access=mmap.ACCESS_READ)
+        return memoryview(mapping)[HEADER_BYTES:]
+
+    def request_upload(self) -> None:
+        """Mark this in-memory snapshot for upload to S3."""
+        os.pwrite(self._descriptor, _WORD.pack(_UPLOAD_REQUESTED), _UPLOAD_REQUESTED_OFFSET)
+
+    def finish_upload(self) -> None:
+        """Record that this snapshot's upload has finished or was canceled."""
+        os.pwrite(self._descriptor, _WORD.pack(_UPLOAD_FINISHED), _UPLOAD_FINISHED_OFFSET)
+
+
+class MemoryTier:
+    def __init__(self, directory: Path, rank: int, world_size: int, max_buffers: int = BUFFERS) -> None:
+        self._directory = directory
+        self._rank = rank
+        self._world_size = world_size
+        self._max_buffers = max_buffers
+        self._paths = tuple(directory / f"buffer-{number}" for number in range(BUFFERS))
+        """The buffer paths are built once, because building them at every step makes CPython's interned string table grow."""
+
+    def has_buffers(self) -> bool:
+        return self._paths[0].exists()
+
+    def prepare(self, payload_bytes: int, ranks: int) -> int:
+        """Allocate the snapshot buffers and return their number. Raises MemoryTierFull if fewer than two fit.
+
+        A third buffer is only allocated if all `ranks` that share the volume can have one. Otherwise the first rank could
+        leave too little space for the others.
+        """
+        self._directory.mkdir(parents=True, exist_ok=True)
+        buffer_bytes = HEADER_BYTES + payload_bytes + GROWTH_BYTES
+        volume = os.statvfs(self._directory)
+        buffers = (
+            self._max_buffers if volume.f_blocks * volume.f_frsize >= BUFFERS * ranks * buffer_bytes else BUFFERS - 1
+        )
+        for number in range(buffers):
+            descriptor = os.open(self._paths[number], os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                _allocate(descriptor, HEADER_BYTES + payload_bytes)
+            except MemoryTierFull:
+                if number < 2:
+                    raise
+                self._paths[number].unlink()
+                return number
+            finally:
+                os.close(descriptor)
+        return buffers
+
+    def list_snapshots(self) -> list[SnapshotHeader]:
+        """Return the headers of this rank's complete snapshots, newest first."""
+        headers = [
+            header for path in self._paths if (header := _peek_header(path)) is not None and self._matches_rank(header)
+        ]
+        return sorted(headers, key=lambda header: header.checkpoint, reverse=True)
+
+    def upload_pending(self) -> bool:
+        """Return whether any snapshot is waiting to be uploaded."""
+        return any(header.pending for header in self.list_snapshots())
+
+    def reserve(self, *, persist: bool) -> Reservation | None:
+        """Lock a buffer for writing. Returns None if every buffer is pinned, holds the newest snapshot or awaits upload.
+
+        A snapshot that awaits upload is only replaced if `persist` is true, meaning that the new one will be uploaded too.
+        """
+        newest = next(iter(self.list_snapshots()), None)
+
+        def must_keep(header: SnapshotHeader | None) -> bool:
+            is_newest = header is not None and newest is not None and header.checkpoint == newest.checkpoint
+            return is_newest or (header is not None and header.pending and not persist)
+
+        candidates: list[tuple[tuple[bool, bool, CheckpointId], Reservation]] = []
+        for path in self._paths:
+            if must_keep(_peek_header(path)):
+                continue
+            try:
+                buffer = Reservation(path, fcntl.LOCK_EX)
+            except (BlockingIOError, FileNotFoundError):
+                continue
+            header = buffer.read_header()
+            pending = header is not None and header.pending
+            if must_keep(header):
+                buffer.close()
+                continue
+            candidates.append(
+                ((header is not None, pending, header.checkpoint if header else CheckpointId(0, 0)), buffer)
+            )
+        candidates.sort(key=lambda candidate: candidate[0])
+        for _, buffer in candidates[1:]:
+            buffer.close()
+        return candidates[0][1] if candidates else None
+
+    def write(self, checkpoint: CheckpointId, *, persist: bool, chunks: Iterable[memoryview], size_bytes: int) -> bool:
+        """Write a snapshot without coordinating with other ranks. Returns False if no buffer is free."""
+        reservation = self.reserve(persist=persist)
+        if reservation is None:
+            return False
+        self.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
+        return True
+
+    def write_reserved(
+        self,
+        reservation: Reservation,
+        checkpoint: CheckpointId,
+        *,
+        persist: bool,
+        chunks: Iterable[memoryview],
+        size_bytes: int,
+    ) -> None:
+        """Write `chunks`, which must total `size_bytes`, to a reserved buffer and commit it. Always releases the buffer."""
+        with reservation:
+            reservation.begin(size_bytes)
+            offset = crc = 0
+            for chunk in chunks:
+                if offset + chunk.nbytes > size_bytes:
+                    raise MemoryTierError(f"the snapshot is larger than the expected {size_bytes} bytes")
+                reservation.write(chunk, offset)
+                crc = zlib.crc32(chunk, crc)  # Checksum the source, so that readers detect a faulty copy.
+                offset += chunk.nbytes
+            if offset != size_bytes:
+                raise MemoryTierError(f"the snapshot has {offset} bytes, expected {size_bytes}")
+            self.commit(reservation, checkpoint, persist=persist, size_bytes=size_bytes, crc32=crc)
+
+    def commit(
+        self, reservation: Reservation, checkpoint: CheckpointId, *, persist: bool, size_bytes: int, crc32: int
+    ) -> None:
+        """Mark the snapshot in a reserved buffer as complete and release the buffer."""
+        reservation.commit(
+            SnapshotHeader(
+                checkpoint=checkpoint,
+                rank=self._rank,
+                world_size=self._world_size,
+                size_bytes=size_bytes,
+                crc32=crc32,
+                persist=persist,
+                upload_finished=False,
+            )
+        )
+
+    def pin(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, SnapshotHeader]:
+        """Protect a snapshot from being overwritten, without verifying it. Raises SnapshotNotFoundError if it is not in memory."""
+        for path in self._find_buffers(checkpoint):
+            try:
+                buffer = PinnedBuffer(path, fcntl.LOCK_SH)
+            except (BlockingIOError, FileNotFoundError):
+                continue
+            header = buffer.read_header()
+            if header is not None and header.checkpoint == checkpoint and self._matches_rank(header):
+                return buffer, header
+            buffer.close()
+        raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
+
+    @contextmanager
+    def open_unlocked(
+        self, checkpoint: CheckpointId, piece_bytes: int
+    ) -> Iterator[tuple[SnapshotHeader, Iterator[bytes]]]:
+        """Open a checkpoint without blocking its writer, and yield its header and an iterator over its payload.
+
+        The iterator ends early if the buffer is overwritten. Raises SnapshotNotFoundError if the checkpoint is not in memory.
+        """
+        for path in self._paths:
+            try:
+                file = path.open("rb", buffering=0)
+            except FileNotFoundError:
+                continue
+            with file:
+                header = _read_header(file.fileno())
+                if header is not None and header.checkpoint == checkpoint and self._matches_rank(header):
+                    yield header, _read_pieces(file.fileno(), header, piece_bytes)
+                    return
+        raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
+
+    def open_verified(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, memoryview]:
+        """Verify a snapshot and return its pinned buffer, which the caller must close, and its payload.
+
+        Raises SnapshotNotFoundError if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
+        """
+        pinned, header = self.pin(checkpoint)
+        payload = pinned.payload()
+        if zlib.crc32(payload) != header.crc32:
+            pinned.close()
+            raise ShardCorrupt(f"the in-memory snapshot {checkpoint} of rank {self._rank} fails its checksum")
+        return pinned, payload
+
+    def discard(self, checkpoint: CheckpointId) -> bool:
+        """Remove a snapshot from memory. Returns False if a reader has pinned it."""
+        for path in self._find_buffers(checkpoint):
+            try:
+                buffer = Reservation(path, fcntl.LOCK_EX)
+            except (BlockingIOError, FileNotFoundError):
+                continue
+            with buffer:
+                header = buffer.read_header()
+                if header is not None and header.checkpoint == checkpoint:
+                    buffer.begin(0)
+        return all(header.checkpoint != checkpoint for header in self.list_snapshots())
+
+    def _find_buffers(self, checkpoint: CheckpointId) -> list[Path]:
+        """Find the buffers that hold a checkpoint without taking locks, which would make other snapshots appear missing."""
+        return [
+            path
+            for path in self._paths
+            if (header := _peek_header(path)) is not None and header.checkpoint == checkpoint
+        ]
+
+    def _matches_rank(self, header: SnapshotHeader) -> bool:
+        """Return whether a snapshot was written for this rank and world size. Any other shard holds different partitions."""
+        return (header.rank, header.world_size) == (self._rank, self._world_size)
+
+
+def _peek_header(path: Path) -> SnapshotHeader | None:
+    """Read a buffer's header without locking it. Returns None if the buffer is missing or incomplete."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return None
+    try:
+        return _read_header(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _read_header(descriptor: int) -> SnapshotHeader | None:
+    """Read the header of an open buffer. Returns None if the buffer is incomplete."""
+    raw = os.pread(descriptor, HEADER_BYTES, 0)
+    if len(raw) < HEADER_BYTES or _WORD.unpack_from(raw, _COMMIT_OFFSET)[0] != _COMMITTED:
+        return None
+    fields = raw[: _FIELDS.size]
+    if _CRC.unpack_from(raw, _FIELDS.size)[0] != zlib.crc32(fields):
+        return None
+    magic, step, attempt, rank, world_size, size_bytes, crc32, persist = _FIELDS.unpack(fields)
+    if magic != _MAGIC:
+        return None
+    return SnapshotHeader(
+        checkpoint=CheckpointId(step, attempt),
+        rank=rank,
+        world_size=world_size,
+        size_bytes=size_bytes,
+        crc32=crc32,
+        persist=bool(persist) or _WORD.unpack_from(raw, _UPLOAD_REQUESTED_OFFSET)[0] == _UPLOAD_REQUESTED,
+        upload_finished=_WORD.unpack_from(raw, _UPLOAD_FINISHED_OFFSET)[0] == _UPLOAD_FINISHED,
+    )
+
+
+def _read_pieces(descriptor: int, header: SnapshotHeader, piece_bytes: int) -> Iterator[bytes]:
+    """Yield the payload until it is overwritten. The last piece may be torn, so the reader must verify the checksum."""
+    for start in range(0, header.size_bytes, piece_bytes):
+        current = _read_header(descriptor)
+        if current is None or current.checkpoint != header.checkpoint:
+            return
+        yield os.pread(descriptor, min(piece_bytes, header.size_bytes - start), HEADER_BYTES + start)
+
+
+def _allocate(descriptor: int, size_bytes: int) -> None:
+    """Allocate real pages for a buffer file. Writing to a sparse mapping on a full volume would cause a SIGBUS."""
+    if os.fstat(descriptor).st_size >= size_bytes:
+        return
+    size_bytes += GROWTH_BYTES
+    try:
+        os.posix_fallocate(descriptor, 0, size_bytes)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EFBIG):
+            raise
+        volume = os.fstatvfs(descriptor)
+        free, total = volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize
+        raise MemoryTierFull(
+            f"a memory-tier buffer needs {size_bytes} bytes, the volume has {free} of {total} free:"
+            " raise spec.checkpoint.memory.sizeLimit"
+        ) from error

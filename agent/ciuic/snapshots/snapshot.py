@@ -1,0 +1,218 @@
+"""Converts a rank's mutable training state to and from the tensors and JSON of a checkpoint shard.
+
+This module defines the content of a shard. A test compares a restored rank with an uninterrupted one, attribute by attribute, to
+catch any state that is missing here.
+
+The tensors are `parameters.<i>`, `exp_avg.<i>` and `exp_avg_sq.<i>` (this rank's flat fp32 partition of ZeRO sub-group i),
+`buffer.<name>` and `rng.<generator>`. The `layout` section lists the parameters of each sub-group. The grouping may differ on
+restore, because it depends on the learning rate schedule.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+import random
+import warnings
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ciuic.engine.adapter import Engine, partition_size
+from ciuic.engine.device import Device
+from ciuic.engine.zero_partition import full_shape, partition_range
+from ciuic.errors import DamagedError, PeerDamagedError, RestoreError
+from ciuic.snapshots.layout import Layout, iter_partitions
+from ciuic.snapshots.shard_format import Shard, TensorSpec
+
+from .digest import Segment, compute_digest, reduce_digests
+
+MOMENTS = ("exp_avg", "exp_avg_sq")
+KINDS = ("parameters", *MOMENTS)
+DTYPES = {
+    torch.float64: "F64", torch.float32: "F32", torch.bfloat16: "BF16", torch.float16: "F16", torch.int64: "I64",
+    torch.int32: "I32", torch.uint8: "U8", torch.bool: "BOOL",
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    tensors: dict[str, torch.Tensor]
+    """These are the live tensors, not copies, so they are valid only until the next optimizer step."""
+    state: dict[str, Any]
+
+    def specs(self) -> list[TensorSpec]:
+        return [TensorSpec(name, DTYPES[t.dtype], tuple(t.shape)) for name, t in self.tensors.items()]
+
+    def raw(self, spec: TensorSpec) -> torch.Tensor:
+        """Return a tensor's bytes as a flat uint8 tensor on the same device."""
+        return self.tensors[spec.name].detach().contiguous().reshape(-1).view(torch.uint8)
+
+    def data(self, spec: TensorSpec) -> memoryview:
+        return self.raw(spec).cpu().numpy().data
+
+
+def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any] | None, train: dict[str, Any]) -> Snapshot:
+    """Collect this rank's state for a checkpoint. `run` and `train` are stored as given; `run` is None for a custom script."""
+    rng_tensors, rng_state = capture_rng_state(device)
+    state = {
+        "run": run,
+        "train": train,
+        "engine": engine.counters(),
+        "optimizer_step": _optimizer_step(engine),
+        "loss_scale": engine.loss_scale_state(),
+        "layout": _layout(engine),
+        "rng": rng_state,
+        "digests": compute_state_digests(engine),
+    }
+    return Snapshot({**_tensors(engine), **rng_tensors}, state)
+
+
+def restore_engine(shard: Shard, engine: Engine, device: Device) -> None:
+    """Load a checkpoint shard into the engine. Raises RestoreError if incompatible or damaged."""
+    state = shard.state
+    model_buffers = get_persistent_buffers(engine)
+    generators = capture_rng_state(device)[0] if state["rng"] else {}  # Resharding drops the RNG state.
+    expected = {*_partitioned_names(len(state["layout"])), *model_buffers, *generators}
+    if missing := sorted(expected ^ shard.specs.keys()):
+        raise RestoreError(f"the checkpoint has missing or unexpected tensors: {', '.join(missing[:5])}")
+    with engine.overwrite_master_weights():
+        _restore_partitions(shard, engine)
+    for name, buffer in model_buffers.items():
+        buffer.data.copy_(_from_bytes(shard.data(name), buffer.dtype).reshape(buffer.shape))
+    for group in engine.sub_groups():
+        group.adam_state["step"].fill_(state["optimizer_step"])
+    engine.load_loss_scale_state(state["loss_scale"])
+    engine.load_counters(state["engine"])
+    if generators:
+        restore_rng_state(shard, device)
+    restored, saved = compute_state_digests(engine), state["digests"]
+    if reduce_digests(restored, device.torch) != reduce_digests(saved, device.torch):
+        if restored == saved:  # Only ranks with a damaged shard report it, so that no healthy node is blamed.
+            raise PeerDamagedError("the checkpoint shard of another rank differs from what was saved")
+        raise DamagedError(
+            "the restored parameters or optimizer state differ from what was saved, although the shard's checksum is valid"
+        )
+
+
+def is_state_finite(engine: Engine) -> bool:
+    """Return whether this rank's parameters and Adam moments are all finite. Testing their sums avoids allocating masks."""
+    return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned_tensors(engine).values())
+
+
+def _restore_partitions(shard: Shard, engine: Engine) -> None:
+    """Load weights and Adam moments one parameter at a time, because the sub-groups may have changed since the save."""
+    current, saved = _layout(engine), shard.state["layout"]
+    shapes, saved_shapes = (dict(parameter for group in layout for parameter in group) for layout in (current, saved))
+    if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
+        raise RestoreError(
+            f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in the"
+            f" checkpoint and {shapes.get(differing[0])} in this job, and {len(differing) - 1} more parameters differ"
+        )
+    targets = {location.parameter: location for location in iter_partitions(current, shard.identity.world_size)}
+    tensors = _partitioned_tensors(engine)
+    for kind in KINDS:
+        for index, group in enumerate(saved):
+            flat = _view_floats(shard.data(f"{kind}.{index}"))
+            for location in iter_partitions([group], shard.identity.world_size):
+                target = targets[location.parameter]
+                values = flat[location.offset : location.offset + location.size]
+                tensors[f"{kind}.{target.group}"].data[target.offset : target.offset + target.size] = values
+
+
+def _tensors(engine: Engine) -> dict[str, torch.Tensor]:
+    return {**_partitioned_tensors(engine), **get_persistent_buffers(engine)}
+
+
+def _partitioned_tensors(engine: Engine) -> dict[str, torch.Tensor]:
+    tensors = {}
+    for index, group in enumerate(engine.sub_groups()):
+        tensors[f"parameters.{index}"] = group.master_weights
+        for moment in MOMENTS:
+            tensors[f"{moment}.{index}"] = group.adam_state[moment]
+    return tensors
+
+
+def _partitioned_names(groups: int) -> list[str]:
+    return [f"{kind}.{index}" for kind in KINDS for index in range(groups)]
+
+
+def get_persistent_buffers(engine: Engine) -> dict[str, torch.Tensor]:
+    persistent = engine.module.state_dict(keep_vars=True).keys()
+    return {f"buffer.{name}": buffer for name, buffer in engine.module.named_buffers() if name in persistent}
+
+
+def _optimizer_step(engine: Engine) -> float:
+    """Return Adam's step count, which is the same in all sub-groups."""
+    (step,) = {float(group.adam_state["step"]) for group in engine.sub_groups()}
+    return step
+
+
+def _layout(engine: Engine) -> Layout:
+    """List the names and shapes of each sub-group's parameters, which locates any element in any shard."""
+    return [
+        [[name, list(full_shape(parameter))] for name, parameter in group.parameters.items()]
+        for group in engine.sub_groups()
+    ]
+
+
+def compute_state_digests(engine: Engine) -> dict[str, int]:
+    """Return the digests of this rank's partitions of the parameters and of both Adam moments."""
+    tensors = _partitioned_tensors(engine)
+    totals = dict.fromkeys(KINDS, 0)
+    for index, group in enumerate(engine.sub_groups()):
+        segments, offset = [], 0
+        for name, parameter in group.parameters.items():
+            start, length = partition_range(parameter)
+            segments.append(Segment(name, offset, start, length))
+            offset += partition_size(parameter)
+        for kind in totals:
+            totals[kind] = (totals[kind] + compute_digest(tensors[f"{kind}.{index}"], segments)) % 2**64
+    return totals
+
+
+def capture_rng_state(device: Device) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
+    version, python_state, gauss = random.getstate()
+    tensors = {
+        "rng.torch": torch.get_rng_state(),
+        "rng.python": torch.tensor(python_state, dtype=torch.int64),
+    }
+    state = {"python": [version, gauss]}
+    if numpy_random := _import_numpy_random():
+        _, keys, position, has_gauss, cached = numpy_random.get_state(legacy=True)
+        tensors["rng.numpy"] = torch.tensor(keys.tolist(), dtype=torch.int64)
+        state["numpy"] = [int(position), int(has_gauss), float(cached)]
+    if not device.is_cpu:
+        tensors["rng.device"] = device.module.get_rng_state()
+    return tensors, state
+
+
+def restore_rng_state(shard: Shard, device: Device) -> None:
+    version, gauss = shard.state["rng"]["python"]
+    random.setstate((version, tuple(_from_bytes(shard.data("rng.python"), torch.int64).tolist()), gauss))
+    if "rng.numpy" in shard.specs and (numpy_random := _import_numpy_random()):
+        keys = _from_bytes(shard.data("rng.numpy"), torch.int64).tolist()
+        numpy_random.set_state(("MT19937", keys, *shard.state["rng"]["numpy"]))
+    torch.set_rng_state(_from_bytes(shard.data("rng.torch"), torch.uint8))
+    if not device.is_cpu:
+        device.module.set_rng_state(_from_bytes(shard.data("rng.device"), torch.uint8))
+
+
+def _import_numpy_random() -> Any:
+    """Return `numpy.random`, or None if the image has no NumPy."""
+    try:
+        return importlib.import_module("numpy.random")
+    except ImportError:
+        return None
+
+
+def _view_floats(data: memoryview) -> torch.Tensor:
+    """View read-only memory as a flat fp32 tensor, which must not be written."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The given buffer is not writable")
+        return torch.frombuffer(data, dtype=torch.float32)
+
+
+def _from_bytes(data: memoryview, dtype: torch.dtype) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=dtype)

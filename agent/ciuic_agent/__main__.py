@@ -1,0 +1,23 @@
+"""The entry point of a training pod: `python -m ciuic_agent`."""
+
+import os
+import signal
+
+if __name__ == "__main__":
+    early_signals: list[int] = []
+    # Install the handler before the slow imports, because the kernel drops signals for which PID 1 has no handler.
+    signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
+
+    from .util import container
+
+    container.restore_stderr()
+    try:
+        from .bootstrap import set_up_agent
+
+        setup = set_up_agent(container.read_original_environ(os.environ))
+        from .main import main
+    except Exception as error:
+        container.report_fatal_error(error)
+        raise
+
+    main(setup, early_signals)

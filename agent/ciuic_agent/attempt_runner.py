@@ -1,0 +1,203 @@
+"""The I/O side of the supervisor: it observes the current attempt and executes the supervisor's effects."""
+
+import logging
+import time
+from concurrent.futures import Executor
+from pathlib import Path
+
+from ciuic.ipc import messages
+from ciuic_store.backends.factory import open_store
+
+from ciuic_agent.data.cache import ShardCache
+from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
+from ciuic_agent.health.gpu import GpuMonitor
+from ciuic_agent.preflight.runner import PreflightRunner
+from ciuic_agent.ranks.group import RankGroup
+from ciuic_agent.util.attempt_marker import AttemptMarker
+from ciuic_agent.util.threads import Wakeup
+from ciuic_api.wire.agent_config import CACHE_ENV
+from ciuic_api.wire.messages import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
+
+from . import supervisor
+from .bootstrap import AgentSetup
+from .checkpoint_coordinator import CheckpointCoordinator
+from .log_upload import LogUploader
+from .pod_state import PodState
+from .ranks import shm_cleanup
+from .readiness import Readiness
+from .supervisor import Effect, Facts
+
+logger = logging.getLogger(__name__)
+
+
+class AttemptRunner:
+    """Prepares this pod for each attempt, starts and stops its ranks, and records why they failed."""
+
+    def __init__(
+        self,
+        setup: AgentSetup,
+        pod: PodState,
+        checkpoints: CheckpointCoordinator,
+        *,
+        marker: AttemptMarker,
+        threads: Executor,
+        wakeup: Wakeup,
+    ) -> None:
+        config, launcher = pod.config, pod.launcher
+        self._pod = pod
+        self._checkpoints = checkpoints
+        self._marker = marker
+        self._wakeup = wakeup
+        self._start_failure: AgentFailure | None = None
+        self.rendezvous: str | None = None
+        """The `host:port` that the attempt uses for its rendezvous if this pod is slot 0."""
+        self.ranks = RankGroup(launcher, setup.fork_server, wakeup.set, wakeup.set_threadsafe)
+        self.readiness = Readiness(threads, wakeup.set)
+        self.preflight = PreflightRunner(
+            config, setup.environ, launcher, boot=pod.boot_id, threads=threads, on_change=wakeup.set
+        )
+        self.gpus = GpuMonitor(wakeup.set_threadsafe)
+        self.diagnostics = DiagnosticsRecorder(
+            checkpoints.store, launcher.diagnostics_dir, threads, wakeup.set, self.gpus.get_diagnostics
+        )
+        self._prefetcher: Prefetcher | None = None
+        self._log_uploader: LogUploader | None = None
+        if config.store is not None:
+            cache_dir = setup.environ.get(CACHE_ENV)
+            cache = ShardCache(Path(cache_dir) / "ciuic-tokens", config.cache_bytes) if cache_dir else None
+            self._prefetcher = Prefetcher(config.store, cache)
+            if checkpoints.store is not None and launcher.trackers:
+                self._log_uploader = LogUploader(open_store(config.store), config.store.prefix, launcher.log_dir)
+                self._log_uploader.start()
+
+    def observe(self) -> Facts:
+        """Collect the facts that the supervisor needs for its next step."""
+        processes, restorer = self.ranks.processes, self._checkpoints.restorer
+        exit_codes = set(self.ranks.get_exit_codes())  # A code is unknown until the rank's last output has been read.
+        if not processes.count_alive() and (None not in exit_codes or self._is_stopping()):
+            self._checkpoints.handle_ranks_exited(succeeded=exit_codes == {0} and not self._is_stopping())
+        return Facts(
+            ranks_alive=processes.count_alive(),
+            leftovers=len(processes.list_leftovers()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
+            restored=restorer.restored,
+            prepared=self._checkpoints.is_prepared(),
+            restore_failed=restorer.checkpoint_failure is not None or self.setup_failure is not None,
+            uploads_done=self.flush_artifacts() and self._checkpoints.are_uploads_done(),
+            idle_seconds=self._checkpoints.poll_idle_seconds(time.monotonic()) if self._pod.is_terminating else 0.0,
+            upload_seconds=self._checkpoints.get_upload_state().duration_seconds if self._pod.is_terminating else 0.0,
+            unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
+            checking=not self.preflight.has_checked,
+            importing=self.ranks.is_importing(time.monotonic()),
+        )
+
+    def execute(self, effect: Effect) -> None:
+        """Execute one effect of the supervisor. The caller must handle `Exit`."""
+        match effect:
+            case supervisor.Kill():
+                self.ranks.processes.kill()
+            case supervisor.Terminate():
+                self.ranks.processes.terminate()
+            case supervisor.Adopt():
+                self._begin_attempt()
+            case supervisor.Restore(directive):
+                self._checkpoints.switch_lineage(directive)
+                self._checkpoints.start_restore(directive)
+            case supervisor.Start(directive):
+                self._checkpoints.switch_lineage(directive)
+                self._start_ranks(directive)
+
+    def handle_rank_message(self, message: messages.RankMessage) -> None:
+        """Route a message from a rank to the component that it concerns."""
+        match message:
+            case messages.CheckpointWritten():
+                self._checkpoints.handle_checkpoint_written()
+            case messages.ProfileWritten():
+                directory = self._pod.launcher.get_attempt_dir(self._pod.local.attempt)
+                self.diagnostics.upload_profile(directory / Path(message.name).name)
+            case messages.RestoreFailed():
+                self._checkpoints.restorer.record_failure(message.failure)
+                self._wakeup.set()
+            case _:
+                self.ranks.handle_message(message)
+                self._wakeup.set()
+
+    def collect_diagnostics(self) -> None:
+        """Start collecting diagnostics if the operator has requested them or a rank has failed."""
+        directive, attempt = self._pod.directive, self._pod.local.attempt
+        if directive is None or directive.attempt != attempt or not self.ranks.processes.members:
+            return
+        if directive.diagnostics_request_id:
+            self.diagnostics.record_stall(
+                attempt, directive.diagnostics_request_id, directive.slot, self.ranks.describe_ranks
+            )
+        if directive.finish or directive.stop:
+            return  # the ranks are killed on purpose, which must not hide the diagnostics of an earlier stall
+        if self.find_failure(time.monotonic()) is not None:
+            self.diagnostics.record_failure(attempt, directive.slot, self.ranks.describe_ranks)
+
+    def flush_artifacts(self) -> bool:
+        """Trigger the final log upload once the ranks have exited, without blocking.
+
+        Returns whether all uploads of logs, profiles and diagnostics have ended, successfully or not.
+        """
+        logs_done = self._log_uploader is None or self._log_uploader.poll_flush(
+            writing=self.ranks.processes.count_alive() > 0
+        )
+        return logs_done and self.diagnostics.is_done()
+
+    @property
+    def setup_failure(self) -> AgentFailure | None:
+        """The local problem, if any, that prevented this pod from restoring or from starting its ranks."""
+        return self._checkpoints.restorer.pod_failure or self._start_failure
+
+    def find_failure(self, now: float) -> AgentFailure | None:
+        """Return why the current attempt has failed in this pod, or None. `now` is in monotonic seconds."""
+        pod = self._pod
+        if pod.interrupted_attempt and pod.interrupted_attempt == pod.local.attempt:
+            return AgentFailure(reason=AGENT_RESTARTED, message="the agent restarted; it may have run out of memory")
+        if pod.local.ranks_remain:
+            pids = self.ranks.processes.list_pids()
+            return AgentFailure(reason=RANKS_REMAIN, message=f"processes {pids[:20]} did not exit after SIGKILL")
+        return self.setup_failure or self.ranks.find_failure(now)
+
+    def _is_stopping(self) -> bool:
+        if self._pod.is_terminating:
+            return True
+        directive = self._pod.directive
+        if directive is None:
+            return False
+        return directive.attempt > self._pod.local.attempt or directive.finish or directive.stop
+
+    def _begin_attempt(self) -> None:
+        pod, attempt = self._pod, self._pod.local.attempt
+
+        def is_waiting_to_start() -> bool:
+            return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
+
+        self.ranks.begin_attempt()
+        shm_cleanup.remove_unused_segments()
+        self.gpus.begin_attempt()
+        self._checkpoints.begin_attempt()
+        self._start_failure = None
+        pod.interrupted_attempt = 0
+        self.rendezvous = pod.launcher.open_rendezvous()
+        self.readiness.begin_attempt(self._checkpoints.verify_local)
+        self.preflight.begin_attempt(is_waiting_to_start)
+
+    def _start_ranks(self, directive: Directive) -> None:
+        try:
+            # The marker comes first, so that a restarted agent never starts the same attempt twice.
+            self._marker.write(directive.attempt)
+            self._checkpoints.handle_ranks_starting()
+            count = self.ranks.start(directive)
+            if self._prefetcher is not None:
+                self._prefetcher.serve_directory(self._pod.launcher.get_data_dir(directive.attempt))
+        except (OSError, RuntimeError) as error:  # RuntimeError means that a thread could not be created
+            message = f"the ranks could not be started: {error}"
+            logger.error(message)
+            fingerprint = f"StartFailed/{getattr(error, 'errno', 'thread')}"
+            self._start_failure = AgentFailure(reason="StartFailed", message=message, fingerprint=fingerprint)
+            return
+        origin = f"from {directive.restore.checkpoint}" if directive.restore else "at step 0"
+        logger.info("attempt %s: starting %s ranks %s", directive.attempt, count, origin)

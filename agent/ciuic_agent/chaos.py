@@ -1,0 +1,31 @@
+"""Inject a fault into a rank of this pod: `python -m ciuic_agent.chaos FAULT RANK`."""
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from ciuic.ipc import fault_injection
+from ciuic.protocol.chaos import Chaos
+
+from ciuic_api.wire import agent_config
+
+
+def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
+    """Inject the fault and return a description of the affected process. Exits with an error message on failure."""
+    fault, rank = Chaos(arguments[0]), int(arguments[1])
+    if not agent_config.decode(environ[agent_config.ENV]).chaos:
+        sys.exit("fault injection is disabled in this pod, which was created without the chart value chaos.allowed")
+    scratch = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)
+    attempts = sorted(scratch.glob("attempt-*"), key=lambda path: int(path.name.partition("-")[2]))
+    try:
+        if not attempts:
+            raise fault_injection.InjectionError("no attempt has been started in this pod")
+        pid = fault_injection.inject_fault(fault_injection.get_pid_file(attempts[-1], rank), fault)
+    except fault_injection.InjectionError as error:
+        sys.exit(f"cannot inject a fault into rank {rank}: {error}")
+    return f"process {pid}"
+
+
+if __name__ == "__main__":
+    print(main(sys.argv[1:], os.environ))

@@ -1,0 +1,294 @@
+"""Coordination of the checkpoint workers: upload, restore, peer replication and scans of the run in S3."""
+
+import functools
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor
+
+from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, JOB_UID_ENV, RESUME_ENV
+from ciuic.ipc.progress import Progress, Source
+from ciuic_store.backends.base import StoreRejectedError
+from ciuic_store.backends.factory import open_store
+from ciuic_store.redaction import redact
+from ciuic_store.repository import CheckpointRepository
+
+from ciuic_agent.checkpoints.restorer import Restorer
+from ciuic_agent.checkpoints.run_scanner import RunScanner
+from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.uploader import MAX_MESSAGE_CHARACTERS, Uploader
+from ciuic_agent.directories.uploader import DirectoryUploader
+from ciuic_agent.directories.watcher import DirectoryWatcher
+from ciuic_agent.peers.client import read_shard
+from ciuic_agent.peers.handoff import HandoffReceiver
+from ciuic_agent.peers.heartbeat import PeerMonitor
+from ciuic_agent.peers.replicator import Replicator
+from ciuic_agent.util.threads import Wakeup, run_in_thread
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import (
+    DELETION_CONFIRMATION_SECONDS,
+    AgentState,
+    CheckpointUse,
+    Directive,
+    Tier,
+    UploadState,
+)
+
+from .checkpoints import pod_tier
+from .peers import tls
+from .pod_state import PodState
+
+SCAN_INTERVAL_SECONDS = 2.0
+"""Slot 0 scans the run at this interval while an attempt is waiting to start."""
+
+
+class CheckpointCoordinator:
+    """Keeps this pod's checkpoint workers on the lineage of the current attempt."""
+
+    def __init__(self, pod: PodState, threads: Executor, on_change: Callable[[], None]) -> None:
+        """Create the workers and start the uploader. `on_change` is called on the event loop after a scan or restore."""
+        self._pod = pod
+        self._threads = threads
+        self._on_change = on_change
+        self._scan_requested = Wakeup()
+        self._lineage_attempt = 0
+        """The attempt whose lineage the memory tier and the uploader follow."""
+        self.store, store_error = _open_store(pod)
+        self.scanner = RunScanner(pod.config, pod.boot_id, self.store, store_error)
+        self.restorer = Restorer(threads, on_change)
+        self.replicator = Replicator(pod.config, pod.launcher)
+        self.peers = PeerMonitor(tls.create_identity(), pod.launcher.address, self.replicator)
+        self.handoff = HandoffReceiver(pod.launcher, on_change)
+        self._directive_at = time.monotonic()
+        self._upload_pending_at: float | None = None
+        self._uploader: Uploader | None = None
+        self._watcher: DirectoryWatcher | None = None
+        self._ranks_started_at: float | None = None
+        self._is_restore_ignored = False
+        if self.store is not None:
+            create_uploader: Callable[..., Uploader] = Uploader
+            if pod.config.checkpoint_directory is not None:
+                self._watcher = DirectoryWatcher(pod.config, self.store)
+                create_uploader = functools.partial(DirectoryUploader, self._watcher)
+            self._uploader = create_uploader(
+                repository=self.store,
+                claim=self.scanner.claim,
+                owns=self.scanner.owns,
+                on_commit=self._invalidate_scan,
+                deletion_seconds=DELETION_CONFIRMATION_SECONDS,
+            )
+            self._uploader.start()
+
+    def apply_directive(self, directive: Directive, *, changed: bool) -> None:
+        """Pass a directive to the workers. A repeated directive also matters: it renews the permission to delete."""
+        if changed:
+            self._scan_requested.set()
+        self.replicator.apply_directive(directive)
+        self.handoff.apply_directive(directive)
+        self._directive_at = time.monotonic()
+        self.peers.set_peers(directive.peers)
+        is_current = directive.attempt == self._pod.local.attempt
+        if is_current:
+            self.scanner.directive = directive
+        if self._uploader is None:
+            return
+        if is_current:
+            self._uploader.confirm_attempt(directive.attempt, directive.keep, time.monotonic())
+        tip = directive.attempt if is_current else directive.parent
+        if self.has_uploads_to_resume() and tip is not None:
+            self._assign_uploads(directive, tip, confirmed_at=-math.inf)
+        if directive.save is None:
+            return
+        if not self._uploader.attempt and not directive.run and directive.parent is not None:
+            # This pod has copied the snapshot from another pod, but has not started any ranks.
+            self._assign_uploads(directive, directive.parent, confirmed_at=-math.inf)
+        if directive.save_replicas:
+            self._uploader.add_replicas(self.replicator.replica_tiers, directive.save)
+        self._uploader.request_upload(directive.save)
+
+    def begin_attempt(self) -> None:
+        """Clear the restore result, stop replicating the previous attempt and request a new scan."""
+        self.restorer.reset()
+        self._ranks_started_at, self._is_restore_ignored = None, False
+        self.replicator.end_attempt()
+        self.scanner.directive = directive = self._pod.directive
+        if directive is not None and directive.nodes not in (0, self._pod.launcher.nodes):
+            self._resize(directive)
+        self._scan_requested.set()
+
+    def _resize(self, directive: Directive) -> None:
+        """Drop everything that belongs to the previous size of an elastic job."""
+        if self._uploader is not None:
+            self._uploader.set_context(UploadContext())
+        self._pod.launcher.resize(directive.nodes)
+        if self.store is not None:
+            self.store.world_size = _count_shards(self._pod)
+        self.replicator.apply_directive(directive)
+        self.handoff.received = ()
+
+    def switch_lineage(self, directive: Directive) -> None:
+        """Follow the directive's lineage and discard in-memory checkpoints outside it. This acts once per attempt."""
+        if self._lineage_attempt == directive.attempt:
+            return
+        self._lineage_attempt = directive.attempt
+        # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
+        self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
+        pod_tier.discard_off_lineage(self._pod.get_tiers(), directive)
+        self.replicator.begin_attempt(directive)
+
+    def start_restore(self, directive: Directive) -> None:
+        """Start loading the directive's checkpoint into the memory tier or the checkpoint directory in the background."""
+        checkpoint = directive.restore.checkpoint if directive.restore else None
+
+        def is_needed() -> bool:
+            return self._pod.local.attempt == directive.attempt and not self._pod.is_terminating
+
+        if self._watcher is not None:
+            self.restorer.start(checkpoint, functools.partial(self._watcher.prepare, directive, is_needed), is_needed)
+            return
+        assert directive.restore is not None and checkpoint is not None
+        read_from_peer = None
+        if directive.restore.tier == Tier.PEER and self._pod.config.memory_peers:
+            peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
+            read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
+        fetch = functools.partial(
+            pod_tier.fetch_checkpoint, self._pod.get_tiers(), checkpoint, self.store, is_needed, read_from_peer
+        )
+        self.restorer.start(checkpoint, fetch, is_needed)
+
+    def list_local(self) -> tuple[CheckpointId, ...]:
+        """Return the checkpoints of which this pod has its own part, without verifying them."""
+        return self._watcher.complete if self._watcher else pod_tier.list_snapshots(self._pod.get_tiers())
+
+    def verify_local(self) -> tuple[CheckpointId, ...]:
+        """Return the local checkpoints that the next attempt can restore. This blocks, so run it in a worker thread."""
+        if self._watcher is not None and self._pod.directive is not None:
+            return self._watcher.list_restorable(self._pod.directive)
+        self.handoff.wait_until_idle()
+        return pod_tier.list_verified_snapshots(self._pod.get_tiers())
+
+    def is_prepared(self) -> bool:
+        """Return whether the script's checkpoint directory, if any, is ready for the current attempt."""
+        return self._watcher is None or self._watcher.prepared_attempt == self._pod.local.attempt
+
+    def handle_ranks_starting(self) -> None:
+        """Pass the restored path to the ranks, and start watching for their checkpoints."""
+        pod, self._ranks_started_at = self._pod, time.monotonic()
+        if self._watcher is not None:
+            self._watcher.attempt.directory = pod.launcher.get_attempt_dir(pod.local.attempt)
+            pod.launcher.checkpoint_environ = {
+                DIRECTORY_ENV: pod.config.checkpoint_directory or "",
+                JOB_UID_ENV: pod.config.job_uid,
+                RESUME_ENV: self._watcher.restored_path,
+            }
+
+    def handle_ranks_exited(self, *, succeeded: bool) -> None:
+        """Request a last scan of the checkpoint directory and, if the script has finished, the upload of its outputs."""
+        if self._watcher is not None and self._ranks_started_at is not None and self._watcher.attempt.succeeded is None:
+            self._watcher.attempt.succeeded = succeeded
+
+    def assess_use(self, progress: Progress | None, now: float) -> CheckpointUse | None:
+        """Report whether a custom script saves and loads checkpoints, given the progress of rank 0."""
+        pod, watcher, restored = self._pod, self._watcher, self.restorer.restored
+        if self._ranks_started_at is None or self.store is None or not pod.config.command:
+            return None
+        if restored is not None and progress is not None and progress.source is not Source.COUNTED:
+            self._is_restore_ignored |= progress.first_step == 0 and 0 < progress.step < restored.step
+        if watcher is None:  # `checkpoint.load` allocates the snapshot buffers.
+            detected = any(tier.has_buffers() for tier in pod.get_tiers().values())
+        else:
+            detected = watcher.attempt.trainer is not None or bool(watcher.complete)
+        return CheckpointUse(
+            running_seconds=now - self._ranks_started_at,
+            detected=detected,
+            problem=redact(watcher.problem)[:MAX_MESSAGE_CHARACTERS] if watcher else "",
+            ignored=self._is_restore_ignored or (watcher is not None and watcher.attempt.repeats_steps),
+        )
+
+    def handle_checkpoint_written(self) -> None:
+        """Wake replication and upload after a rank has written a checkpoint."""
+        self.peers.ping_now()
+        if self._uploader is not None:
+            self._uploader.wake()
+
+    def get_upload_state(self) -> UploadState:
+        """Return the progress of checkpoint uploads."""
+        return self._uploader.get_state() if self._uploader is not None else UploadState()
+
+    def poll_upload_idle_seconds(self, now: float) -> float | None:
+        """Return the time since a local snapshot was last seen waiting for upload, or None if none has been."""
+        if self._uploader is not None and self._uploader.has_pending_shards():
+            self._upload_pending_at = now
+        return None if self._upload_pending_at is None else now - self._upload_pending_at
+
+    def poll_idle_seconds(self, now: float) -> float:
+        """Return the time since the last directive or the last pending upload, whichever is more recent."""
+        self.poll_upload_idle_seconds(now)
+        return now - max(self._directive_at, self._upload_pending_at or 0.0)
+
+    def are_uploads_done(self) -> bool:
+        """Return whether the uploader has finished all work assigned to it."""
+        return self._uploader is None or self._uploader.is_done()
+
+    def has_unsaved_checkpoint(self) -> bool:
+        """Return whether memory holds a checkpoint that the operator may still request for upload."""
+        return self._uploader is not None and self._uploader.has_unsaved_snapshot()
+
+    def has_uploads_to_resume(self) -> bool:
+        """Return whether the container has restarted and the uploader still needs a directive to resume its work."""
+        return self._uploader is not None and bool(self._pod.interrupted_attempt) and not self._uploader.attempt
+
+    async def scan_forever(self) -> None:
+        """On slot 0, scan the run in S3 whenever an attempt is waiting to start. This runs until it is canceled."""
+        while True:
+            if self._should_scan():
+                await run_in_thread(self._threads, functools.partial(self.scanner.scan, self._pod.local.attempt))
+                self._on_change()
+            await self._scan_requested.wait_and_clear(SCAN_INTERVAL_SECONDS)
+
+    def _should_scan(self) -> bool:
+        directive = self._pod.directive
+        if directive is None or directive.slot != 0 or self._pod.config.store is None:
+            return False
+        return self._pod.local.state in (AgentState.QUIESCED, AgentState.RESTORING)
+
+    def _invalidate_scan(self) -> None:
+        """Repeat the scan, so that a waiting attempt can restore a checkpoint that was committed after the last scan."""
+        self.scanner.invalidate()
+        self._scan_requested.set_threadsafe()
+
+    def _assign_uploads(self, directive: Directive, tip: int, *, confirmed_at: float) -> None:
+        if self._uploader is None:
+            return
+        context = UploadContext(
+            attempt=tip,
+            slot=directive.slot,
+            lineage=directive.lineage,
+            tiers=self._pod.get_tiers(),
+            keep=directive.keep,
+            confirmed_at=confirmed_at,
+        )
+        self._uploader.set_context(context)
+
+
+def _count_shards(pod: PodState) -> int:
+    """Return the number of shards in a checkpoint: one per pod for a directory, and otherwise one per rank."""
+    return pod.launcher.world_size if pod.config.checkpoint_directory is None else pod.config.nodes
+
+
+def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
+    """Return the job's checkpoint store, if any, and an error message if its configuration is unusable."""
+    config = pod.config.store
+    if config is None:
+        return None, ""
+    try:
+        store = open_store(config)
+    except StoreRejectedError as error:
+        return None, str(error)
+    return CheckpointRepository(
+        store,
+        config.prefix,
+        world_size=_count_shards(pod),
+        compatibility_key=pod.config.compatibility_key,
+        job_uid=pod.config.job_uid,
+    ), ""

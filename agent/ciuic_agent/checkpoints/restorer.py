@@ -1,0 +1,114 @@
+"""Background loading of the checkpoint that an attempt resumes from."""
+
+import asyncio
+import errno
+import logging
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor
+
+from ciuic.snapshots.memory_tier import MemoryTierError
+from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.manifest import DamagedCheckpointError
+
+from ciuic_agent.util.threads import run_in_thread
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
+
+from . import pod_tier
+
+logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = 1.0
+SLOW_RESTORE_SECONDS = 600.0
+"""A restore that takes longer than this is reported, because all other pods are waiting for it."""
+
+
+class UploadPendingError(Exception):
+    """The checkpoint can be restored as soon as its upload has finished."""
+
+
+class Restorer:
+    """Loads a checkpoint into the memory tier or the checkpoint directory and records the outcome."""
+
+    def __init__(self, threads: Executor, on_change: Callable[[], None]) -> None:
+        """Create an idle restorer. `on_change` is called on the event loop after each try."""
+        self._threads = threads
+        self._on_change = on_change
+        self._task: asyncio.Task[None] | None = None
+        self.reset()
+
+    def reset(self) -> None:
+        """Clear the restore result for a new attempt. A running restore stops through its `is_needed` callback."""
+        self.restored: CheckpointId | None = None
+        self.checkpoint_failure: RestoreFailure | None = None
+        """Set if the checkpoint is unusable, so that the operator must select another one."""
+        self.pod_failure: AgentFailure | None = None
+        """Set if the restore failed because of this pod and not because of the checkpoint."""
+        self._delay: tuple[float, str] | None = None
+        """The monotonic time of the first transient restore error, and the latest error message."""
+        self._started_at = math.inf
+
+    def get_delay(self, now: float) -> RestoreWait | None:
+        """Return how long and why the restore has been delayed, or None if it is not delayed."""
+        if self._delay is not None:
+            return RestoreWait(seconds=now - self._delay[0], message=self._delay[1])
+        is_finished = (self.restored, self.checkpoint_failure, self.pod_failure) != (None, None, None)
+        if not is_finished and now - self._started_at > SLOW_RESTORE_SECONDS:
+            message = f"the checkpoint is still being loaded after {SLOW_RESTORE_SECONDS / 60:.0f} minutes"
+            return RestoreWait(seconds=now - self._started_at, message=message)
+        return None
+
+    def record_failure(self, failure: RestoreFailure) -> None:
+        """Record that the agent or a rank has found the checkpoint to be unusable."""
+        logger.error("checkpoint %s cannot be restored: %s", failure.checkpoint, failure.message)
+        self.checkpoint_failure = failure
+
+    def start(
+        self, checkpoint: CheckpointId | None, fetch: Callable[[], object], is_needed: Callable[[], bool]
+    ) -> None:
+        """Start or retry `fetch` in the background, unless a restore is already running.
+
+        `checkpoint` is None if `fetch` only prepares a checkpoint directory for a start at step 0.
+        """
+        if self._task is None or self._task.done():
+            self._started_at = min(self._started_at, time.monotonic())
+            self._task = asyncio.create_task(self._restore(checkpoint, fetch, is_needed))
+
+    async def _restore(
+        self, checkpoint: CheckpointId | None, fetch: Callable[[], object], is_needed: Callable[[], bool]
+    ) -> None:
+        outcome = await run_in_thread(self._threads, fetch)
+        if not is_needed():
+            return
+        if outcome is None:
+            self.restored, self._delay, self._started_at = checkpoint, None, math.inf
+        elif isinstance(
+            outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.BufferBusyError, UploadPendingError)
+        ):
+            # A transient error must not disqualify a valid checkpoint.
+            message = f"waiting for checkpoint {checkpoint}; last error: {outcome}"
+            if self._delay is None or self._delay[1] != message:
+                logger.warning(message)
+            since = self._delay[0] if self._delay is not None else time.monotonic()
+            self._delay = since, message
+            await asyncio.sleep(RETRY_SECONDS)
+        elif checkpoint is not None and isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
+            self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
+        elif isinstance(outcome, pod_tier.InsufficientMemoryError):
+            logger.error("%s", outcome)
+            self.pod_failure = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
+        elif isinstance(outcome, OSError) and outcome.errno in (errno.EACCES, errno.EROFS):
+            message = (
+                f"the agent cannot write to {outcome.filename}: {outcome.strerror}; mount a writable volume there with"
+                " podTemplate. If the path is in checkpoint.directory, you can also choose another directory"
+            )
+            logger.error("%s", message)
+            self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
+        elif isinstance(outcome, Exception):
+            logger.error("restoring the checkpoint failed with an unexpected error", exc_info=outcome)
+            action = f"load checkpoint {checkpoint}" if checkpoint else "prepare checkpoint.directory"
+            message = f"the agent could not {action}: {type(outcome).__name__}: {outcome}"
+            self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
+        self._on_change()

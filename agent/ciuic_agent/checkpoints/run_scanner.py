@@ -1,0 +1,243 @@
+"""Scans of the run in S3, by which slot 0 checks the store, claims ownership and lists the restorable checkpoints."""
+
+import logging
+import threading
+import time
+import uuid
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import msgspec
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.backends.s3 import CONNECT_SECONDS
+from ciuic_store.manifest import DamagedCheckpointError, merge_attempts, sort_for_restore
+from ciuic_store.redaction import redact
+from ciuic_store.repository import CheckpointRepository
+
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Directive, Owner, RunState, StoreState
+
+logger = logging.getLogger(__name__)
+
+MAX_VALID_MANIFESTS = 16
+"""A scan reports at most this many valid checkpoints, starting with those on the current lineage."""
+MAX_CHECKED_MANIFESTS = 32
+"""A scan reads at most this many checkpoint manifests."""
+MAX_REPORTED_ATTEMPTS = 32
+MAX_REPORTED_ERRORS, MAX_ERROR_CHARACTERS = 8, 200
+RESPONSE_TIMEOUT_SECONDS = CONNECT_SECONDS
+"""The store is reported as unreachable if it does not answer the first request of a scan within this time."""
+
+
+class RunNotOwnedError(Exception):
+    """Another job or a later attempt owns the run in S3, so this attempt must not commit checkpoints."""
+
+
+@dataclass(frozen=True)
+class _ManifestCheck:
+    """The result of validating a checkpoint manifest: its compatibility key, or an error message."""
+
+    compatibility_key: str = ""
+    error: str = ""
+
+
+@dataclass(frozen=True)
+class _PendingScan:
+    """A scan that has not yet received any response from S3."""
+
+    attempt: int
+    commits: int
+    since: float
+
+
+class RunScanner:
+    """Tracks the owner and the checkpoints of the run in S3. Scans and claims block, so run them in a worker thread."""
+
+    def __init__(
+        self, config: AgentConfig, boot_id: str, store: CheckpointRepository | None, store_error: str = ""
+    ) -> None:
+        """Create the scanner. If the S3 client could not be created, `store` is None and `store_error` explains why."""
+        self._config = config
+        self._boot_id = boot_id
+        self._store = store
+        self._has_create_if_absent: bool | None = None
+        """This is None until the store has been probed."""
+        self._claimed_attempt = 0
+        self._checked: dict[CheckpointId, _ManifestCheck] = {}
+        self._checked_attempt = -1
+        self._claim_lock = threading.Lock()
+        self._store_error = store_error
+        self.directive: Directive | None = None
+        """The latest directive for the current attempt. It is set on the event loop."""
+        self._run_state: RunState | None = None
+        self._commits_at_scan = self._commits = 0
+        """The number of checkpoint commits at the start of the last scan and now. If they differ, the scan is stale."""
+        self._pending_scan: _PendingScan | None = None
+
+    @property
+    def run_state(self) -> RunState | None:
+        """The result of the latest S3 scan, with `scanned_attempt` set to 0 if a later commit has made it stale.
+
+        An unresponsive store is reported while the scan is still running, so that the attempt can resume from memory.
+        """
+        result, commits, pending = self._run_state, self._commits_at_scan, self._pending_scan
+        scanned_attempt = result.scanned_attempt if result is not None else None
+        if (
+            pending is not None
+            and pending.attempt != scanned_attempt
+            and time.monotonic() - pending.since >= RESPONSE_TIMEOUT_SECONDS
+        ):
+            message = f"no response for {RESPONSE_TIMEOUT_SECONDS} s"
+            result = RunState(store=StoreState.UNREACHABLE, message=message, scanned_attempt=pending.attempt)
+            commits = pending.commits
+        if result is None or commits == self._commits:
+            return result
+        return msgspec.structs.replace(result, scanned_attempt=0)
+
+    def invalidate(self) -> None:
+        """Mark the last S3 scan as stale. Call this after committing a checkpoint and before reporting the commit."""
+        self._commits += 1
+
+    def claim(self) -> bool:
+        """Record this attempt as the run's owner. Returns False until the operator requests the claim.
+
+        Raises RunNotOwnedError if another job or a later attempt owns the run.
+        """
+        directive, store = self.directive, self._store
+        if directive is None or store is None or not directive.claim:
+            return False
+        with self._claim_lock:
+            if self._claimed_attempt >= directive.attempt:
+                return True
+            other = store.claim(self._build_owner(directive.attempt), directive.take_over)
+            if other is not None:
+                owner_name = "a later attempt of this job" if other.uid == self._config.job_uid else f"job {other.uid}"
+                raise RunNotOwnedError(
+                    f"the run belongs to {owner_name} ({other.namespace}/{other.name}, attempt {other.attempt})"
+                )
+            self._claimed_attempt = directive.attempt
+            return True
+
+    def owns(self, attempt: int) -> bool:
+        """Return whether this attempt still owns the run. A successor claims the run before listing checkpoints."""
+        return self._store is not None and self._store.read_owner() == self._build_owner(attempt)
+
+    def _build_owner(self, attempt: int) -> Owner:
+        config = self._config
+        return Owner(
+            uid=config.job_uid, cluster=config.cluster, namespace=config.namespace, name=config.job, attempt=attempt
+        )
+
+    def scan(self, attempt: int) -> None:
+        """Scan the run in S3 and update `run_state`. The run is claimed first, so that the reported owner is current."""
+        commits = self._commits
+        self._pending_scan = _PendingScan(attempt, commits, since=time.monotonic())
+        try:
+            result = self._read_run_state(attempt)
+        except StoreUnreachableError as error:
+            result = RunState(store=StoreState.UNREACHABLE, message=str(error), scanned_attempt=attempt)
+        except StoreError as error:
+            result = RunState(store=StoreState.REFUSED, message=str(error), scanned_attempt=attempt)
+        except Exception as error:
+            logger.exception("scanning the checkpoint store failed with an unexpected error")
+            result = RunState(store=StoreState.REFUSED, message=f"internal error: {error!r}", scanned_attempt=attempt)
+        if self._run_state is None or (result.store, result.message) != (
+            self._run_state.store,
+            self._run_state.message,
+        ):
+            if result.message:
+                logger.warning("checkpoint store status is %s: %s", result.store, result.message)
+            else:
+                logger.info("checkpoint store status is %s", result.store)
+        self._run_state, self._commits_at_scan = result, commits
+        self._pending_scan = None
+
+    def _read_run_state(self, attempt: int) -> RunState:
+        store = self._store
+        if store is None:
+            raise StoreRejectedError(self._store_error)
+        store.ping()  # This distinguishes an unresponsive store from a slow listing.
+        self._pending_scan = None
+        if self._has_create_if_absent is None:
+            # A unique name keeps a delayed request of an earlier probe from changing the result.
+            self._has_create_if_absent = store.probe(f"{self._boot_id}-{uuid.uuid4().hex[:6]}")
+        try:
+            self.claim()
+        except RunNotOwnedError as error:
+            logger.warning("%s", error)
+        owner = store.read_owner()
+        attempts = store.list_attempts()
+        valid, errors, compatibility_key = self._check_manifests(store, attempts, attempt)
+        return RunState(
+            store=StoreState.OK,
+            has_create_if_absent=self._has_create_if_absent,
+            owner=owner,
+            attempts=tuple(attempts[-MAX_REPORTED_ATTEMPTS:]),
+            manifests=tuple(valid),
+            refused=tuple(_truncate_errors(errors)),
+            compatibility_key=compatibility_key,
+            scanned_attempt=attempt,
+            claimed_attempt=self._claimed_attempt,
+            highest_attempt=store.highest_attempt() if attempt == 0 else 0,
+        )
+
+    def _check_manifests(
+        self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int
+    ) -> tuple[list[CheckpointId], list[str], str]:
+        """Return the valid checkpoints in restore order, the errors of invalid ones, and the first compatibility key."""
+        if self._checked_attempt != attempt:  # the failure of the previous attempt may also have destroyed checkpoints
+            self._checked, self._checked_attempt = {}, attempt
+        directive = self.directive
+        attempts = merge_attempts(recorded, directive.lineage if directive is not None else ())
+        tip = (
+            directive.parent
+            if directive is not None and directive.parent is not None
+            else _find_highest_attempt(attempts)
+        )
+        checkpoints = store.list_checkpoints()
+        self._checked = {
+            checkpoint: result for checkpoint, result in self._checked.items() if checkpoint in set(checkpoints)
+        }
+        valid: list[CheckpointId] = []
+        errors: list[str] = []
+        compatibility_key = ""
+        for checkpoint in sort_for_restore(checkpoints, tip, attempts)[:MAX_CHECKED_MANIFESTS]:
+            if len(valid) >= MAX_VALID_MANIFESTS:
+                break
+            result = self._check_manifest(store, checkpoint)
+            if result is None:
+                continue
+            if result.error:
+                errors.append(f"{checkpoint}: {result.error}")
+            else:
+                valid.append(checkpoint)
+                compatibility_key = compatibility_key or result.compatibility_key
+        return valid, errors, compatibility_key
+
+    def _check_manifest(self, store: CheckpointRepository, checkpoint: CheckpointId) -> _ManifestCheck | None:
+        """Check a checkpoint's manifest and that its shards exist. Returns None if it was deleted after the listing."""
+        cached = self._checked.get(checkpoint)
+        if cached is not None and not cached.error:
+            return cached
+        try:
+            manifest = store.get_manifest(checkpoint)
+            store.check_present(manifest)
+            result = _ManifestCheck(compatibility_key=manifest.compatibility_key)
+        except ObjectNotFoundError:
+            return None
+        except DamagedCheckpointError as error:
+            result = _ManifestCheck(error=str(error))
+        self._checked[checkpoint] = result
+        return result
+
+
+def _find_highest_attempt(attempts: Iterable[Attempt]) -> int:
+    return max((link.attempt for link in attempts), default=0)
+
+
+def _truncate_errors(messages: list[str]) -> list[str]:
+    """Redact error messages and limit their number and length, so that they fit into a report."""
+    reported = [redact(message)[:MAX_ERROR_CHARACTERS] for message in messages[:MAX_REPORTED_ERRORS]]
+    omitted = len(messages) - len(reported)
+    return [*reported, f"and {omitted} more"] if omitted else reported

@@ -1,0 +1,199 @@
+"""Download of token data and model weights from S3 before the ranks need them.
+
+Ranks list the files that they need, in reading order, in the attempt's data directory (see `ipc.data_requests`).
+"""
+
+import logging
+import time
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+from ciuic_store import data_requests
+from ciuic_store.backends.base import (
+    PART_BYTES,
+    ObjectNotFoundError,
+    Store,
+    StoreAuthenticationError,
+    StoreError,
+    StoreRejectedError,
+)
+from ciuic_store.backends.factory import open_store
+from ciuic_store.backends.s3 import S3Store
+from ciuic_store.data_requests import RUN_SCHEME, DataFile, DownloadProblem, ObjectSummary, Operation
+from ciuic_store.manifest import DamagedCheckpointError
+
+from ciuic_agent.util.threads import Worker
+from ciuic_api.wire.agent_config import StoreConfig
+
+from .cache import CacheFullError, ShardCache
+
+logger = logging.getLogger(__name__)
+
+CONCURRENCY = 10
+"""Inputs are downloaded during training, so they get fewer connections and less memory than checkpoints."""
+POLL_SECONDS = 0.2
+RETRY_SECONDS = 2.0
+"""The delay before a failed download is retried."""
+CREDENTIAL_RENEWAL_SECONDS = 300.0
+"""Rejected S3 credentials are retried for this long, because an updated Secret takes up to two minutes to reach a pod."""
+
+
+class Prefetcher:
+    """Downloads the files that ranks request, in one background thread."""
+
+    def __init__(self, config: StoreConfig, cache: ShardCache | None) -> None:
+        """Create a prefetcher that uses the endpoint, region and credentials of the checkpoint store."""
+        self._config = config
+        self._cache = cache
+        self._directory: Path | None = None
+        self._problems: dict[str, DownloadProblem] = {}
+        """The download errors last published to the ranks, keyed by file name."""
+        self._problems_dir: Path | None = None
+        self._stores: dict[str, S3Store] = {}
+        self._run_store: Store | None = None
+        self._denied_since: float | None = None
+        self._worker = Worker("prefetch", self._fetch_until_stopped)
+
+    def serve_directory(self, directory: Path) -> None:
+        """Serve the download requests in the data directory of a new attempt. The first call starts the thread."""
+        first, self._directory = self._directory is None, directory
+        if first:
+            self._worker.start()
+
+    def _fetch_until_stopped(self) -> None:
+        while not self._worker.stopping:
+            try:
+                made_progress = self._fetch_next()
+            except Exception:
+                logger.exception("data prefetch failed with an unexpected error")
+                made_progress = False
+            if not made_progress:
+                self._worker.sleep(RETRY_SECONDS if self._problems else POLL_SECONDS)
+
+    def _fetch_next(self) -> bool:
+        """Fetch the first requested file that is missing. Returns False if none is missing or none can be fetched now."""
+        directory = self._directory
+        assert directory is not None
+        files = data_requests.read_requests(directory)
+        names = {file.name for file in files}
+        for path in data_requests.list_downloaded(directory):
+            if path.name not in names:
+                path.unlink()  # before unlocking, so that a rank never sees a link to a file that can be evicted
+        if self._cache is not None:
+            self._cache.release_except(files)
+        problems: dict[str, DownloadProblem] = {}
+        made_progress = False
+        for file in files:
+            try:
+                made_progress = self._fetch_file(directory, file)
+            except (StoreError, DamagedCheckpointError, CacheFullError, OSError) as error:
+                problems[file.name] = DownloadProblem(str(error), self._is_permanent(file, error))
+            if made_progress:
+                break
+        if not problems:
+            self._denied_since = None
+        self._publish_problems(directory, problems)
+        return made_progress
+
+    def _fetch_file(self, directory: Path, file: DataFile) -> bool:
+        """Download a file or link it from the cache. Returns False if it is present or another pod is downloading it."""
+        path = directory / file.name
+        bucket, key = self._locate(file.url)
+        if file.crc32 is None or file.size_bytes is None:
+            if path.exists():
+                return False
+            temporary = path.with_name(f".{file.name}")
+            with temporary.open("wb") as stream:
+                size_bytes = sum(stream.write(piece) for piece in self._run_operation(bucket, key, file))
+            if file.pieces and size_bytes != sum(piece.size_bytes for piece in file.pieces):
+                raise DamagedCheckpointError(f"a file in {file.url} is truncated; upload it again")
+            temporary.rename(path)
+            return True
+        if self._cache is None:
+            raise StoreRejectedError("token data in S3 requires a cache on the node's disk; set spec.cache")
+        if not self._cache.acquire(file):
+            starts = range(0, file.size_bytes, PART_BYTES)
+            parts = [(key, range(start, min(start + PART_BYTES, file.size_bytes))) for start in starts]
+            with closing(self._get_store(bucket).read_ranges(parts, lambda: True)) as chunks:
+                return self._cache.put(file, chunks)
+        if not path.is_symlink():
+            path.symlink_to(self._cache.get_path(file))
+            return True
+        return False
+
+    def _locate(self, url: str) -> tuple[str, str]:
+        """Return the bucket and key of a URL. The checkpoint store counts as a bucket named RUN_SCHEME."""
+        if url.startswith(RUN_SCHEME):
+            return RUN_SCHEME, f"{self._config.prefix}/{url.removeprefix(RUN_SCHEME)}"
+        bucket, _, key = url.removeprefix("s3://").partition("/")
+        return bucket, key
+
+    def _run_operation(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
+        """Perform the requested operation and return the content of its result file."""
+        store = self._select_store(bucket)
+        match file.operation:
+            case Operation.DOWNLOAD:
+                return self._read_content(bucket, key, file)
+            case Operation.LIST:
+                prefix = f"{key}/" if key else ""
+                return [f"{entry.key.removeprefix(prefix)}\n".encode() for entry in store.list(prefix)]
+            case Operation.DESCRIBE:
+                summaries = [ObjectSummary(entry.key, entry.size_bytes, entry.etag) for entry in store.list(key)]
+                return [msgspec.json.encode(summaries)]
+            case Operation.UPLOAD:
+                with Path(file.source).open("rb") as stream:
+                    store.upload(key, stream)
+            case Operation.DELETE:
+                store.delete(key)
+        return []
+
+    def _read_content(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
+        if file.pieces:
+            parts = [(f"{key}/{piece.file}", range(piece.start, piece.end)) for piece in file.pieces]
+            return self._get_store(bucket).read_ranges(parts, lambda: True)
+        try:
+            return [self._select_store(bucket).get(key)[0]]
+        except StoreAuthenticationError:
+            raise
+        except (
+            ObjectNotFoundError,
+            StoreRejectedError,
+        ):  # without permission to list the bucket, S3 returns 403 for a missing object
+            if file.optional:
+                return []
+            raise
+
+    def _select_store(self, bucket: str) -> Store:
+        if bucket != RUN_SCHEME:
+            return self._get_store(bucket)
+        if self._run_store is None:
+            self._run_store = open_store(msgspec.structs.replace(self._config, concurrency=CONCURRENCY))
+        return self._run_store
+
+    def _get_store(self, bucket: str) -> S3Store:
+        if bucket not in self._stores:
+            self._stores[bucket] = S3Store(
+                msgspec.structs.replace(self._config, bucket=bucket, prefix="", concurrency=CONCURRENCY),
+                "path in training",
+            )
+        return self._stores[bucket]
+
+    def _is_permanent(self, file: DataFile, error: Exception) -> bool:
+        """Return whether a download error is permanent. A corrupt download is retried once."""
+        if isinstance(error, StoreAuthenticationError):
+            now = time.monotonic()
+            self._denied_since = self._denied_since or now
+            return now - self._denied_since > CREDENTIAL_RENEWAL_SECONDS
+        if isinstance(error, DamagedCheckpointError):
+            return file.name in self._problems
+        return isinstance(error, (ObjectNotFoundError, StoreRejectedError, PermissionError))
+
+    def _publish_problems(self, directory: Path, problems: dict[str, DownloadProblem]) -> None:
+        for name, problem in problems.items():
+            if self._problems.get(name) != problem:
+                logger.warning("cannot transfer %s: %s", name, problem.message)
+        if (directory, problems) != (self._problems_dir, self._problems) and (problems or self._problems):
+            data_requests.write_problems(directory, problems)
+        self._problems_dir, self._problems = directory, problems

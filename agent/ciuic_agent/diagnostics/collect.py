@@ -1,0 +1,165 @@
+"""Collection of diagnostics from stalled or failed ranks before they are killed.
+
+Only the flight recorder dump needs the rank's cooperation, and collection does not wait for it.
+"""
+
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from ciuic.ipc import flight_recorder
+from ciuic.system import cgroup_memory
+from msgspec.structs import asdict
+
+from ciuic_agent.diagnostics.collectives import read_dump, select_for_report
+from ciuic_agent.ranks.group import RankInfo
+from ciuic_agent.ranks.processes import list_descendants
+from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS, MAX_OUTPUT_LINES, RankOutput, Stack
+
+from . import stacks
+
+SAMPLE_INTERVAL_SECONDS = 1.0
+MAX_FRAMES = 12
+MAX_FRAME_CHARACTERS = 160
+MAX_CHILDREN = 64
+"""At most this many child processes are inspected per rank, which usually fits between the rank's two stack samples."""
+CHILDREN_TIMEOUT_SECONDS = 3.0
+"""No further child processes are inspected once the inspection of a rank has taken this long."""
+MAX_COLLECTIVES = 100
+MAX_OUTPUT_CHARACTERS = 8 * 1024
+"""The ranks of a pod share this much output in a report."""
+MAX_FILE_CHARACTERS = 64 * 1024
+TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+POD_FILES = (
+    "/sys/fs/cgroup/memory.events",
+    "/sys/fs/cgroup/memory.pressure",
+    "/sys/fs/cgroup/memory/memory.oom_control",
+    "/proc/loadavg",
+    "/proc/meminfo",
+)
+"""The cgroup v2, cgroup v1 and /proc files that are included in diagnostics if they exist."""
+
+
+def summarize_ranks(targets: Sequence[RankInfo]) -> dict[str, Any]:
+    """Return the exit code, progress and last log lines of each rank after a failure, without inspecting any process."""
+    ranks = [{"rank": entry.rank, "exit_code": entry.exit_code, **_describe_progress(entry)} for entry in targets]
+    return {"ranks": ranks, **_inspect_pod()}
+
+
+def select_output(targets: Sequence[RankInfo]) -> tuple[RankOutput, ...]:
+    """Return the last lines of each rank for the operator. They were redacted when they were read."""
+    selected = []
+    for target in targets:
+        lines = [line[:MAX_OUTPUT_LINE_CHARACTERS] for line in target.lines[-MAX_OUTPUT_LINES:]]
+        while sum(map(len, lines)) > MAX_OUTPUT_CHARACTERS // len(targets):
+            del lines[0]
+        if lines:
+            selected.append(RankOutput(rank=target.rank, lines=tuple(lines)))
+    return tuple(selected)
+
+
+def _inspect_pod() -> dict[str, Any]:
+    """Return the pod's memory usage and the kernel's memory and load statistics."""
+    files = {path: text for path in POD_FILES if (text := _read_file(path))}
+    return {"memory": vars(cgroup_memory.read_memory_stats()), "pod": files}
+
+
+def _describe_progress(target: RankInfo) -> dict[str, Any]:
+    return {"progress": dict(target.progress), "last_lines": list(target.lines)}
+
+
+def inspect_ranks(targets: Sequence[RankInfo]) -> tuple[tuple[Stack, ...], dict[str, Any]]:
+    """Inspect all running ranks in parallel. Returns stack summaries for the operator and the full diagnostics document.
+
+    This takes about two seconds, and at most seven even if processes cannot be read.
+    """
+    running = [(target.pid, target) for target in targets if target.pid is not None]
+    with ThreadPoolExecutor(max_workers=len(running) or 1) as pool:
+        results = list(pool.map(lambda entry: _inspect_rank(entry[0], entry[1], len(running)), running))
+    return tuple(summary for summary, _ in results), {"ranks": [details for _, details in results], **_inspect_pod()}
+
+
+def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Stack, dict[str, Any]]:
+    """Sample a rank's stacks twice to see whether it is progressing, and inspect its children in between.
+
+    The process that writes the progress record is preferred, because `root_pid` may be a wrapper shell.
+    """
+    reporting_pid = target.progress.get("pid", target.worker_pid)  # initially the agent's PID for the built-in trainer
+    descendant_pids = list_descendants(root_pid)
+    pid = reporting_pid if reporting_pid in descendant_pids else root_pid
+    started_at, initial_cpu_seconds = time.monotonic(), _read_cpu_seconds(pid)
+    flight_recorder.request_dump(target.collectives_file)
+    before, _ = stacks.read_stacks(pid)
+    second_sample_at = time.monotonic() + SAMPLE_INTERVAL_SECONDS
+    others = [child for child in descendant_pids if child != pid]
+    children = _inspect_children(others, started_at + CHILDREN_TIMEOUT_SECONDS)
+    time.sleep(max(0.0, second_sample_at - time.monotonic()))
+    state = _read_process_state(pid)
+    after, stack_error = stacks.read_stacks(pid)
+    main_frames = next((threads[0].frames for threads in (after, before) if threads), ())
+    elapsed = max(time.monotonic() - started_at, 0.001)
+    calls = read_dump(target.collectives_file)
+    cpu_share = round(max(0.0, _read_cpu_seconds(pid) - initial_cpu_seconds) / elapsed, 2)
+    summary = Stack(
+        rank=target.rank,
+        process_state=state,
+        cpu_share=cpu_share,
+        busy_children=any(child["process_state"] in ("R", "D") for child in children["children"]),
+        frames=tuple(frame[:MAX_FRAME_CHARACTERS] for frame in main_frames[:MAX_FRAMES]),
+        collectives=select_for_report(calls, rank_count),
+    )
+    details = {
+        "rank": target.rank,
+        "pid": pid,
+        "process_state": state,
+        "waits_in_kernel": _read_file(f"/proc/{pid}/wchan"),
+        "cpu_share": cpu_share,
+        "stacks": [[asdict(thread) for thread in threads] for threads in (before, after)],
+        "unread": stack_error,
+        "collectives": [asdict(call) for call in calls[-MAX_COLLECTIVES:]],
+        **children,
+        **_describe_progress(target),
+    }
+    return summary, details
+
+
+def _inspect_children(pids: list[int], deadline: float) -> dict[str, Any]:
+    """Return the state and stacks of child processes, such as data loader workers, and the number skipped."""
+    children = [
+        {
+            "pid": child,
+            "name": _read_file(f"/proc/{child}/comm").strip(),
+            "process_state": _read_process_state(child),
+            "waits_in_kernel": _read_file(f"/proc/{child}/wchan"),
+            "stacks": [asdict(thread) for thread in stacks.read_stacks(child)[0]],
+        }
+        for child in pids[:MAX_CHILDREN]
+        if time.monotonic() < deadline
+    ]
+    return {"children": children, "children_left_out": len(pids) - len(children)}
+
+
+def _read_process_state(pid: int) -> str:
+    fields = _read_stat(pid)
+    return fields[0] if fields else ""
+
+
+def _read_cpu_seconds(pid: int) -> float:
+    """Return the user and system CPU time of all threads of a process, in seconds."""
+    fields = _read_stat(pid)
+    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND if fields else 0.0
+
+
+def _read_stat(pid: int) -> list[str]:
+    """Return the fields of /proc/PID/stat that follow the process name."""
+    return _read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
+
+
+def _read_file(path: str) -> str:
+    try:
+        return Path(path).read_text(errors="replace")[:MAX_FILE_CHARACTERS]
+    except OSError:
+        return ""

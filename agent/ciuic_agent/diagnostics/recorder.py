@@ -1,0 +1,157 @@
+"""Recording of diagnostics, at the operator's request during a stall and automatically when a rank fails.
+
+Collection and upload run in worker threads. Only the agent's shutdown waits for them.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ciuic_store.backends.base import StoreError
+from ciuic_store.redaction import redact_document
+from ciuic_store.repository import CheckpointRepository
+from msgspec.structs import replace
+
+from ciuic_agent.ranks.group import RankInfo
+from ciuic_agent.rdma.ports import describe_ports
+from ciuic_api.wire.messages import Diagnostics, Stack
+
+from . import collect
+
+logger = logging.getLogger(__name__)
+
+MAX_LOCAL_FILES = 8
+"""The pod's disk retains only this many of the newest diagnostics files."""
+PORTS_TIMEOUT_SECONDS = 5.0
+Collector = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
+
+
+@dataclass
+class DiagnosticsRecorder:
+    """Collects diagnostics, writes them to the pod's disk and uploads them to S3."""
+
+    store: CheckpointRepository | None
+    directory: Path
+    """The directory in the pod that `kubectl deepseek diagnostics` reads if S3 has no diagnostics."""
+    threads: Executor
+    on_change: Callable[[], None]
+    """Called on the event loop when new diagnostics are ready to be reported."""
+    describe_gpus: Callable[[], dict[str, Any]]
+    """Returns the current GPU faults and usage counters."""
+    upload_threads: Executor = field(default_factory=lambda: ThreadPoolExecutor(2, "diagnostics"))
+    """Uploads have their own threads, so that an S3 outage cannot delay a restore from memory."""
+    port_thread: Executor = field(default_factory=lambda: ThreadPoolExecutor(1, "rdma"))
+    """RDMA counters are read in their own thread, because a failed adapter can block it for minutes."""
+    newest: Diagnostics | None = None
+    _request_order: dict[tuple[int, int], int] = field(default_factory=dict)
+    """The arrival order of each diagnostics request, keyed by attempt and request number."""
+    _tasks: set[asyncio.Task[None]] = field(default_factory=set)
+
+    def record_stall(self, attempt: int, number: int, slot: int, list_ranks: Callable[[], Sequence[RankInfo]]) -> None:
+        """Start collecting the stacks of stalled ranks. A repeated request is ignored."""
+        if self._register_request(attempt, number):
+            ranks = list_ranks()
+            summary = Diagnostics(attempt=attempt, request_id=number, output=collect.select_output(ranks))
+            self._start_recording(summary, slot, lambda: collect.inspect_ranks(ranks))
+
+    def record_failure(self, attempt: int, slot: int, list_ranks: Callable[[], Sequence[RankInfo]]) -> None:
+        """Record the state of all ranks after one has failed and before the others are killed, once per attempt."""
+        if self._register_request(attempt, 0):
+            ranks = list_ranks()
+            details = collect.summarize_ranks(ranks)
+            failed = [rank for rank in ranks if rank.exit_code]
+            summary = Diagnostics(attempt=attempt, output=collect.select_output(failed or ranks))
+            self._start_recording(summary, slot, lambda: ((), details))
+
+    def get_summary(self, running_attempt: int) -> Diagnostics | None:
+        """Return the newest diagnostics for a report. `running_attempt` is the last attempt that started ranks."""
+        if self.newest is not None and self.newest.output and self.newest.attempt < running_attempt:
+            return replace(self.newest, output=())
+        return self.newest
+
+    def is_done(self) -> bool:
+        """Return whether all collection and upload tasks have finished."""
+        return not self._tasks
+
+    def upload_profile(self, file: Path) -> None:
+        """Start uploading a rank's profiler trace, if the job has a checkpoint store."""
+        if self.store is not None:
+            self._track_task(asyncio.create_task(self._upload_profile(self.store, file)))
+
+    async def _upload_profile(self, store: CheckpointRepository, file: Path) -> None:
+        def upload() -> str:
+            with file.open("rb") as stream:
+                return store.put_profile(file.name, stream)
+
+        try:
+            uri = await asyncio.get_running_loop().run_in_executor(self.upload_threads, upload)
+        except (StoreError, OSError) as error:
+            logger.warning("%s could not be uploaded: %s", file.name, error)
+            return
+        logger.info("uploaded the profiler trace to %s", uri)
+
+    def _register_request(self, attempt: int, number: int) -> bool:
+        is_new = (attempt, number) not in self._request_order
+        self._request_order.setdefault((attempt, number), len(self._request_order))
+        return is_new
+
+    def _start_recording(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
+        self._track_task(asyncio.create_task(self._record(summary, slot, collector)))
+
+    def _track_task(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _record(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
+        attempt, number = summary.attempt, summary.request_id
+        loop = asyncio.get_running_loop()
+        try:
+            stacks, details = await loop.run_in_executor(self.threads, collector)
+        except Exception as error:
+            logger.exception("collecting diagnostics failed with an unexpected error")
+            stacks, details = (), {"error": repr(error)}
+        self._publish(replace(summary, stacks=stacks))
+        header = {"attempt": attempt, "number": number, "slot": slot, **self.describe_gpus()}
+        with suppress(OSError):  # This includes TimeoutError.
+            reading = loop.run_in_executor(self.port_thread, describe_ports)
+            header["rdma_ports"] = await asyncio.wait_for(reading, PORTS_TIMEOUT_SECONDS)
+        data = json.dumps(redact_document(header | details), indent=1).encode()
+        try:
+            await loop.run_in_executor(self.threads, lambda: self._write(f"a{attempt}-{number}.json", data))
+        except OSError as error:
+            logger.warning("diagnostics could not be written to %s: %s", self.directory, error)
+        if self.store is None:
+            return
+        name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
+        store = self.store
+        try:
+            uri = await loop.run_in_executor(self.upload_threads, lambda: store.put_diagnostics(name, data))
+        except StoreError as error:
+            logger.warning("diagnostics file %s could not be uploaded: %s", name, error)
+            return
+        self._publish(replace(summary, stacks=stacks, uri=uri))
+
+    def _write(self, name: str, data: bytes) -> None:
+        self.directory.mkdir(exist_ok=True)
+        unfinished = self.directory / f"{name}.unfinished"
+        unfinished.write_bytes(data)
+        unfinished.rename(self.directory / name)
+        for old in sorted(self.directory.glob("*.json"), key=lambda file: file.stat().st_mtime_ns)[:-MAX_LOCAL_FILES]:
+            old.unlink()
+
+    def _publish(self, diagnostics: Diagnostics) -> None:
+        """Include the diagnostics in future reports, unless newer ones were collected during their upload."""
+        newest = self.newest
+        if newest is not None and self._get_order(diagnostics) < self._get_order(newest):
+            return
+        self.newest = diagnostics
+        self.on_change()
+
+    def _get_order(self, diagnostics: Diagnostics) -> int:
+        return self._request_order[diagnostics.attempt, diagnostics.request_id]

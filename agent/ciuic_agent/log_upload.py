@@ -1,0 +1,107 @@
+"""Upload of experiment tracker files, such as TensorBoard events, to the run's `logs/` prefix in S3.
+
+Uploads are best effort, so an S3 outage blocks nothing. When the ranks exit, all changed files are uploaded immediately.
+"""
+
+import logging
+import sqlite3
+import tempfile
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import IO
+
+from ciuic_store.backends.base import Store
+
+from ciuic_agent.util.threads import Worker
+
+logger = logging.getLogger(__name__)
+
+POLL_SECONDS = 1.0
+UPLOAD_INTERVAL_SECONDS = 60.0
+BYTES_PER_SECOND = 10_000
+"""The average upload rate allowed per log file. Files are uploaded in full, so larger ones are uploaded less often."""
+
+DATABASE_SUFFIX = ".db"
+JOURNAL_SUFFIXES = (".db-journal", ".db-wal", ".db-shm")
+"""SQLite's journal files are not uploaded, because a stale journal would roll back the uploaded database."""
+
+
+def _open_for_upload(file: Path, scratch_dir: Path) -> IO[bytes]:
+    """Open a file for upload. For a SQLite database, return a consistent temporary backup in `scratch_dir`."""
+    if file.suffix != DATABASE_SUFFIX:
+        return file.open("rb")
+    copy = tempfile.NamedTemporaryFile(dir=scratch_dir)  # noqa: SIM115 - the caller closes it
+    with closing(sqlite3.connect(file)) as live, closing(sqlite3.connect(copy.name)) as backup:
+        live.backup(backup)
+    return copy
+
+
+class LogUploader:
+    """Periodically uploads changed log files to S3 in a background thread."""
+
+    def __init__(self, store: Store, prefix: str, directory: Path) -> None:
+        self._store = store
+        self._prefix = f"{prefix}/logs"
+        self._directory = directory
+        self._uploaded: dict[Path, tuple[int, int, float]] = {}
+        """Each file's size in bytes and modification time at its last upload, and the monotonic time of that upload."""
+        self._unreadable: set[Path] = set()
+        """The files whose read error has already been logged."""
+        self._writing = True
+        self._requested_flushes = 0
+        """The number of log flushes requested. One is requested each time the ranks exit."""
+        self._finished_flushes = 0
+        """The number of log flushes that have finished, successfully or not."""
+        self._worker = Worker("logs", self._upload_until_stopped)
+
+    def start(self) -> None:
+        self._worker.start()
+
+    def poll_flush(self, *, writing: bool) -> bool:
+        """Request a final log upload once the ranks are no longer `writing`, and return whether it has finished or failed."""
+        if self._writing and not writing:
+            self._requested_flushes += 1
+            self._worker.wake()
+        self._writing = writing
+        return not writing and self._finished_flushes == self._requested_flushes
+
+    def _upload_until_stopped(self) -> None:
+        failing = False
+        while not self._worker.stopping:
+            # Read this before listing the files, so that the flush covers all earlier writes.
+            requested = self._requested_flushes
+            try:
+                for file in self._list_due_files(flush=failing or requested != self._finished_flushes):
+                    status = file.stat()
+                    try:
+                        with _open_for_upload(file, self._directory.parent) as stream:
+                            self._store.upload(f"{self._prefix}/{file.relative_to(self._directory)}", stream)
+                    except (OSError, sqlite3.Error) as error:  # affects only this file; S3 errors have other types
+                        if file not in self._unreadable:
+                            logger.warning("cannot upload %s to the store: %s", file.name, error)
+                        self._unreadable.add(file)
+                        self._uploaded[file] = 0, 0, time.monotonic()
+                        continue
+                    self._uploaded[file] = status.st_size, status.st_mtime_ns, time.monotonic()
+                failing = False
+            except Exception as error:  # noqa: BLE001 - the thread must survive, because shutdown waits for it
+                if not failing:
+                    logger.warning("cannot upload log files to the store: %s", error)
+                failing = True
+            self._finished_flushes = requested
+            self._worker.sleep(POLL_SECONDS)
+
+    def _list_due_files(self, *, flush: bool) -> list[Path]:
+        now = time.monotonic()
+        due = []
+        for file in sorted(
+            path for path in self._directory.rglob("*") if path.is_file() and path.suffix not in JOURNAL_SUFFIXES
+        ):
+            status = file.stat()
+            size, mtime_ns, uploaded_at = self._uploaded.get(file, (0, 0, float("-inf")))
+            # A database is modified in place, so its size alone does not reveal a change.
+            has_changed = (status.st_size, status.st_mtime_ns) != (size, mtime_ns)
+            if has_changed and (flush or now - uploaded_at > max(UPLOAD_INTERVAL_SECONDS, size / BYTES_PER_SECOND)):
+                due.append(file)
+        return due

@@ -1,0 +1,203 @@
+"""The WebSocket client that sends reports to the operator and receives its directives.
+
+Training and checkpoint uploads continue while the operator is unreachable.
+"""
+
+import asyncio
+import logging
+import random
+import ssl
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import aiohttp
+import msgspec
+from ciuic_store.redaction import redact_report
+
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.messages import (
+    HEADER_JOB,
+    HEADER_JOB_UID,
+    HEADER_NAMESPACE,
+    MAX_REPORT_BYTES,
+    MAX_REPORT_INTERVAL_SECONDS,
+    REPORT_INTERVAL_SECONDS,
+    Directive,
+    Report,
+    decode_directive,
+    encode,
+)
+
+logger = logging.getLogger(__name__)
+
+RECONNECT_SECONDS = (0.2, 5.0)
+CONNECT_SECONDS = 10.0
+CLOSE_SECONDS = 1.0
+HEARTBEAT_SECONDS = 10.0
+"""The WebSocket ping interval. A dead connection is detected within 1.5 times this interval."""
+REPORT_DELAY_FACTOR = 20
+"""The report interval grows by this multiple of the operator's last response time, to relieve an overloaded operator."""
+MIN_STABLE_CONNECTION_SECONDS = 5.0
+"""A connection that closes sooner than this counts as a failure and increases the reconnect backoff."""
+MAX_REJECTION_CHARACTERS = 500
+
+
+def compute_report_interval(report: Report, routine_interval_seconds: float, response_seconds: float) -> float:
+    """Return the seconds until the next periodic report, given the operator's requested interval and last response time."""
+    seconds = REPORT_INTERVAL_SECONDS + REPORT_DELAY_FACTOR * response_seconds
+    if report.is_routine:
+        seconds = max(seconds, routine_interval_seconds)
+    return min(seconds, MAX_REPORT_INTERVAL_SECONDS)
+
+
+class ConnectionRejectedError(Exception):
+    """The operator rejected the connection. The message contains its HTTP status and response text."""
+
+
+class OperatorClient:
+    """Maintains the connection to the operator, and sends reports periodically and on request."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        token_path: Path,
+        build_report: Callable[[], Report],
+        on_directive: Callable[[Directive], None],
+    ) -> None:
+        self._config = config
+        self._token_path = token_path
+        self._build_report = build_report
+        self._on_directive = on_directive
+        self._report_requested = asyncio.Event()
+        self._may_send = asyncio.Event()
+        """Set when an immediate report is requested or the operator has answered the last report."""
+        self._report_sent = asyncio.Condition()
+        self._started_count = self._sent_count = 0
+        self._sent_at = self._response_seconds = 0.0
+        self._routine_interval_seconds = REPORT_INTERVAL_SECONDS
+        self._last_warning = ""
+
+    def request_report(self) -> None:
+        """Request that a report is sent to the operator immediately."""
+        self._report_requested.set()
+        self._may_send.set()
+
+    async def send_final_report(self, timeout_seconds: float) -> None:
+        """Send one last report to the operator, waiting at most `timeout_seconds`."""
+        target_count = self._started_count + 1
+        self.request_report()
+        try:
+            async with asyncio.timeout(timeout_seconds), self._report_sent:
+                await self._report_sent.wait_for(lambda: self._sent_count >= target_count)
+        except TimeoutError:
+            return
+
+    async def run(self) -> None:
+        """Connect to the operator and reconnect with exponential backoff until the task is canceled."""
+        failures = 0
+        while True:
+            started_at = asyncio.get_running_loop().time()
+            try:
+                await self._run_connection()
+            except ConnectionRejectedError as rejection:
+                self._warn_once(f"the operator rejected the connection, retrying: {rejection}")
+            except (aiohttp.ClientError, OSError, TimeoutError) as error:
+                self._warn_once(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
+            duration_seconds = asyncio.get_running_loop().time() - started_at
+            failures = failures + 1 if duration_seconds < MIN_STABLE_CONNECTION_SECONDS else 0
+            low, high = RECONNECT_SECONDS
+            await asyncio.sleep(random.uniform(low, min(high, low * 2 ** min(failures + 1, 6))))
+
+    def _warn_once(self, message: str) -> None:
+        if message != self._last_warning:
+            self._last_warning = message
+            logger.warning(message)
+
+    async def _run_connection(self) -> None:
+        async with aiohttp.ClientSession(raise_for_status=_raise_for_rejection) as session:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                socket = await session.ws_connect(
+                    self._config.server_url,
+                    headers=self._build_headers(),
+                    ssl=self._create_tls_context(),
+                    max_msg_size=MAX_REPORT_BYTES,
+                    heartbeat=HEARTBEAT_SECONDS,
+                    timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
+                    compress=0,
+                )
+            self._last_warning = ""
+            logger.info("connected to the operator")
+            tasks = [
+                asyncio.create_task(self._send_reports(socket)),
+                asyncio.create_task(self._receive_directives(socket)),
+            ]
+            try:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+                await socket.close()
+            for outcome in outcomes:
+                if isinstance(outcome, Exception):
+                    raise outcome
+            self._warn_once(f"the operator closed the connection (code {socket.close_code})")
+
+    def _build_headers(self) -> dict[str, str]:
+        token = self._token_path.read_text().strip() if self._token_path.exists() else ""
+        return {
+            "Authorization": f"Bearer {token}",
+            HEADER_NAMESPACE: self._config.namespace,
+            HEADER_JOB: self._config.job,
+            HEADER_JOB_UID: self._config.job_uid,
+        }
+
+    def _create_tls_context(self) -> ssl.SSLContext | bool:
+        pem = self._config.server_ca_pem
+        return ssl.create_default_context(cadata=pem) if pem else True
+
+    async def _send_reports(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        while True:
+            self._report_requested.clear()
+            self._may_send.clear()
+            self._started_count += 1
+            self._sent_at = time.monotonic()
+            report = self._build_report()
+            if report.is_routine and self._routine_interval_seconds >= MAX_REPORT_INTERVAL_SECONDS:
+                self._may_send.set()  # No answer is expected, so the next directive does not measure a response time.
+            await socket.send_bytes(encode(redact_report(report)))
+            async with self._report_sent:
+                self._sent_count = self._started_count
+                self._report_sent.notify_all()
+            interval_seconds = compute_report_interval(report, self._routine_interval_seconds, self._response_seconds)
+            # Waiting for an answer keeps failure reports from queuing behind heartbeats at an overloaded operator.
+            for event, seconds in (
+                (self._report_requested, interval_seconds),
+                (self._may_send, MAX_REPORT_INTERVAL_SECONDS - interval_seconds),
+            ):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(seconds):
+                        await event.wait()
+
+    async def _receive_directives(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        """Handle the operator's directives until the connection closes."""
+        async for message in socket:
+            if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
+                return
+            try:
+                if not self._may_send.is_set():
+                    self._response_seconds = time.monotonic() - self._sent_at
+                self._may_send.set()
+                directive = decode_directive(message.data)
+                self._routine_interval_seconds = directive.routine_interval_seconds
+                self._on_directive(directive)
+            except msgspec.DecodeError as error:
+                self._warn_once(f"cannot decode a message from the operator: {error}")
+
+
+async def _raise_for_rejection(response: aiohttp.ClientResponse) -> None:
+    if response.status >= 400:
+        text = (await response.text(errors="replace"))[:MAX_REJECTION_CHARACTERS]
+        raise ConnectionRejectedError(f"{response.status} {text.strip()}")

@@ -1,0 +1,84 @@
+"""Copies the final snapshot of a terminating pod into the memory tier of the spare that will replace it."""
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.util.threads import run_in_thread
+from ciuic_api.names import SPARE
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Directive, Handoff
+
+from .client import read_shard
+
+logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = 1.0
+
+
+class HandoffReceiver:
+    """Receives another pod's snapshot, and frees its memory if this pod does not get that pod's slot after all."""
+
+    def __init__(self, launcher: Launcher, on_change: Callable[[], None]) -> None:
+        self._launcher = launcher
+        self._on_change = on_change
+        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="handoff")
+        self._task: asyncio.Task[None] | None = None
+        self._directive: Directive | None = None
+        self._attempt = 0
+        """The attempt during which the snapshot was handed off."""
+        self.slot: int | None = None
+        """The slot whose shards this pod has begun to copy."""
+        self.received: tuple[CheckpointId, ...] = ()
+        """The snapshot that was copied and verified, if any."""
+
+    def apply_directive(self, directive: Directive) -> None:
+        """Start, retry or cancel the copy. Call this on the event loop."""
+        if self._directive is None:  # The container may have restarted during a handoff.
+            self._thread.submit(self._launcher.delete_other_tiers, directive.slot)
+        self._directive = directive
+        is_involved = directive.handoff is not None or self.slot is not None
+        if is_involved and (self._task is None or self._task.done()):
+            self._task = asyncio.create_task(self._reconcile())
+
+    def wait_until_idle(self) -> None:
+        """Block until a canceled copy has stopped writing to the memory tier."""
+        self._thread.submit(lambda: None).result()
+
+    async def _reconcile(self) -> None:
+        while (directive := self._directive) is not None:
+            handoff = directive.handoff
+            if self.slot is not None and self._is_obsolete(directive):
+                self.received = ()
+                await run_in_thread(self._thread, functools.partial(self._launcher.delete_other_tiers, directive.slot))
+                self.slot = None
+            elif handoff is not None and handoff.checkpoint not in self.received:
+                self.slot, self._attempt = handoff.slot, directive.attempt
+                self._on_change()
+                await self._copy(handoff, directive.token)
+            else:
+                return
+            self._on_change()
+
+    def _is_obsolete(self, directive: Directive) -> bool:
+        """Return whether the handoff no longer matters: the pod is meant for another slot, or the next attempt is over."""
+        slot = directive.handoff.slot if directive.handoff is not None else directive.slot
+        return slot not in (SPARE, self.slot) or directive.attempt > self._attempt + 1
+
+    async def _copy(self, handoff: Handoff, token: str) -> None:
+        def is_needed() -> bool:
+            return self._directive is not None and self._directive.handoff == handoff
+
+        checkpoint, tiers = handoff.checkpoint, self._launcher.get_tiers(handoff.slot)
+        read = functools.partial(read_shard, handoff.source, token, checkpoint, is_needed)
+        fetch = functools.partial(pod_tier.fetch_checkpoint, tiers, checkpoint, None, is_needed, read)
+        error = await run_in_thread(self._thread, fetch)
+        if error is None:
+            self.received = (checkpoint,)
+        elif is_needed():
+            logger.warning("cannot copy checkpoint %s from the pod in slot %s: %s", checkpoint, handoff.slot, error)
+            await asyncio.sleep(RETRY_SECONDS)

@@ -1,0 +1,170 @@
+"""Replication of snapshots to a peer's memory, so that they survive the loss of a pod.
+
+Pods form a ring: each holds replicas for the previous slot, and a replacement pod restores from the next slot.
+Replication never blocks training. The source buffer is read without a lock, and the replica is discarded if the buffer
+was overwritten meanwhile. By then the other pods have overwritten that snapshot too.
+"""
+
+import asyncio
+import hmac
+import logging
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import msgspec
+from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
+from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.backends.memory_reader import TransferCanceledError
+from ciuic_store.manifest import DamagedCheckpointError
+
+from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.util.threads import run_concurrently, run_in_thread
+from ciuic_api.names import SPARE
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
+from ciuic_api.wire.messages import Directive, Listener
+
+from .client import AUTH_SCHEME, read_shard
+
+logger = logging.getLogger(__name__)
+
+
+class Replicator:
+    """Serves this pod's snapshots to peers and stores replicas of the previous slot's snapshots."""
+
+    def __init__(self, config: AgentConfig, launcher: Launcher) -> None:
+        self._enabled = config.memory_peers > 0
+        self._launcher = launcher
+        self._last_error = ""
+        self._failing_since: float | None = None
+        """The monotonic time of the first failed transfer since the last complete replica."""
+        self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="replication")
+        self._lock = threading.Lock()
+        """Prevents a transfer from starting to overwrite a replica after its attempt has ended."""
+        self._transfer: asyncio.Task[None] | None = None
+        self._attempt: Directive | None = None
+        """The directive of the attempt whose snapshots are being replicated, or None between attempts."""
+        self._token = ""
+        """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
+        self._local_tiers: pod_tier.Tiers = {}
+        self.replica_tiers: pod_tier.Tiers = {}
+        """The memory tiers that hold replicas for the ranks of the previous slot."""
+
+    def apply_directive(self, directive: Directive) -> None:
+        if directive.slot == SPARE:
+            return
+        # Even without replication, the pod serves its final snapshot to its replacement.
+        self._token = directive.token
+        self._local_tiers = self._launcher.get_tiers(directive.slot)
+        if self._enabled:
+            self.replica_tiers = self._launcher.get_replica_tiers(self._get_source_slot(directive))
+
+    def begin_attempt(self, directive: Directive) -> None:
+        """Start replicating the snapshots of a new attempt, and discard replicas that are not on its lineage."""
+        if self._enabled:
+            pod_tier.discard_off_lineage(self.replica_tiers, directive)
+            self._attempt = directive
+
+    def end_attempt(self) -> None:
+        """Stop replicating. Complete replicas are retained, because the next attempt may restore from them."""
+        with self._lock:
+            self._attempt = self._failing_since = None
+
+    def get_failing_seconds(self, now: float) -> float:
+        """Return how long transfers have failed to produce a complete replica, or 0 if the last one succeeded."""
+        return 0.0 if self._failing_since is None else max(0.0, now - self._failing_since)
+
+    def list_replicas(self) -> tuple[CheckpointId, ...]:
+        """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
+        return pod_tier.list_snapshots(self.replica_tiers)
+
+    def get_holder_slot(self, directive: Directive) -> int:
+        """Return the slot that holds the replicas of this pod's snapshots."""
+        return (directive.slot + 1) % self._launcher.nodes
+
+    def _get_source_slot(self, directive: Directive) -> int:
+        return (directive.slot - 1) % self._launcher.nodes
+
+    # --- Serving shards to peers ---
+
+    def is_authorized(self, authorization: str) -> bool:
+        scheme, _, token = authorization.partition(" ")
+        return bool(self._token) and scheme == AUTH_SCHEME and hmac.compare_digest(token.encode(), self._token.encode())
+
+    @property
+    def authorization(self) -> dict[str, str]:
+        return {"Authorization": f"{AUTH_SCHEME} {self._token}"} if self._token else {}
+
+    def encode_offer(self) -> bytes:
+        """Return a JSON list with the ID of the newest snapshot that a peer can replicate, or an empty list."""
+        snapshots = pod_tier.list_snapshots(self._local_tiers) if self._attempt is not None else ()
+        return msgspec.json.encode(snapshots[:1])
+
+    def find_tier(self, rank: int) -> MemoryTier | None:
+        """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
+        return self._local_tiers.get(rank) or self.replica_tiers.get(rank)
+
+    # --- Storing replicas ---
+
+    def handle_offer(self, slot: int, listener: Listener, offer: bytes) -> None:
+        """Start replicating a new snapshot that the previous slot has announced, unless a transfer is already running."""
+        attempt = self._attempt
+        if (
+            attempt is None
+            or slot != self._get_source_slot(attempt)
+            or (self._transfer is not None and not self._transfer.done())
+        ):
+            return
+        for checkpoint in msgspec.json.decode(offer, type=tuple[CheckpointId, ...]):
+            if checkpoint not in self.list_replicas() and is_on_lineage(checkpoint, attempt.attempt, attempt.lineage):
+                self._transfer = asyncio.create_task(self._replicate(attempt, listener, checkpoint))
+
+    async def _replicate(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
+        outcome = await run_in_thread(self._threads, lambda: self._store_replica(attempt, listener, checkpoint))
+        if outcome is None or isinstance(outcome, TransferCanceledError):
+            self._failing_since = None
+            return
+        if self._failing_since is None and self._attempt is attempt:
+            self._failing_since = time.monotonic()
+        is_expected = isinstance(outcome, (DamagedCheckpointError, StoreUnreachableError, MemoryTierError, OSError))
+        message = str(outcome) if is_expected else "".join(traceback.format_exception(outcome))
+        if message != self._last_error:
+            self._last_error = message
+            logger.warning("cannot replicate the peer's checkpoint %s: %s", checkpoint, message)
+
+    def _store_replica(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
+        def is_needed() -> bool:
+            return self._attempt is attempt
+
+        tiers = self.replica_tiers
+        # Discard partially replicated checkpoints, or the new shards would overwrite the only complete replica.
+        useful = {*pod_tier.list_snapshots(tiers), checkpoint}
+        for tier in tiers.values():
+            for snapshot in tier.list_snapshots():
+                if snapshot.checkpoint not in useful:
+                    tier.discard(snapshot.checkpoint)
+
+        def store_shard(rank: int) -> None:
+            tier = tiers[rank]
+            if any(snapshot.checkpoint == checkpoint for snapshot in tier.list_snapshots()):
+                return
+            (size_bytes, chunks), persist = read_shard(listener, attempt.token, checkpoint, is_needed, rank)
+            with closing(chunks):
+                tier.prepare(size_bytes, len(tiers))
+                reservation = self._reserve(tier, size_bytes, is_needed)
+                tier.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
+
+        run_concurrently(store_shard, tiers)
+
+    def _reserve(self, tier: MemoryTier, size_bytes: int, is_needed: Callable[[], bool]) -> Reservation:
+        with self._lock:
+            reservation = tier.reserve(persist=True) if is_needed() else None
+            if reservation is None:
+                raise TransferCanceledError
+            reservation.begin(size_bytes)
+        return reservation

@@ -1,0 +1,172 @@
+"""Runs the preflight checks once per pod, and the measurements that the operator requests."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from concurrent.futures import Executor
+
+from ciuic.protocol.accelerators import parse_vendor
+from msgspec.structs import replace
+
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.util.threads import run_in_thread
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.interfaces import AUTO, build_interface_variables, find_counterpart
+from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.preflight import (
+    RDMA_UNAVAILABLE,
+    BenchmarkRequest,
+    BenchmarkResult,
+    Preflight,
+    PreflightMode,
+    Probe,
+    ProbeTarget,
+    Severity,
+    apply_mode,
+)
+
+from .benchmark import run_benchmark
+from .checks import describe_failed_check, run_checks
+from .network import has_lost_link
+from .probes import run_probe, start_probe_server
+
+logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = 10.0
+"""Failed checks and probes are repeated at this interval."""
+MAX_BENCHMARK_RESULTS = 16
+
+
+class PreflightRunner:
+    """Keeps a pod's preflight results across attempts, so that an in-place restart does not wait for them."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        environ: Mapping[str, str],
+        launcher: Launcher,
+        *,
+        boot: str,
+        threads: Executor,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._config = config
+        self._environ = environ
+        self._launcher = launcher
+        self._threads = threads
+        self._on_change = on_change
+        self._probe_port = start_probe_server(boot) if config.interface == AUTO else 0
+        self._mode = PreflightMode.REQUIRE
+        self._checked: Preflight | None = None
+        self._probes: dict[ProbeTarget, Probe] = {}
+        self._benchmarks: tuple[BenchmarkResult, ...] = ()
+        self._check_task: asyncio.Task[None] | None = None
+        self._measurement_task: asyncio.Task[None] | None = None
+        self._request: object = None
+
+    @property
+    def has_checked(self) -> bool:
+        return self._checked is not None
+
+    def get_result(self, *, detailed: bool) -> Preflight | None:
+        """Return the findings and, if `detailed`, all other results. Returns None until the checks have finished."""
+        if self._checked is None:
+            return None
+        findings = apply_mode(self._checked.findings, self._mode)
+        if not detailed:
+            return Preflight(findings=findings)
+        return replace(
+            self._checked, findings=findings, probes=tuple(self._probes.values()), benchmarks=self._benchmarks
+        )
+
+    def begin_attempt(self, is_waiting: Callable[[], bool]) -> None:
+        """Run the checks if this pod is new or has lost a link. Failed checks are repeated while `is_waiting` is true."""
+        self._cancel_measurement()
+        self._benchmarks = tuple(result for result in self._benchmarks if not result.error)
+        self._probes = {target: probe for target, probe in self._probes.items() if probe.megabits_per_second}
+        if self._checked is not None and has_lost_link(self._checked.interfaces):
+            self._checked = None
+        if self._check_task is not None:
+            self._check_task.cancel()
+        self._check_task = asyncio.create_task(self._check_until_passed(is_waiting))
+
+    def apply_directive(self, directive: Directive) -> None:
+        """Apply the mode and the selected interface, and start any requested measurement. This is idempotent."""
+        self._mode = directive.preflight_mode
+        if self._checked is None:
+            return
+        if directive.interface and (own := find_counterpart(directive.interface, self._checked.interfaces)):
+            interface_env = parse_vendor(self._config.accelerator).interface_env
+            selected = build_interface_variables(interface_env, [own.name], "network.interface is auto")
+            self._launcher.preflight_variables = (*self._checked.variables, *selected)
+        request = directive.benchmark or directive.probes
+        if directive.run or directive.finish:
+            self._cancel_measurement()
+        # A measurement continues without a request, because a restarted operator withdraws all of them for a moment.
+        elif request and request != self._request:
+            self._cancel_measurement()
+            self._request = request
+            work = self._probe(request) if isinstance(request, tuple) else self._benchmark(request, directive.attempt)
+            self._measurement_task = asyncio.create_task(work)
+
+    def _cancel_measurement(self) -> None:
+        if self._measurement_task is not None:
+            self._measurement_task.cancel()
+        self._measurement_task = self._request = None
+
+    async def _check_until_passed(self, is_waiting: Callable[[], bool]) -> None:
+        if self._checked is None:
+            await self._check()
+        while self._checked is not None and _may_block_start(self._checked):
+            await asyncio.sleep(RETRY_SECONDS)
+            if not is_waiting():
+                return
+            await self._check()
+
+    async def _check(self) -> None:
+        result = await run_in_thread(self._threads, self._run_checks)
+        if isinstance(result, Exception):
+            result = describe_failed_check(result)
+        if self._checked is None or result.findings != self._checked.findings:
+            for finding in apply_mode(result.findings, self._mode):
+                level = logging.ERROR if finding.severity is Severity.ERROR else logging.WARNING
+                logger.log(level, "%s: %s", finding.code, finding.full_message)
+        self._launcher.preflight_variables = result.variables
+        self._checked = replace(result, variables=self._launcher.list_variables(), probe_port=self._probe_port)
+        self._on_change()
+
+    def _run_checks(self) -> Preflight:
+        port = self._checked.benchmark_port if self._checked is not None else 0
+        if not port:
+            with self._launcher.listen_on_free_port() as listener:
+                port = listener.getsockname()[1]
+        return replace(run_checks(self._config, self._environ), benchmark_port=port)
+
+    async def _probe(self, targets: tuple[ProbeTarget, ...]) -> None:
+        self._probes = {target: probe for target, probe in self._probes.items() if target in targets}
+        while True:
+            reached = {probe.target for probe in self._probes.values() if probe.megabits_per_second}
+            if reached.issuperset(targets):
+                return
+            # Probes run one at a time, because interfaces may share a physical link.
+            for target in targets:
+                if target not in reached:
+                    probe = await asyncio.get_running_loop().run_in_executor(self._threads, run_probe, target)
+                    self._probes[target] = probe
+            self._on_change()
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _benchmark(self, request: BenchmarkRequest, attempt: int) -> None:
+        directory = self._launcher.get_attempt_dir(attempt)
+        result = await run_benchmark(request, self._config, self._launcher.build_environ(), directory)
+        if result.error:
+            logger.warning("the preflight benchmark failed: %s", result.error)
+        else:
+            logger.info("preflight benchmark: %.0f GFLOPS, %.0f Mbit/s", result.gigaflops, result.megabits_per_second)
+        self._benchmarks = (*self._benchmarks, result)[-MAX_BENCHMARK_RESULTS:]
+        self._on_change()
+
+
+def _may_block_start(result: Preflight) -> bool:
+    """Return whether a result has an error. Missing RDMA becomes one in the operator if other pods have RDMA."""
+    return bool(result.errors) or any(finding.code == RDMA_UNAVAILABLE for finding in result.findings)

@@ -1,0 +1,133 @@
+"""Reads the versions of Python, the training libraries and the GPU driver, without importing any of those libraries."""
+
+import logging
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Mapping
+from importlib import metadata
+from pathlib import Path
+
+import msgspec
+
+from ciuic_agent.prefork.interpreter import find_trainer_python, is_python
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.preflight import Finding, Preflight, Severity
+
+logger = logging.getLogger(__name__)
+
+TIMEOUT_SECONDS = 20.0
+PACKAGES = {
+    "torch": ("torch",),
+    "DeepSpeed": ("deepspeed",),
+    "NCCL": ("nvidia-nccl-cu13", "nvidia-nccl-cu12", "nvidia-nccl-cu11"),
+}
+MINIMUM_DRIVERS = {11: 450, 12: 525, 13: 580}
+"""The oldest driver branch for each major CUDA version, from NVIDIA's CUDA compatibility guide."""
+
+# Unlike the kernel module's version, libcuda accounts for forward compatibility packages. The call does not use a GPU.
+_PROGRAM = """
+import sys
+sys.path = [entry for entry in sys.path if entry]
+import json
+result = {"version": sys.version.split()[0], "path": sys.path}
+if sys.argv[1] == "nvidia":
+    try:
+        import ctypes
+        version = ctypes.c_int()
+        ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
+        result["driver_cuda"] = version.value
+    except (ImportError, OSError, AttributeError):
+        pass
+print("\\n" + json.dumps(result))
+"""
+
+
+class _Interpreter(msgspec.Struct):
+    version: str
+    path: list[str]
+    driver_cuda: int = 0
+    """The newest CUDA version that the driver supports, such as 12040 for 12.4, or 0 if it is unknown."""
+
+
+def find_rank_python(config: AgentConfig, environ: Mapping[str, str]) -> str | None:
+    """Return the Python that most likely runs the ranks, or None if the image has none."""
+    if not config.command:
+        return find_trainer_python(environ)
+    path = environ.get("PATH", os.defpath)
+    program = shutil.which(config.command[0], path=path)
+    if program is not None:
+        if is_python(program, path):
+            return program
+        if interpreter := _search_file(Path(program), r"\A#!(/\S*/python[\d.]*)\s"):
+            return interpreter
+    return shutil.which("python", path=path) or shutil.which("python3", path=path)
+
+
+def check_software(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
+    """Collect the versions that are compared across pods, and check that the driver supports the image's CUDA."""
+    facts = {
+        "driver": _search_file(Path("/proc/driver/nvidia/version"), r"\s(\d{3,}\.[\d.]+)\s"),
+        "THP": _search_file(Path("/sys/kernel/mm/transparent_hugepage/enabled"), r"\[(\w+)\]"),
+    }
+    findings: tuple[Finding, ...] = ()
+    if (interpreter := _inspect_python(config, environ)) is not None:
+        facts |= {"Python": interpreter.version, **_read_package_versions(interpreter.path)}
+        # A shell script may activate another environment or a compatibility library before it starts Python.
+        is_certain = not config.command or is_python(config.command[0], environ.get("PATH", os.defpath))
+        severity = Severity.ERROR if is_certain else Severity.WARNING
+        findings = _check_driver(facts.get("CUDA", ""), interpreter.driver_cuda, severity)
+    return Preflight(findings=findings, facts={name: value for name, value in facts.items() if value})
+
+
+def _inspect_python(config: AgentConfig, environ: Mapping[str, str]) -> _Interpreter | None:
+    python = find_rank_python(config, environ)
+    if python is None:
+        return None
+    command = [python, "-c", _PROGRAM, config.accelerator]
+    try:
+        # The exit code is unreliable, because the agent may reap the child before `run` does.
+        result = subprocess.run(
+            command, env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_SECONDS, check=False
+        )
+        return msgspec.json.decode(result.stdout.strip().rpartition(b"\n")[2], type=_Interpreter)
+    except (OSError, subprocess.TimeoutExpired, msgspec.DecodeError) as error:
+        logger.warning(
+            "package versions are not compared because %s did not respond (%s)", python, type(error).__name__
+        )
+        return None
+
+
+def _read_package_versions(path: list[str]) -> dict[str, str]:
+    versions = {}
+    for label, names in PACKAGES.items():
+        package = next((found for name in names for found in metadata.distributions(name=name, path=path)), None)
+        versions[label] = package.version if package is not None else "no package"
+        if package is not None and label == "torch":
+            file = Path(str(package.locate_file("torch/version.py")))
+            versions["CUDA"] = _search_file(file, r"(?m)^cuda\b.*= *['\"](\d+\.\d+)")
+    return versions
+
+
+def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[Finding, ...]:
+    """Compare major versions only, because a driver also runs newer minor versions of CUDA."""
+    needed, supported = int(cuda.partition(".")[0] or 0), driver_cuda // 1000
+    if not supported or supported >= needed:
+        return ()
+    target = f" to {MINIMUM_DRIVERS[needed]} or later" if needed in MINIMUM_DRIVERS else ""
+    message = (
+        f"PyTorch needs CUDA {cuda}, but the NVIDIA driver only supports CUDA {supported}.{driver_cuda % 1000 // 10}"
+    )
+    remedy = f"upgrade the driver{target}, or use an image built for CUDA {supported}"
+    return (Finding(code="DriverTooOld", message=message, remedy=remedy, severity=severity),)
+
+
+def _search_file(path: Path, pattern: str) -> str:
+    """Return the pattern's first group in the start of a file, or an empty string if it cannot be found."""
+    try:
+        with path.open(errors="replace") as file:
+            match = re.search(pattern, file.read(4096))
+    except OSError:
+        return ""
+    return match[1] if match else ""

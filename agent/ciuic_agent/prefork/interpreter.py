@@ -1,0 +1,40 @@
+"""Locates the Python that runs the ranks. It belongs to the job's image and differs from the agent's own interpreter."""
+
+import os
+import re
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+import ciuic
+
+TRAINER_PYTHON = "/opt/ciuic/venv/bin/python"
+"""The trainer image's interpreter, which must also be found if the pod overrides PATH."""
+_ELF_MAGIC = b"\x7fELF"
+
+
+def find_trainer_python(environ: Mapping[str, str]) -> str:
+    """Return the interpreter for the built-in trainer: the trainer image's, or else the one on the container's PATH."""
+    return shutil.which(TRAINER_PYTHON) or shutil.which("python", path=environ.get("PATH", os.defpath)) or "python3"
+
+
+def is_python(program: str, path: str) -> bool:
+    """Return whether a program is a Python binary. A wrapper script is not, because it may act differently for each rank."""
+    executable = shutil.which(program, path=path)
+    if executable is None or not re.fullmatch(r"python(3(\.\d+)?)?", Path(executable).name):
+        return False
+    try:
+        with Path(executable).open("rb") as file:
+            return file.read(len(_ELF_MAGIC)) == _ELF_MAGIC
+    except OSError:
+        return False
+
+
+def build_python_path(environ: Mapping[str, str]) -> str:
+    """Return the container's PYTHONPATH with the directory of the agent's packages in front.
+
+    The agent's copies take precedence over any in the image, because ranks and the agent share binary file formats.
+    """
+    ours = str(Path(ciuic.__file__).parent.parent)
+    theirs = environ["PYTHONPATH"].split(os.pathsep) if environ.get("PYTHONPATH") else []
+    return os.pathsep.join(dict.fromkeys([ours, *theirs]))

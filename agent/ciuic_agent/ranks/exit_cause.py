@@ -1,0 +1,162 @@
+"""Extraction of a readable cause and a comparable fingerprint from a failed rank's exit code and log lines."""
+
+import re
+import signal
+from collections.abc import Sequence
+from itertools import pairwise
+
+from ciuic.ipc.messages import FATAL_ERROR_PREFIX
+from ciuic.system.cgroup_memory import OomKill
+
+from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, AgentFailure, FailureKind
+
+SEARCHED_LINES = 20
+"""Only this many final log lines are searched for the error, because earlier errors may have been handled."""
+WANDB_PREFIX = "wandb: "
+"""Lines with this prefix are ignored, because the long summary that wandb prints at exit would hide the error."""
+LINE_CHARACTERS = 400
+RAW_CHARACTERS = 4 * LINE_CHARACTERS
+"""The length limit of a log line before its ANSI escape sequences are removed."""
+CAUSE_CHARACTERS = 160
+
+_ERROR = re.compile(r"^\s*[\w.]*(Error|Exception|Interrupt|Exit)\b")
+_NATIVE_ERROR = re.compile(r"^(  what\(\): +|.* Aborting process on rank \d+ due to )")
+"""Matches the message of an uncaught C++ exception or of an abort by PyTorch's NCCL watchdog."""
+_NATIVE_FRAME = re.compile(r"^(frame #\d+: |Exception raised from )")
+"""Matches the lines of a C++ stack trace."""
+_BACKGROUND_ERROR = re.compile(r"^Exception (ignored|in thread)\b")
+"""Matches the start of a traceback from a background thread or a finalizer, which does not cause the rank's exit."""
+_CHAINED = re.compile(r"^(The above exception was|During handling of the above)")
+"""Matches the line that Python prints between chained tracebacks."""
+_TRAINER_ERROR = re.compile("^" + r"\d+".join(map(re.escape, FATAL_ERROR_PREFIX.split("{rank}"))))
+"""Matches the prefix of the built-in trainer's fatal error message."""
+_RANK_PREFIX = re.compile(r"^\[rank\d+\]: ")
+"""Matches the rank prefix that PyTorch adds to each line of a traceback."""
+_ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]")
+_NUMBER = re.compile(r"0x[0-9a-fA-F]+|\btmp[a-z0-9_]{8}\b|\d+")
+"""Matches the parts of an error that vary between runs: addresses, temporary file names and numbers."""
+_OUT_OF_MEMORY = re.compile(
+    r"out.?of.?memory|\bMemoryError|bad_alloc|ALLOC_FAILED|can(no|')t allocate memory", re.IGNORECASE
+)
+_PEER_FAILED = re.compile(r"(closed|reset) by (remote )?peer|remote process exit|broken pipe", re.IGNORECASE)
+
+
+def describe_failure(
+    rank: int, exit_code: int, lines: Sequence[str], seconds_ago: float, oom_kill: OomKill | None = None
+) -> AgentFailure:
+    """Summarize and classify the exit of a rank.
+
+    `lines` are its last log lines, oldest first. `oom_kill` is set if the kernel has killed any process in this container
+    since the ranks started.
+    """
+    shortened = [_RANK_PREFIX.sub("", _sanitize_line(line[:RAW_CHARACTERS]))[:LINE_CHARACTERS] for line in lines]
+    relevant = [
+        line
+        for line in shortened
+        if line.strip() and not line.startswith(WANDB_PREFIX) and not _NATIVE_FRAME.match(line)
+    ]
+    was_killed = exit_code == -signal.SIGKILL
+    cause = oom_kill.message if oom_kill is not None and was_killed else _find_fatal_error(relevant)
+    # The exit code is left out, because the same error makes some ranks exit and others abort.
+    fingerprint = mask_numbers(cause)
+    if not cause and exit_code > 0 and relevant:
+        # The last line is the best guess for a rank that exited by itself. For a killed rank it is unrelated.
+        cause = relevant[-1].strip()
+
+    if oom_kill is not None:
+        kind = FailureKind.OUT_OF_MEMORY if oom_kill.at_limit else FailureKind.NODE_OUT_OF_MEMORY
+        if not was_killed:  # The victim is usually a child process, such as a data loader worker.
+            cause = "; ".join(filter(None, (cause, f"a process of this pod was killed: {oom_kill.message}")))
+    elif exit_code == PEER_FAILED_EXIT_CODE:
+        kind = FailureKind.PEER_FAILED
+    else:
+        # NCCL prints the underlying error on the lines after the exception.
+        start = max((index for index, line in enumerate(shortened) if cause and cause in line), default=len(lines))
+        kind = classify_error("\n".join(lines[start:]))
+    return AgentFailure(
+        reason="RankExited",
+        message=f"rank {rank} {_describe_exit_code(exit_code)}" + (f": {cause}" if cause else ""),
+        rank=rank,
+        exit_code=exit_code,
+        cause=cause,
+        fingerprint=fingerprint or f"{exit_code}/{mask_numbers(cause)}",
+        at_seconds_ago=seconds_ago,
+        kind=kind,
+    )
+
+
+def classify_error(text: str) -> FailureKind:
+    """Classify the untruncated text of an error from Python, PyTorch or a communication library.
+
+    The processes that PyTorch lists in an out-of-memory error are ignored: inside a PID namespace it may list the rank
+    itself as another process.
+    """
+    if _OUT_OF_MEMORY.search(text):
+        return FailureKind.OUT_OF_MEMORY
+    if _PEER_FAILED.search(text):
+        return FailureKind.PEER_FAILED
+    return FailureKind.OTHER
+
+
+def _sanitize_line(line: str) -> str:
+    """Remove ANSI escape sequences and replace unprintable characters, so that the line is safe to show in a terminal."""
+    return "".join(
+        character if character.isprintable() or character == "\t" else "\ufffd"
+        for character in _ANSI_ESCAPE.sub("", line)
+    )
+
+
+def _describe_exit_code(exit_code: int) -> str:
+    if exit_code >= 0:
+        return f"exited with code {exit_code}"
+    try:
+        return f"was killed by {signal.Signals(-exit_code).name}"
+    except ValueError:
+        return f"was killed by signal {-exit_code}"
+
+
+def find_last_error(lines: Sequence[str]) -> str:
+    """Return the last Python or trainer error in the log lines, else the last C++ error, else an empty string."""
+    python_errors = (line for line in reversed(lines) if _ERROR.match(line) or _TRAINER_ERROR.match(line))
+    native_errors = (line for line in reversed(lines) if _NATIVE_ERROR.match(line))
+    return (
+        _TRAINER_ERROR.sub("", next(python_errors, "")).strip()
+        or _NATIVE_ERROR.sub("", next(native_errors, "")).strip()
+    )
+
+
+def _find_fatal_error(lines: Sequence[str]) -> str:
+    """Return the error that ended a rank: one on its final log line, else its last traceback, else any recent error."""
+    main_lines = _drop_background_errors(lines)[-SEARCHED_LINES:]
+    last = find_last_error(main_lines[-1:]) if main_lines[-1:] == lines[-1:] else ""
+    return last or _find_raised_error(main_lines) or find_last_error(lines[-SEARCHED_LINES:])
+
+
+def _find_raised_error(lines: Sequence[str]) -> str:
+    """Return the last traceback's exception or the trainer's fatal error, ignoring errors that were merely logged."""
+    errors = (
+        line
+        for before, line in pairwise(["", *lines])
+        if _TRAINER_ERROR.match(line) or (_ERROR.match(line) and before.startswith(" "))
+    )
+    return find_last_error([*errors])
+
+
+def _drop_background_errors(lines: Sequence[str]) -> list[str]:
+    main_lines: list[str] = []
+    in_background_error = after_background_error = False
+    for line in lines:
+        if _BACKGROUND_ERROR.match(line) or (after_background_error and _CHAINED.match(line)):
+            in_background_error = True
+        elif in_background_error:
+            in_background_error = line.startswith((" ", "Traceback"))
+            after_background_error = not in_background_error
+        else:
+            main_lines.append(line)
+            after_background_error = False
+    return main_lines
+
+
+def mask_numbers(text: str) -> str:
+    """Mask steps, addresses and times in an error message, so that repetitions of the same failure compare equal."""
+    return _NUMBER.sub("#", text)[:CAUSE_CHARACTERS]

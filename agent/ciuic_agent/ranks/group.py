@@ -1,0 +1,291 @@
+"""The group of ranks that this pod runs in the current attempt."""
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from ciuic.ipc import fault_injection, messages, workers
+from ciuic.ipc.progress import Activity, Progress, ProgressReader
+from ciuic.system import cgroup_memory
+from ciuic_store.redaction import redact
+from msgspec.structs import replace
+
+from ciuic_agent.prefork import fork_client
+from ciuic_agent.prefork.fork_client import ForkServer
+from ciuic_agent.rdma.transport import TransportDetector, has_open_device
+from ciuic_api.wire.messages import (
+    AgentFailure,
+    Directive,
+    Launch,
+    Metrics,
+    PhaseTime,
+    RankState,
+    RankWarning,
+    Rollback,
+)
+
+from .activity import ActivityTracker
+from .discovery import WorkerDiscovery
+from .launch import Launcher
+from .log_watch import LogWatcher
+from .per_node import LauncherProcesses
+from .phase_times import summarize_phase_times
+from .processes import RankProcess, RankProcesses, list_descendants
+from .reporting import (
+    MetricsTracker,
+    StartupStage,
+    add_step_origin,
+    find_first_failure,
+    find_startup_stage,
+    read_rank_states,
+)
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RankInfo:
+    """The state of one rank at the time diagnostics are requested."""
+
+    rank: int
+    pid: int | None
+    """The process ID, or None if the process has exited."""
+    worker_pid: int = 0
+    """The ID of the process that the startup hook has registered, or 0. It differs from `pid` below a wrapper."""
+    exit_code: int | None
+    collectives_file: Path
+    progress: Mapping[str, Any]
+    lines: Sequence[str]
+
+
+class RankGroup:
+    """Starts this pod's ranks and tracks their progress, warnings and failures."""
+
+    def __init__(
+        self,
+        launcher: Launcher,
+        fork_server: ForkServer | None,
+        on_change: Callable[[], None],
+        wake: Callable[[], None],
+    ) -> None:
+        """Create an empty group of ranks.
+
+        `on_change` is called on the event loop when the fork server's state changes. `wake` is called from any thread
+        when a log rule matches or a rank's output ends.
+        """
+        self._launcher = launcher
+        self._on_change = on_change
+        self._wake = wake
+        self._attempt = 0
+        self._fork_server = fork_server
+        self._discovery: WorkerDiscovery | None = None
+        self.launch: Launch | None = None
+        self._readers: dict[int, ProgressReader] = {}
+        self._activity: dict[int, ActivityTracker] = {}
+        """The activity of each rank. It is empty for the built-in trainer, which reports all of its work."""
+        self._command_activity = ActivityTracker()
+        self._metrics_tracker = MetricsTracker(0)
+        self._startup_stage = StartupStage.LOADING
+        self._memory_at_start = cgroup_memory.MemoryStats()
+        """The cgroup memory counters from when the ranks started, used to detect later OOM kills."""
+        self.log = LogWatcher(time.monotonic, wake)
+        self.transport = TransportDetector(_uses_rdma_device)
+        self.warnings: dict[str, RankWarning] = {}
+        """The latest warning from the ranks for each reason."""
+        self.rollback: Rollback | None = None
+        self.processes = RankProcesses()
+
+    def begin_attempt(self) -> None:
+        """Reset the rank state for a new attempt. All processes of the previous attempt must have exited."""
+        self.processes = RankProcesses()
+        self._readers, self._activity = {}, {}
+        self._discovery = self.launch = None
+        self.warnings, self.rollback = {}, None
+        self.transport = TransportDetector(_uses_rdma_device)
+        self.log.begin_attempt()
+        self.ensure_fork_server()
+
+    def ensure_fork_server(self) -> None:
+        """Start a fork server if one is useful and none is running. One that failed during its imports is not retried."""
+        server = self._fork_server
+        if server is None or (server.state is fork_client.State.ENDED and server.was_ready):
+            server = self._fork_server = self._launcher.start_fork_server()
+        if server is not None:
+            server.watch(asyncio.get_running_loop(), self._on_change)
+        self.processes.fork_server = server
+
+    def is_importing(self, now: float) -> bool:
+        return self._fork_server is not None and self._fork_server.is_importing(now)
+
+    def start(self, directive: Directive) -> int:
+        """Start the local ranks and return their number. Raises OSError before starting any if their files are unwritable."""
+        specs = self._launcher.prepare_ranks(directive)
+        self._attempt = directive.attempt
+        if self._launcher.is_custom_script:
+            self._activity = {rank.number: ActivityTracker() for rank in specs}
+        self._memory_at_start = cgroup_memory.read_memory_stats()
+        self._metrics_tracker = MetricsTracker(directive.restore.checkpoint.step if directive.restore else 0)
+        self._startup_stage = StartupStage.LOADING
+        self.log.begin_attempt()
+        self._readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
+        if self._launcher.has_custom_command:
+            directory = self._launcher.get_attempt_dir(directive.attempt)
+            self._discovery = WorkerDiscovery(directory, directive.per_node, time.monotonic())
+            if directive.per_node:
+                self.processes = LauncherProcesses(self._discovery, self._fork_server, self._wake)
+                self.processes.start_launcher(
+                    self._launcher.build_node_spec(specs[0]), [*self._readers], self._match_line
+                )
+                return len(specs)
+        for rank in specs:
+            listener = self._launcher.get_listener_fd(directive.rendezvous) if rank.number == 0 else None
+            self.processes.start(rank.number, rank.command, rank.environ, listener, self._match_line, self._wake)
+            fault_injection.write_pid_file(rank.environ, self.processes.members[rank.number].pid)
+        self._launcher.close_listener()
+        return len(specs)
+
+    def _match_line(self, rank: int, line: str, is_complete: bool) -> None:
+        self.log.match_line(rank, line, is_complete)
+        self.transport.match_line(line)
+
+    def reap(self, now: float) -> list[RankProcess]:
+        """Return the ranks that have just exited. `launch` is updated afterward, so that no exit is reported without it."""
+        exited = self.processes.reap(now)
+        if self._discovery is not None:
+            self.launch = self._discovery.describe_launch(now)
+            for rank in exited:
+                self._detect_hidden_crash(rank)
+        return exited
+
+    def is_hook_missing(self) -> bool:
+        return self._discovery is not None and self._discovery.is_hook_missing
+
+    def _detect_hidden_crash(self, rank: RankProcess) -> None:
+        """Fail a rank whose training process crashed although its command succeeded, as `python train.py | tee log` does."""
+        if rank.exit_code != 0:
+            return
+        worker = self._read_workers().get(rank.rank)
+        if (
+            worker is None
+            or worker.pid == rank.pid
+            or worker.stage is not workers.Stage.TRAINING
+            or not worker.exception
+        ):
+            return
+        logger.warning("the command of rank %s exited with code 0, but its training process had crashed", rank.rank)
+        rank.exit_code = rank.reaped_code = 1
+        rank.lines.extend(redact(worker.traceback).splitlines())
+
+    def handle_message(self, message: messages.RankWarning | messages.RollbackRequested) -> None:
+        """Log a rank's warning or rollback request and store it for the next report."""
+        if isinstance(message, messages.RollbackRequested):
+            logger.warning(
+                "rank %s requested a rollback to step %s: %s",
+                message.rank,
+                message.rollback.to_step,
+                message.rollback.message,
+            )
+            self.rollback = message.rollback
+            return
+        logger.warning("rank %s: %s: %s", message.rank, message.reason, message.message)
+        progress = self._read_progress(message.rank) if message.rank in self._readers else None
+        warning = RankWarning(
+            reason=message.reason, message=message.message, step=progress.step if progress is not None else 0
+        )
+        self.warnings[message.reason] = warning
+
+    def read_states(self, now: float) -> tuple[RankState, ...]:
+        states = read_rank_states(self.processes.members, self._readers, now)
+        if not self._activity:
+            return states
+        running = self._read_running_workers()
+        return tuple(self._observe_script(state, running.get(state.rank), now) for state in states)
+
+    def _read_running_workers(self) -> dict[int, workers.Worker]:
+        return {rank: worker for rank, worker in self._read_workers().items() if workers.is_running(worker.pid)}
+
+    def _read_workers(self) -> dict[int, workers.Worker]:
+        """Return the latest processes that the startup hook has registered, keyed by global rank."""
+        registered = workers.read_workers(self._launcher.get_attempt_dir(self._attempt))
+        first_rank = min(self._readers, default=0)
+        return {first_rank + index: worker for index, worker in registered.items()}
+
+    def _observe_script(self, state: RankState, worker: workers.Worker | None, now: float) -> RankState:
+        rank, reader = self.processes.members[state.rank], self._readers[state.rank]
+        state = add_step_origin(state, reader.read())
+        # Until a worker starts, the pod's command does the work, such as downloading a model.
+        pid = rank.running_pid or (rank.launcher or rank).running_pid
+        if pid is None or rank.exit_code is not None:
+            return state
+        state = replace(state, main_thread_ended=worker is not None and worker.ended_at is not None)
+        return self._activity[state.rank].update(state, pid, reader.read_activity(), rank.last_output_at, now)
+
+    def measure_command_idle_seconds(self, now: float) -> float | None:
+        """Return how long the command has been inactive, or None unless it has outlived its successful workers."""
+        if set(self.get_exit_codes()) != {0}:
+            return None
+        last = max(self.processes.members.values(), key=lambda rank: rank.exited_at or now)
+        if last.launcher is None or (pid := last.launcher.running_pid) is None:
+            return None
+        active_at = max(last.last_output_at, last.exited_at or now)
+        state = RankState(rank=last.rank, no_output_seconds=max(0.0, now - active_at))
+        return self._command_activity.update(state, pid, Activity(), active_at, now).no_output_seconds
+
+    def read_startup_stage(self) -> StartupStage:
+        """Return the furthest startup stage that all local ranks have reached. Loading later batches does not reset it."""
+        if self._startup_stage is not StartupStage.TRAINING:
+            self._startup_stage = max(
+                self._startup_stage, find_startup_stage(self._readers.values(), self._metrics_tracker.restored_step)
+            )
+        return self._startup_stage
+
+    def get_exit_codes(self) -> tuple[int | None, ...]:
+        return tuple(rank.exit_code for rank in self.processes.members.values())
+
+    def read_phase_times(self) -> tuple[PhaseTime, ...]:
+        return summarize_phase_times(reader.read_phase_durations() for reader in self._readers.values())
+
+    def read_leader_progress(self) -> Progress | None:
+        """Return the progress of rank 0, or None if it runs in another pod or has reported none."""
+        return self._read_progress(0) if 0 in self._readers else None
+
+    def read_metrics(self, now: float) -> Metrics | None:
+        """Return the training metrics of rank 0, or None if it runs in another pod or has not completed a step."""
+        reader = self._readers.get(0)
+        return self._metrics_tracker.update(reader.read(), now) if reader is not None else None
+
+    def find_failure(self, now: float) -> AgentFailure | None:
+        if all(code in (None, 0) for code in self.get_exit_codes()):
+            return None
+        oom_kill = cgroup_memory.detect_oom_kill(self._memory_at_start, cgroup_memory.read_memory_stats())
+        return find_first_failure(list(self.processes.members.values()), now, oom_kill)
+
+    def describe_ranks(self) -> list[RankInfo]:
+        """Return the current state of each local rank for diagnostics."""
+        for tracker in self._activity.values():
+            tracker.begin_inspection(time.monotonic())
+        running = self._read_running_workers()
+        return [
+            RankInfo(
+                rank=rank.rank,
+                pid=rank.running_pid,
+                worker_pid=running[rank.rank].pid if rank.rank in running else 0,
+                exit_code=rank.exit_code,
+                collectives_file=self._launcher.get_collectives_file(self._attempt, rank.rank),
+                progress=asdict(progress) if (progress := self._read_progress(rank.rank)) else {},
+                lines=tuple(rank.lines),
+            )
+            for rank in self.processes.members.values()
+        ]
+
+    def _read_progress(self, rank: int) -> Progress | None:
+        return self._readers[rank].read()
+
+
+def _uses_rdma_device() -> bool | None:
+    return has_open_device(list_descendants(os.getpid()))

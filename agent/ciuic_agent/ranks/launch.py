@@ -1,0 +1,344 @@
+"""The commands, environment variables and files with which ranks are started."""
+
+import json
+import logging
+import os
+import random
+import shutil
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+from ciuic.ipc import fault_injection, flight_recorder, progress, workers
+from ciuic.ipc.launchers import Topology
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.prefork.fork_server import TRAINER_MODULES
+from ciuic.prefork.script_imports import Preload
+from ciuic.protocol.accelerators import parse_vendor
+from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic.system.cgroup_cpu import count_usable_cpus
+
+from ciuic_agent.prefork.fork_client import SINGLE_THREAD_ENV, ForkServer, plan_preload
+from ciuic_agent.prefork.interpreter import build_python_path, find_trainer_python
+from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
+from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
+from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.preflight import Variable
+
+from .variables import RANK_VARIABLES, expand_command, prepare_launcher_variables
+
+logger = logging.getLogger(__name__)
+
+RENDEZVOUS_PORTS = range(20000, 30000)
+"""Rendezvous ports are chosen below the NodePort range (from 30000) and Linux's ephemeral range (from 32768)."""
+MAX_PORT_TRIES = 100
+LISTEN_BACKLOG = 65535
+"""The listen backlog for ranks that connect before rank 0 is ready. The kernel may lower it."""
+
+
+@dataclass(frozen=True)
+class RankSpec:
+    number: int
+    command: tuple[str, ...]
+    environ: Mapping[str, str]
+    progress_file: Path
+
+
+def get_pod_address(environ: Mapping[str, str]) -> str:
+    return environ.get("CIUIC_POD_IP") or "127.0.0.1"
+
+
+def find_interface_name(address: str) -> str | None:
+    """Return the network interface that has an IP address."""
+    interfaces: Mapping[str, list[Any]] = psutil.net_if_addrs()
+    return next(
+        (name for name, entries in interfaces.items() if any(entry.address == address for entry in entries)), None
+    )
+
+
+class Launcher:
+    """Prepares the directories, environment, rendezvous socket and fork server for this pod's ranks."""
+
+    def __init__(self, config: AgentConfig, environ: Mapping[str, str], memory_dir: Path, scratch_dir: Path) -> None:
+        self._config = config
+        self._environ = environ
+        self._memory_dir = memory_dir
+        self._scratch_dir = scratch_dir
+        self.socket_path = scratch_dir / "messages.sock"
+        self.log_dir = scratch_dir / "logs"
+        self.diagnostics_dir = scratch_dir / "diagnostics"
+        self.trackers = [kind for kind in (config.training or {}).get("trackers", []) if kind != "JsonStdout"]
+        """The trackers that write files to `log_dir`."""
+        self.checkpoint_environ: dict[str, str] = {}
+        """The variables that name the checkpoint directory and the checkpoint restored in it."""
+        self.preflight_variables: tuple[Variable, ...] = ()
+        """The variables that the preflight checks have chosen. The last one of each name applies."""
+        self._listener: socket.socket | None = None
+        self._logged_preload: Preload | None = None
+        self._nodes_file = memory_dir / "nodes"
+        self.nodes = int(self._nodes_file.read_text()) if self._nodes_file.exists() else config.nodes
+        """The number of pods for which the snapshots in this pod are written. It changes only in an elastic job."""
+        scratch_dir.mkdir(parents=True, exist_ok=True)
+
+    @property
+    def address(self) -> str:
+        """The IP address at which other pods reach this pod."""
+        return get_pod_address(self._environ)
+
+    @property
+    def world_size(self) -> int:
+        return self.nodes * self._config.ranks_per_node
+
+    def resize(self, nodes: int) -> None:
+        """Adopt a new job size, and free the snapshots and replicas, which only fit the old one. No rank may be running."""
+        for directory in (*self._memory_dir.glob("rank-*"), self._memory_dir / "replicas"):
+            shutil.rmtree(directory, ignore_errors=True)
+        # The size must survive a container restart, as the snapshots do.
+        partial = self._nodes_file.with_suffix(".partial")
+        partial.write_text(str(nodes))
+        partial.replace(self._nodes_file)
+        self.nodes = nodes
+
+    @property
+    def has_custom_command(self) -> bool:
+        return bool(self._config.command)
+
+    @property
+    def _uses_startup_hook(self) -> bool:
+        return self._config.startup_hook and self.has_custom_command
+
+    def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
+        """Return the memory tier of each rank in the slot, keyed by global rank."""
+        return {
+            number: MemoryTier(self._memory_dir / f"rank-{number:05d}", number, self.world_size)
+            for number in self._list_ranks(slot)
+        }
+
+    def delete_other_tiers(self, slot: int) -> None:
+        """Free the memory tiers of all ranks that are not in this slot. A spare keeps none."""
+        retained = {f"rank-{number:05d}" for number in self._list_ranks(slot)}
+        for directory in self._memory_dir.glob("rank-*"):
+            if directory.name not in retained:
+                shutil.rmtree(directory)
+
+    def get_replica_tiers(self, slot: int) -> dict[int, MemoryTier]:
+        """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
+        directory = self._memory_dir / "replicas"
+        return {
+            number: MemoryTier(directory / f"rank-{number:05d}", number, self.world_size, max_buffers=2)
+            for number in self._list_ranks(slot)
+        }
+
+    def _list_ranks(self, slot: int) -> range:
+        first = slot * self._config.ranks_per_node
+        return range(first, first + self._config.ranks_per_node)
+
+    def open_rendezvous(self) -> str:
+        """Choose a free rendezvous port and return `host:port`. It is used if this pod is slot 0.
+
+        For the built-in trainer the socket stays open, because PyTorch waits up to a second before retrying a refused
+        connection. A custom script binds the port itself. Raises OSError if no free port is found.
+        """
+        self.close_listener()
+        listener = self.listen_on_free_port()
+        port = listener.getsockname()[1]
+        if self._config.training is not None:
+            self._listener = listener
+        else:
+            listener.close()
+        return f"{self.address}:{port}"
+
+    def listen_on_free_port(self) -> socket.socket:
+        """Return a socket that listens on a random rendezvous port. Raises OSError if no free port is found."""
+        family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
+        for port in random.sample(RENDEZVOUS_PORTS, MAX_PORT_TRIES):
+            listener = socket.socket(family)
+            try:
+                listener.bind(("", port))
+                listener.listen(LISTEN_BACKLOG)
+            except OSError:
+                listener.close()
+                continue
+            return listener
+        raise OSError(
+            f"no free rendezvous port: tried {MAX_PORT_TRIES} ports between {RENDEZVOUS_PORTS[0]} and {RENDEZVOUS_PORTS[-1]}"
+        )
+
+    def get_listener_fd(self, rendezvous: str) -> int | None:
+        """Return the rendezvous socket's descriptor, or None if it is closed or, after an agent restart, on another port."""
+        if self._listener is None or not rendezvous.endswith(f":{self._listener.getsockname()[1]}"):
+            return None
+        return self._listener.fileno()
+
+    def close_listener(self) -> None:
+        """Close the agent's copy of the rendezvous socket. Rank 0 keeps any copy that it has inherited."""
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+
+    def prepare_ranks(self, directive: Directive) -> list[RankSpec]:
+        """Write the files that the ranks read, and return the command and environment of each local rank."""
+        directory = self.get_attempt_dir(directive.attempt)
+        directory.mkdir(parents=True, exist_ok=True)
+        training = None
+        if self._config.training is not None:
+            training = directory / "training.json"
+            training.write_text(json.dumps(self._config.training))
+        skips = next((link.skips for link in directive.lineage if link.attempt == directive.attempt), ())
+        address, _, port = directive.rendezvous.rpartition(":")
+        self.get_data_dir(directive.attempt).mkdir(exist_ok=True)
+        base = self.build_environ() | self.checkpoint_environ
+        if self._uses_startup_hook:
+            base[workers.ATTEMPT_DIR] = str(directory)
+        if self.has_custom_command:
+            topology = Topology(self._config.nodes, self._config.ranks_per_node, directive.slot, address, int(port))
+            base = prepare_launcher_variables(topology, self.address, directory) | base
+        specs = []
+        for local_rank in range(self._config.ranks_per_node):
+            number = directive.slot * self._config.ranks_per_node + local_rank
+            progress_file = directory / f"progress-{number:05d}"
+            progress.create(progress_file)
+            if training is not None:
+                progress.ProgressWriter(
+                    progress_file, directive.attempt
+                )  # makes a hang during imports count as a stall
+            rank = RankEnv(
+                rank=number,
+                world_size=self.world_size,
+                elastic_world_sizes=self._get_elastic_world_sizes(),
+                local_rank=local_rank,
+                local_world_size=self._config.ranks_per_node,
+                node_rank=directive.slot,
+                master_addr=address,
+                master_port=int(port),
+                attempt=directive.attempt,
+                progress_file=progress_file,
+                messages_socket=self.socket_path,
+                memory_tier_dir=self._memory_dir / f"rank-{number:05d}",
+                memory_tier_bytes=self._config.memory_tier_bytes,
+                training_file=training,
+                restore=directive.restore.checkpoint if directive.restore else None,
+                skips=skips,
+                checkpoint_every_steps=self._config.checkpoint_every_steps,
+                memory_every_steps=self._config.memory_every_steps,
+                accelerator=self._config.accelerator,
+                compatibility_key=self._config.compatibility_key,
+                job=f"{self._config.namespace}/{self._config.job}",
+                grace_seconds=self._config.grace_seconds,
+                data_dir=self.get_data_dir(directive.attempt),
+                dataset_dir=self._scratch_dir / "datasets",
+                has_store=self._config.store is not None,
+                log_dir=self.log_dir / f"attempt-{directive.attempt}",
+            )
+            environ = (
+                base
+                | rank.to_environ()
+                | {flight_recorder.ENV: str(self.get_collectives_file(directive.attempt, number))}
+            )
+            if self._config.chaos:
+                environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, number))
+            specs.append(RankSpec(number, self._build_command(environ), environ, progress_file))
+        if self._uses_startup_hook:
+            workers.write_rank_environs(directory, [spec.environ for spec in specs])
+        return specs
+
+    def _get_elastic_world_sizes(self) -> tuple[int, int] | None:
+        config = self._config
+        if not config.min_nodes:
+            return None
+        return config.min_nodes * config.ranks_per_node, config.nodes * config.ranks_per_node
+
+    def build_node_spec(self, first: RankSpec) -> RankSpec:
+        """Derive the command that runs once per pod from the pod's first rank. In it, `$(RANK)` is the node rank."""
+        environ = {name: value for name, value in first.environ.items() if name not in RANK_VARIABLES}
+        environ.setdefault("FORCE_TORCHRUN", "1")  # LLaMA-Factory otherwise trains alone in a pod with one device.
+        command = self._build_command({**first.environ, "RANK": environ["NODE_RANK"]})
+        return RankSpec(first.number, command, environ, first.progress_file)
+
+    def get_collectives_file(self, attempt: int, rank: int) -> Path:
+        """Return the path to which a rank dumps its recent collective operations on request."""
+        return self.get_attempt_dir(attempt) / f"collectives-{rank:05d}"
+
+    def get_data_dir(self, attempt: int) -> Path:
+        return self.get_attempt_dir(attempt) / "data"
+
+    @property
+    def is_custom_script(self) -> bool:
+        return bool(self._config.command)
+
+    def get_attempt_dir(self, attempt: int) -> Path:
+        return self._scratch_dir / f"attempt-{attempt}"
+
+    def _build_command(self, environ: Mapping[str, str]) -> tuple[str, ...]:
+        if self.has_custom_command:
+            return expand_command(self._config.command, environ)
+        return (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer")
+
+    def start_fork_server(self) -> ForkServer | None:
+        """Start a fork server, or return None if ranks must be started by exec."""
+        if not self._config.prefork:
+            return None
+        if self._config.command:
+            return self._start_script_fork_server()
+        modules = list(TRAINER_MODULES)
+        if (self._config.training or {}).get("precision") == "fp8":
+            modules.append("torchao.float8")  # `warm_imports` omits it
+        return self._spawn_fork_server(modules, self.build_environ() | SINGLE_THREAD_ENV)
+
+    def _spawn_fork_server(self, modules: Sequence[str], environ: Mapping[str, str]) -> ForkServer | None:
+        try:
+            return ForkServer(self._build_command(environ)[0], modules, environ, time.monotonic())
+        except OSError as error:
+            logger.warning("ranks are started by exec because the fork server cannot be started: %s", error)
+            return None
+
+    def _start_script_fork_server(self) -> ForkServer | None:
+        environ = self.build_environ()
+        preload = plan_preload(self._build_command(environ), environ)
+        if preload.names:
+            logger.info("preloading only %s: %s", ", ".join(preload.names), preload.stop_reason)
+            return self._spawn_fork_server(preload.names, environ)
+        if preload != self._logged_preload:
+            logger.info("ranks are started by exec because nothing can be preloaded: %s", preload.stop_reason)
+            self._logged_preload = preload
+        return None
+
+    def list_variables(self) -> tuple[Variable, ...]:
+        """Return the tuning variables of the ranks with their reasons. A value in the container's environment wins."""
+        threads = max(1, count_usable_cpus() // self._config.ranks_per_node)
+        defaults = {
+            "OMP_NUM_THREADS": (str(threads), "the pod's CPUs divided by its ranks"),
+            "DS_ACCELERATOR": (parse_vendor(self._config.accelerator).device, "follows spec.accelerator"),
+            "PYTHONUNBUFFERED": ("1", "log lines appear immediately"),
+            "PYTORCH_NVML_BASED_CUDA_CHECK": ("1", "keeps torch.cuda.is_available() from initializing CUDA"),
+        }
+        if (interface := find_interface_name(self.address)) is not None:
+            defaults["GLOO_SOCKET_IFNAME"] = (interface, "has the pod's IP; the host name may resolve to loopback")
+        if not self._config.command and "PYTORCH_ALLOC_CONF" not in self._environ:
+            reason = "avoids a cache flush in every step when GPU memory is nearly full"
+            defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
+        defaults |= {variable.name: (variable.value, variable.reason) for variable in self.preflight_variables}
+        return tuple(
+            Variable(name=name, value=self._environ[name], reason="set by the pod or the image", overridden=True)
+            if name in self._environ
+            else Variable(name=name, value=value, reason=reason)
+            for name, (value, reason) in defaults.items()
+        )
+
+    def build_environ(self) -> dict[str, str]:
+        """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults added."""
+        base = {
+            name: value
+            for name, value in self._environ.items()
+            if name not in (CONFIG_ENV, STORE_KEYS_ENV, *self._config.hidden_variables)
+            and not name.startswith(REDACT_ENV_PREFIX)
+        }
+        base["PYTHONPATH"] = build_python_path(base)
+        base |= {variable.name: variable.value for variable in self.list_variables()}
+        if self._uses_startup_hook:
+            base["PYTHONPATH"] = os.pathsep.join(filter(None, (str(workers.SITE_DIR), base.get("PYTHONPATH"))))
+        return base

@@ -1,0 +1,146 @@
+"""Matching of the ranks' output against the job's log rules."""
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from ciuic_store.redaction import redact
+
+from ciuic_api.spec.patterns import Matcher, compile_pattern
+from ciuic_api.wire.messages import FailureKind, LogObservation, LogPattern
+
+from .exit_cause import classify_error
+
+logger = logging.getLogger(__name__)
+
+LINE_CHARACTERS = 1024
+"""Only this many characters at the start of a line are searched."""
+QUOTED_CHARACTERS = 240
+
+
+@dataclass(frozen=True)
+class _MatchState:
+    """The match history of one log rule. Times are in monotonic seconds."""
+
+    since: float
+    last: float | None = None
+    first: float = 0.0
+    rank: int = 0
+    line: str = ""
+    kind: FailureKind = FailureKind.OTHER
+    stopped: bool = False
+
+
+@dataclass(frozen=True)
+class _CompiledRule:
+    rule: LogPattern
+    matches: Matcher
+    matches_stop: Matcher | None
+
+
+class LogWatcher:
+    """Tracks when each log rule has matched. Lines may be submitted from any thread."""
+
+    def __init__(self, clock: Callable[[], float], on_change: Callable[[], None]) -> None:
+        """Create the watcher. `on_change` is called from any thread when a rule's pattern or stop pattern first matches."""
+        self._clock = clock
+        self._on_change = on_change
+        self._lock = threading.Lock()
+        self._rules: tuple[LogPattern, ...] = ()
+        self._compiled_rules: tuple[_CompiledRule, ...] = ()
+        self._states: dict[str, _MatchState] = {}
+
+    def set_rules(self, rules: tuple[LogPattern, ...]) -> None:
+        """Replace the log patterns. Only unchanged patterns keep their match history."""
+        if rules == self._rules:
+            return
+        compiled_rules = tuple(compiled for entry in rules if (compiled := self._compile_rule(entry)) is not None)
+        now = self._clock()
+        with self._lock:
+            before, previous_states = {compiled.rule for compiled in self._compiled_rules}, self._states
+            self._rules, self._compiled_rules = rules, compiled_rules
+            self._states = {
+                entry.rule.name: previous_states[entry.rule.name] if entry.rule in before else _MatchState(since=now)
+                for entry in compiled_rules
+            }
+
+    def begin_attempt(self) -> None:
+        """Clear the match history of all log rules for a new attempt."""
+        now = self._clock()
+        with self._lock:
+            self._states = {name: _MatchState(since=now) for name in self._states}
+
+    def match_line(self, rank: int, line: str, is_complete: bool) -> None:
+        """Match one line of a rank's output against all log rules.
+
+        An incomplete line can satisfy a rule that expects output. Error and stop patterns need a complete line, because
+        the rest of it could change the result.
+        """
+        full_line, line = line, line[:LINE_CHARACTERS]
+        for compiled in self._compiled_rules:
+            if not is_complete and not compiled.rule.report_absence:
+                continue
+            name = compiled.rule.name
+            matched = compiled.matches(line)
+            stopped = is_complete and compiled.matches_stop is not None and compiled.matches_stop(line)
+            if not matched and not stopped:
+                continue
+            now = self._clock()
+            with self._lock:
+                before = self._states.get(name)
+                if before is None:
+                    continue
+                after = before
+                if matched and before.last is None:
+                    after = replace(
+                        after,
+                        first=now,
+                        rank=rank,
+                        line=redact(full_line)[:QUOTED_CHARACTERS],
+                        kind=classify_error(full_line),
+                    )
+                after = replace(after, last=now if matched else before.last, stopped=before.stopped or stopped)
+                self._states[name] = after
+            if (before.last is None) is not (after.last is None) or before.stopped is not after.stopped:
+                self._on_change()
+
+    def get_states(self) -> tuple[LogObservation, ...]:
+        """Return the state of each log rule that has matched or that expects output."""
+        now = self._clock()
+        with self._lock:
+            expecting_output = {entry.name for entry in self._rules if entry.report_absence}
+            patterns = {entry.name: entry.pattern for entry in self._rules}
+            reported = [
+                (name, entry)
+                for name, entry in self._states.items()
+                if entry.last is not None or name in expecting_output
+            ]
+        return tuple(
+            LogObservation(
+                name=name,
+                pattern=patterns[name],
+                watched_seconds=round(now - entry.since, 1),
+                seen_seconds_ago=None if entry.last is None else round(now - entry.last, 1),
+                rank=entry.rank,
+                line=entry.line,
+                kind=entry.kind,
+                first_seconds_ago=0.0 if entry.last is None else round(now - entry.first, 1),
+                stopped=entry.stopped,
+            )
+            for name, entry in reported
+        )
+
+    def list_matched(self) -> Sequence[tuple[str, bool]]:
+        """Return (name, stopped) for each log rule whose pattern or stop pattern has matched."""
+        with self._lock:
+            return sorted(
+                (name, entry.stopped) for name, entry in self._states.items() if entry.last is not None or entry.stopped
+            )
+
+    def _compile_rule(self, rule: LogPattern) -> _CompiledRule | None:
+        try:
+            return _CompiledRule(rule, compile_pattern(rule.pattern), compile_pattern(rule.stop) if rule.stop else None)
+        except ValueError as error:
+            logger.warning("ignoring invalid log rule %s: %s", rule.name, error)
+            return None

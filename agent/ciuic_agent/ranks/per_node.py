@@ -1,0 +1,184 @@
+"""Supervision of a command that runs once per pod, whose workers are reported as the pod's ranks.
+
+The workers are children of the launcher, so the agent gets no SIGCHLD for them. It cannot wait for the launcher to report a
+failure either, because a launcher first gives the other workers up to 30 seconds to exit.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from ciuic.ipc import launchers
+from ciuic.ipc.workers import Worker
+from ciuic_store.redaction import redact
+
+from ciuic_agent.prefork.fork_client import ForkServer
+from ciuic_api.launchers import SHELLS
+
+from .discovery import WorkerDiscovery
+from .launch import RankSpec
+from .processes import (
+    PARENT,
+    STATE,
+    THREADS,
+    LineCallback,
+    RankProcess,
+    RankProcesses,
+    find_sigterm_targets,
+    read_executable_name,
+    read_proc_file,
+    send_signal,
+    start_forwarding,
+    start_rank,
+)
+
+logger = logging.getLogger(__name__)
+
+WAIT_STATUS = 49
+"""The index of a zombie's wait status in the fields that follow the process name in /proc/PID/stat."""
+
+
+class LauncherProcesses(RankProcesses):
+    """The launcher and the workers of one attempt in this pod. A rank has no PID until its worker has started."""
+
+    def __init__(self, discovery: WorkerDiscovery, fork_server: ForkServer | None, wake: Callable[[], None]) -> None:
+        super().__init__(fork_server=fork_server)
+        self._discovery = discovery
+        self._wake = wake
+        self._launcher: RankProcess | None = None
+        self._workers: dict[int, Worker] = {}
+        """The latest worker of each global rank."""
+        self._pipe_writers: list[int] = []
+        """These descriptors keep the ranks' output pipes from reaching EOF while a worker may still open them."""
+        self._is_stopping = False
+
+    def start_launcher(self, spec: RankSpec, ranks: Sequence[int], on_line: LineCallback) -> None:
+        """Start the command that is expected to start one worker for each of `ranks`."""
+        members = {number: RankProcess(rank=number, pid=None) for number in ranks}
+        for local_rank, rank in enumerate(members.values()):
+            path = launchers.get_output_pipe(self._discovery.attempt_dir, local_rank)
+            os.mkfifo(path)
+            reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+            self._pipe_writers.append(os.open(path, os.O_WRONLY))
+            start_forwarding(rank, reader, on_line, self._wake)
+        pipe = os.pipe()
+        environ = {**spec.environ, launchers.OUTPUT_INODE: str(os.fstat(pipe[0]).st_ino)}
+        self._launcher = start_rank(spec.number, spec.command, environ, None, None, on_line, self._wake, pipe=pipe)
+        for rank in members.values():
+            rank.launcher = self._launcher
+        self.members = members
+
+    def list_tracked(self) -> list[RankProcess]:
+        return [*self.members.values(), *filter(None, [self._launcher])]
+
+    def reap(self, now: float) -> list[RankProcess]:
+        self._update_ranks(now)
+        exited = super().reap(now)
+        launcher = self._launcher
+        if launcher is not None and launcher.exit_code is not None and (exited or self.count_alive()):
+            self._update_ranks(now)
+            self._apply_launcher_exit(launcher, now)
+            exited += super().reap(now)
+        exited = [rank for rank in exited if rank is not launcher]
+        for rank in exited:
+            self._add_error_lines(rank)
+        while self._pipe_writers and not self.count_alive():
+            os.close(self._pipe_writers.pop())
+        return exited
+
+    def terminate(self) -> None:
+        """Send SIGTERM to the workers. The launcher gets it after they have exited, because it would kill them too early."""
+        self._is_stopping = True
+        marker = launchers.get_stop_marker(self._discovery.attempt_dir)
+        running = {pid: rank for rank in self.members.values() if (pid := rank.running_pid) is not None}
+        with suppress(OSError):
+            if running:
+                marker.touch()
+            else:
+                marker.unlink()
+        for pid, rank in running.items():
+            if not rank.terminated:
+                rank.terminated = True
+                for target in find_sigterm_targets(pid) if read_executable_name(pid) in SHELLS else [pid]:
+                    send_signal(target, signal.SIGTERM)
+        if not running:
+            super().terminate()
+
+    def kill(self) -> None:
+        self._is_stopping = True
+        for pid in self.list_pids():
+            send_signal(pid, signal.SIGKILL)
+
+    def _update_ranks(self, now: float) -> None:
+        found = self._discovery.find_workers(now)
+        for local_rank, rank in enumerate(self.members.values()):
+            if rank.reaped_code:
+                continue  # The failure stands even if the launcher restarts the worker.
+            worker, previous = found.get(local_rank), self._workers.get(rank.rank)
+            if previous is not None:
+                self._detect_exit(rank, previous.pid, now)
+            if worker is None:
+                continue
+            self._workers[rank.rank] = worker
+            if not rank.reaped_code and (previous is None or previous.pid != worker.pid):
+                rank.pid, rank.terminated = worker.pid, False
+                rank.reaped_code = rank.exit_code = rank.exited_at = None
+                _notify_on_exit(worker.pid, self._wake)
+                self._detect_exit(rank, worker.pid, now)
+
+    def _detect_exit(self, rank: RankProcess, pid: int, now: float) -> None:
+        """Take a worker's exit code from its zombie or from the launcher's record. Without either, the command's applies."""
+        if rank.reaped_code is not None:
+            return
+        stat = read_proc_file(pid, "stat").rpartition(b")")[2].split() if rank.pid is not None else []
+        if stat and (stat[STATE] != b"Z" or int(stat[THREADS]) > 1):
+            return
+        rank.pid, rank.exited_at = None, rank.exited_at or now
+        if record := launchers.read_exit(self._discovery.attempt_dir, pid):
+            exit_code, seen_at = record
+            rank.record_exit(exit_code, min(seen_at, rank.exited_at))
+        elif stat and read_executable_name(int(stat[PARENT])) not in SHELLS:  # A shell script may handle the failure.
+            rank.record_exit(os.waitstatus_to_exitcode(int(stat[WAIT_STATUS])), rank.exited_at)
+
+    def _apply_launcher_exit(self, launcher: RankProcess, now: float) -> None:
+        """Give the command's exit code to ranks without their own, and make sure that a failed command fails a rank."""
+        exit_code, ranks = launcher.exit_code or 0, list(self.members.values())
+        for rank in ranks:
+            if rank.pid is None and rank.reaped_code is None:
+                rank.record_exit(exit_code, rank.exited_at or now)
+        if exit_code and not self._is_stopping and not any(rank.reaped_code for rank in ranks):
+            logger.warning("the command exited with code %s although no worker had failed", exit_code)
+            ranks[0].exit_code = None
+            ranks[0].lines.clear()
+            ranks[0].record_exit(exit_code, now)
+
+    def _add_error_lines(self, rank: RankProcess) -> None:
+        """Complete the last lines of a failed rank whose worker never started or wrote its output elsewhere."""
+        worker = self._workers.get(rank.rank)
+        if not rank.exit_code or self._launcher is None:
+            return
+        if worker is not None and worker.traceback:
+            lines = redact(worker.traceback).splitlines()
+            if not any(line.endswith(lines[-1]) for line in list(rank.lines)):
+                rank.lines.extend(lines)
+        elif not rank.lines and rank.exit_code != -signal.SIGKILL:
+            rank.lines.extend(list(self._launcher.lines))
+
+
+def _notify_on_exit(pid: int, callback: Callable[[], None]) -> None:
+    """Call `callback` as soon as a process exits. Before Linux 5.3 this does nothing, and the next poll finds the exit."""
+    try:
+        descriptor = os.pidfd_open(pid)
+    except (OSError, AttributeError):
+        return
+    loop = asyncio.get_running_loop()
+
+    def handle_exit() -> None:
+        loop.remove_reader(descriptor)
+        os.close(descriptor)
+        callback()
+
+    loop.add_reader(descriptor, handle_exit)

@@ -1,0 +1,394 @@
+"""Starting, reaping and signaling the rank processes and their descendants.
+
+The agent is PID 1 or a subreaper, so orphaned processes become its children and can always be found. Processes started
+by `kubectl exec` are left alone, because their parent is outside the pod.
+"""
+
+import ctypes
+import logging
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ciuic.ipc import rank_env
+from ciuic_store.redaction import redact
+
+from ciuic_agent.prefork.fork_client import CannotForkError, ForkServer
+from ciuic_agent.util.log import write_line
+from ciuic_api.launchers import SHELLS
+from ciuic_api.names import JSON_RECORD_PREFIX
+
+from .output import RankOutput, render_line
+
+logger = logging.getLogger(__name__)
+
+PR_SET_CHILD_SUBREAPER = 36
+PR_SET_THP_DISABLE = 41
+MAX_RECENT_LINES = 200
+EOF_TIMEOUT_SECONDS = 0.3
+"""The time to wait for EOF after a rank exits. A child such as `tee` may still forward output, or never close the pipe."""
+NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
+"""The shell's conventional exit codes for a command that is not found or cannot be executed."""
+MAX_SCANS = 5
+STATE, PARENT, THREADS = 0, 1, 17
+"""Indexes into the fields that follow the process name in /proc/PID/stat."""
+LineCallback = Callable[[int, str, bool], None]
+"""A callback that receives a rank, its output text, and whether that is a complete line or progress bar update."""
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def prctl(option: int, value: int) -> None:
+    if _libc.prctl(option, value, 0, 0, 0) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"prctl({option}): {os.strerror(number)}")
+
+
+def become_subreaper() -> None:
+    prctl(PR_SET_CHILD_SUBREAPER, 1)
+
+
+def disable_transparent_huge_pages() -> None:
+    """Disable transparent huge pages for this process and for every rank that it starts."""
+    prctl(PR_SET_THP_DISABLE, 1)
+
+
+@dataclass
+class RankProcess:
+    """The process of one rank, with its recent output and exit status."""
+
+    rank: int
+    pid: int | None
+    """The process ID, or None if the rank could not be started or its launcher has no worker for it."""
+    lines: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_RECENT_LINES))
+    started_at: float = field(default_factory=time.monotonic)
+    reaped_code: int | None = None
+    """The exit code, set as soon as the process is reaped. Some of its output may still be unread."""
+    exited_at: float | None = None
+    """The monotonic time at which the process was reaped."""
+    exit_code: int | None = None
+    """The exit code to report. It is set only after the rank's output has been read."""
+    terminated: bool = False
+    output: RankOutput | None = None
+    output_bytes_at_exit: int = 0
+    """The number of bytes that the rank had written when it exited. Later output comes from orphaned children."""
+    launcher: "RankProcess | None" = None
+    """The command that starts this rank, if it runs once per pod. The rank's output pipe then outlives the process."""
+
+    def record_exit(self, exit_code: int, now: float) -> None:
+        self.reaped_code, self.exited_at = exit_code, now
+        self.output_bytes_at_exit = self.output.count_written_bytes() if self.output is not None else 0
+
+    @property
+    def last_output_at(self) -> float:
+        """The monotonic time of the rank's last output, or of its start if it has printed nothing."""
+        read_at = self.output.read_at if self.output is not None else self.started_at
+        return read_at if self.launcher is None else max(read_at, self.launcher.last_output_at)
+
+    @property
+    def running_pid(self) -> int | None:
+        """The process ID, or None once the process has been reaped and its ID may be reused."""
+        return self.pid if self.reaped_code is None else None
+
+
+def start_rank(
+    rank: int,
+    command: Sequence[str],
+    environ: Mapping[str, str],
+    fork_server: ForkServer | None,
+    listener_fd: int | None,
+    on_line: LineCallback,
+    on_eof: Callable[[], None],
+    *,
+    pipe: tuple[int, int] | None = None,
+) -> RankProcess:
+    """Start a rank and forward its output to the pod's log, with the rank as a prefix on each line.
+
+    `on_line` and `on_eof` are called from another thread. A command that cannot be started is returned as a rank that has
+    already exited with code 126 or 127. The output uses `pipe` if one is given.
+    """
+    reader, writer = pipe or os.pipe()
+    process = RankProcess(rank=rank, pid=None)
+    try:
+        process.pid = _fork_or_exec(rank, command, environ, fork_server, writer, listener_fd)
+    except (OSError, ValueError) as error:
+        os.close(reader)
+        process.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
+        line = f"{command[0]} cannot be started: {error}"
+        process.lines.append(redact(line))
+        write_line(f"[rank {rank}] {line}".encode(errors="replace"))
+        return process
+    finally:
+        os.close(writer)
+    start_forwarding(process, reader, on_line, on_eof)
+    return process
+
+
+def start_forwarding(process: RankProcess, reader: int, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
+    """Start a thread that copies a rank's output from the pipe `reader` to the pod's log."""
+    process.output = RankOutput(reader)
+    arguments = (process.output, process, on_line, on_eof)
+    threading.Thread(target=_forward_output, args=arguments, name=f"rank {process.rank}", daemon=True).start()
+
+
+def _fork_or_exec(
+    rank: int,
+    command: Sequence[str],
+    environ: Mapping[str, str],
+    fork_server: ForkServer | None,
+    output: int,
+    listener_fd: int | None,
+) -> int:
+    if fork_server is not None:
+        try:
+            return fork_server.fork(f"rank-{rank:05d}", command, environ, output, listener_fd)
+        except CannotForkError as error:
+            logger.info("rank %s is started by exec: %s", rank, error)
+    process = subprocess.Popen(
+        list(command),
+        env={**environ} if listener_fd is None else {**environ, rank_env.RENDEZVOUS_FD: str(listener_fd)},
+        pass_fds=() if listener_fd is None else (listener_fd,),
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+    )
+    # `RankProcesses.reap` reaps all children, so the Popen object must not wait for this one.
+    process.returncode = 0
+    return process.pid
+
+
+def _forward_output(output: RankOutput, rank: RankProcess, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
+    prefix = f"[rank {rank.rank}] ".encode()
+    for line in output.read_lines(lambda text: on_line(rank.rank, render_line(text), b"\r" in text)):
+        text = render_line(line)
+        # NCCL logs many lines while it shuts down, which would displace the error that caused the exit.
+        if not JSON_RECORD_PREFIX.match(text) and " NCCL INFO " not in text:
+            rank.lines.append(redact(text))
+        write_line(prefix + line)
+        on_line(rank.rank, text, True)
+    on_eof()
+
+
+@dataclass
+class RankProcesses:
+    """The processes of one attempt in this pod."""
+
+    members: dict[int, RankProcess] = field(default_factory=dict)
+    """The rank processes, keyed by global rank."""
+    fork_server: ForkServer | None = None
+    """The fork server, which is a child of the agent but must not be killed with the ranks."""
+
+    def start(
+        self,
+        rank: int,
+        command: Sequence[str],
+        environ: Mapping[str, str],
+        listener_fd: int | None,
+        on_line: LineCallback,
+        on_eof: Callable[[], None],
+    ) -> None:
+        """Start one rank. It inherits the rendezvous socket `listener_fd`, if one is given."""
+        self.members[rank] = start_rank(rank, command, environ, self.fork_server, listener_fd, on_line, on_eof)
+
+    def list_tracked(self) -> list[RankProcess]:
+        """Return the processes that must exit before the attempt is over in this pod."""
+        return list(self.members.values())
+
+    def count_alive(self) -> int:
+        return sum(rank.exit_code is None for rank in self.list_tracked())
+
+    def is_reading_final_output(self) -> bool:
+        """Return whether the output of an exited rank is still being read."""
+        return any(rank.exit_code is None and rank.reaped_code is not None for rank in self.list_tracked())
+
+    def reap(self, now: float) -> list[RankProcess]:
+        """Reap all exited children, and return the ranks whose exit has just become ready to report."""
+        by_pid = {pid: rank for rank in self.list_tracked() if (pid := rank.running_pid) is not None}
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:
+                break
+            if pid == 0:
+                break
+            rank = by_pid.get(pid)
+            if rank is not None:
+                rank.record_exit(os.waitstatus_to_exitcode(status), now)
+            elif self.fork_server is not None and pid == self.fork_server.pid:
+                self.fork_server.mark_reaped()
+        exited = []
+        reaped = [rank for rank in self.list_tracked() if rank.exit_code is None and rank.reaped_code is not None]
+        for rank in reaped:
+            if rank.exited_at is None:  # the rank could not be started
+                rank.exited_at = now
+        for rank in sorted(reaped, key=lambda rank: rank.exited_at or 0.0):
+            assert rank.exited_at is not None
+            skips_eof = rank.launcher is not None or now - rank.exited_at > EOF_TIMEOUT_SECONDS
+            if not (
+                rank.output is None
+                or rank.output.at_eof
+                or (skips_eof and rank.output.has_processed(rank.output_bytes_at_exit))
+            ):
+                break  # report exits in order, or a rank that failed because of this one would be blamed
+            rank.exit_code = rank.reaped_code
+            exited.append(rank)
+        return exited
+
+    def list_leftovers(self) -> list[int]:
+        """Return the PIDs of the agent's descendants, except running ranks and the fork server."""
+        known = {rank.running_pid for rank in self.list_tracked()}
+        if self.fork_server is not None:
+            known.add(self.fork_server.pid)
+        return [pid for pid in list_descendants(os.getpid()) if pid not in known]
+
+    def list_pids(self) -> list[int]:
+        """Return the PIDs of the running ranks and of all processes that ranks have started."""
+        ranks = [pid for rank in self.list_tracked() if (pid := rank.running_pid) is not None]
+        return [*ranks, *self.list_leftovers()]
+
+    def terminate(self) -> None:
+        """Send SIGTERM to each running rank only once, because many programs abort on a second signal."""
+        for rank in self.list_tracked():
+            if rank.running_pid is not None and not rank.terminated:
+                rank.terminated = True
+                for pid in find_sigterm_targets(rank.running_pid):
+                    send_signal(pid, signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Send SIGKILL to all ranks and their descendants, including those in other sessions."""
+        for rank in self.list_tracked():
+            if rank.running_pid is not None:
+                _signal_group(rank.running_pid, signal.SIGKILL)
+        for pid in self.list_leftovers():
+            send_signal(pid, signal.SIGKILL)
+
+
+def find_sigterm_targets(leader: int) -> list[int]:
+    """Return the PIDs in a rank's process group that should receive SIGTERM.
+
+    These are excluded, so that the rank can write its final checkpoint:
+    - Children of the training program. A data loader raises an error if its workers exit first.
+    - Wrapper shells without a SIGTERM trap. They would exit first and lose the program's exit code.
+    - Pipe readers such as `tee`, if the program handles SIGTERM and may therefore print more.
+    """
+    parents, alive = _scan_processes()
+    group = [pid for pid in alive if _get_process_group(pid) == leader]
+    parent_pids = {parents[pid] for pid in group}
+    shells = {pid for pid in parent_pids & {*group} if read_executable_name(pid) in SHELLS}
+    reached: list[int] = []
+    frontier = [pid for pid in group if parents[pid] not in group]
+    while frontier:
+        reached += frontier
+        frontier = [pid for pid in group if parents[pid] in shells & {*frontier}]
+    targets = [pid for pid in reached if pid not in shells]
+    with_handler = [pid for pid in targets if _catches_signal(pid, signal.SIGTERM)]
+    if with_handler:
+        targets = [pid for pid in targets if pid in with_handler or not _reads_pipe(pid)]
+    return targets + [pid for pid in shells & {*reached} if _has_trap(pid)]
+
+
+def read_executable_name(pid: int) -> str:
+    """Return the file name of a process's executable. For a script this is the interpreter, unlike in /proc/PID/comm."""
+    try:
+        return Path("/proc", str(pid), "exe").readlink().name
+    except OSError:
+        return ""
+
+
+def _has_trap(shell: int) -> bool:
+    """Return whether a shell traps SIGTERM. With only an EXIT trap, bash catches all fatal signals, including SIGILL."""
+    return _catches_signal(shell, signal.SIGTERM) and not _catches_signal(shell, signal.SIGILL)
+
+
+def _catches_signal(pid: int, number: int) -> bool:
+    caught = next(
+        (line for line in read_proc_file(pid, "status").splitlines() if line.startswith(b"SigCgt:")), b"SigCgt: 0"
+    )
+    return bool(int(caught.split()[1], 16) >> (number - 1) & 1)
+
+
+def _reads_pipe(pid: int) -> bool:
+    try:
+        return str(Path("/proc", str(pid), "fd", "0").readlink()).startswith("pipe:")
+    except OSError:
+        return False
+
+
+def _get_process_group(pid: int) -> int:
+    try:
+        return os.getpgid(pid)
+    except ProcessLookupError:
+        return 0
+
+
+def read_proc_file(pid: int, name: str) -> bytes:
+    try:
+        return Path("/proc", str(pid), name).read_bytes()
+    except OSError:
+        return b""
+
+
+def _signal_group(leader: int, number: int) -> None:
+    _ignore_signal_errors(lambda: os.killpg(leader, number))
+
+
+def send_signal(pid: int, number: int) -> None:
+    _ignore_signal_errors(lambda: os.kill(pid, number))
+
+
+def _ignore_signal_errors(kill: Callable[[], None]) -> None:
+    """Send a signal, ignoring processes that have exited or belong to another user. Survivors are reported later."""
+    try:
+        kill()
+    except (ProcessLookupError, PermissionError):
+        return
+
+
+def list_descendants(root: int) -> list[int]:
+    """Return the PIDs of the live descendants of `root`. A zombie counts only if it still has running threads."""
+    for _ in range(MAX_SCANS):
+        parents, alive = _scan_processes()
+        pids, is_inconsistent = _select_descendants(root, parents, alive)
+        if not is_inconsistent:
+            break
+    return pids
+
+
+def _scan_processes() -> tuple[dict[int, int], set[int]]:
+    """Return the parent PID of every process, and the set of PIDs that are alive."""
+    parents: dict[int, int] = {}
+    alive: set[int] = set()
+    for name in os.listdir("/proc"):  # noqa: PTH208 - called often
+        if name.isdecimal():
+            try:
+                text = Path("/proc", name, "stat").read_text(errors="replace")
+            except (FileNotFoundError, ProcessLookupError):
+                continue
+            fields = text.rsplit(")", 1)[1].split()
+            parents[int(name)] = int(fields[PARENT])
+            if fields[STATE] not in ("Z", "X") or int(fields[THREADS]) > 1:  # the state covers only the main thread
+                alive.add(int(name))
+    return parents, alive
+
+
+def _select_descendants(root: int, parents: Mapping[int, int], alive: set[int]) -> tuple[list[int], bool]:
+    """Return the descendants of `root` in a scan of /proc, and whether the scan must be repeated.
+
+    If a parent exited during the scan, its children have been reparented, possibly to `root`.
+    """
+    pids, is_inconsistent = [], False
+    for pid in alive:
+        current = pid
+        while current != root and current in parents:
+            current = parents[current]
+        is_inconsistent = is_inconsistent or current not in (root, 0)
+        if current == root and pid != root:
+            pids.append(pid)
+    return sorted(pids), is_inconsistent

@@ -1,0 +1,124 @@
+"""Conversion of the ranks' progress records into the states, failures and metrics that the agent reports."""
+
+import enum
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ciuic.ipc.progress import Phase, Progress, ProgressReader, Source
+from ciuic.system.cgroup_memory import OomKill
+from msgspec.structs import replace
+
+from ciuic_api.wire.messages import LOADING_PHASES, STOPPED_EXIT_CODE, AgentFailure, Loss, Metrics, RankState
+
+from . import exit_cause
+from .processes import RankProcess
+
+RATE_WINDOW_STEPS = 30
+
+
+def read_rank_states(
+    ranks: Mapping[int, RankProcess], readers: Mapping[int, ProgressReader], now: float
+) -> tuple[RankState, ...]:
+    states = []
+    for number, rank in sorted(ranks.items()):
+        progress = readers[number].read()
+        progressed_at = (
+            progress.updated_at_seconds if progress is not None and progress.phase is not Phase.SCRIPT else None
+        )
+        states.append(
+            RankState(
+                rank=number,
+                phase=progress.phase if progress else Phase.INIT,
+                step=progress.step if progress else 0,
+                micro_step=progress.micro_step if progress else 0,
+                stalled_seconds=max(0.0, now - progressed_at) if progressed_at is not None else 0.0,
+                no_output_seconds=max(0.0, now - rank.last_output_at) if progressed_at is None else 0.0,
+                exit_code=rank.exit_code,
+                compute_seconds=round(progress.compute_seconds, 6) if progress else 0.0,
+                total_steps=progress.total_steps if progress else 0,
+            )
+        )
+    return tuple(states)
+
+
+def add_step_origin(state: RankState, progress: Progress | None) -> RankState:
+    """Return the state of a custom script's rank with the information needed to compare steps between attempts."""
+    if progress is None:
+        return state
+    # A script that uses the progress API may have resumed without reporting it.
+    is_known = progress.source is Source.FRAMEWORK or progress.first_step > 0
+    return replace(
+        state, first_step=progress.first_step if is_known else None, relative_step=progress.source is Source.COUNTED
+    )
+
+
+def _has_stepped(progress: Progress, restored_step: int) -> bool:
+    """Return whether a rank has completed a step. An unmodified script need not count from the restored checkpoint."""
+    return progress.step > (restored_step if progress.source is Source.EXPLICIT else progress.first_step)
+
+
+class StartupStage(enum.IntEnum):
+    """The stages that ranks pass through between process start and their first completed training step."""
+
+    LOADING = 0
+    FIRST_STEP = 1
+    TRAINING = 2
+    """Every local rank has completed a training step."""
+
+
+def find_startup_stage(readers: Iterable[ProgressReader], restored_step: int) -> StartupStage:
+    """Return the startup stage of the slowest rank. Ranks that do not report progress are ignored."""
+    records = [
+        progress for reader in readers if (progress := reader.read()) is not None and progress.phase is not Phase.SCRIPT
+    ]
+    if all(_has_stepped(record, restored_step) for record in records):
+        return StartupStage.TRAINING
+    return (
+        StartupStage.LOADING if any(record.phase in LOADING_PHASES for record in records) else StartupStage.FIRST_STEP
+    )
+
+
+def find_first_failure(ranks: Sequence[RankProcess], now: float, oom_kill: OomKill | None) -> AgentFailure | None:
+    """Describe the failure of the rank that exited first, which usually caused the others. Returns None if none failed."""
+    failed = [rank for rank in ranks if rank.exit_code not in (None, 0, STOPPED_EXIT_CODE)]
+    if not failed:
+        return None
+    first = min(failed, key=lambda rank: (rank.exited_at or now, rank.rank))
+    return exit_cause.describe_failure(
+        first.rank, first.exit_code or 0, list(first.lines), now - (first.exited_at or now), oom_kill
+    )
+
+
+@dataclass
+class MetricsTracker:
+    """Computes training metrics from rank 0's progress record, once the attempt has completed its first step."""
+
+    restored_step: int
+    _samples: list[tuple[float, int]] = field(default_factory=list)
+    """The (monotonic time, step) pairs at which recent steps were first observed."""
+
+    def update(self, progress: Progress | None, now: float) -> Metrics | None:
+        if progress is None or not _has_stepped(progress, self.restored_step):
+            return None
+        if not self._samples or self._samples[-1][1] != progress.step:
+            self._samples = [*self._samples[-RATE_WINDOW_STEPS:], (now, progress.step)]
+        (first_at, first_step), (last_at, last_step) = self._samples[0], self._samples[-1]
+        return Metrics(
+            step=progress.step,
+            loss=_encode_loss(progress.loss),
+            tokens_per_second=progress.tokens_per_second,
+            steps_per_second=(last_step - first_step) / (last_at - first_at) if last_at > first_at else None,
+            eval_loss=_encode_loss(progress.eval_loss),
+            learning_rate=progress.learning_rate,
+            gradient_norm=_encode_loss(progress.gradient_norm),
+            skipped_steps=progress.skipped_steps,
+        )
+
+
+def _encode_loss(loss: float | None) -> Loss | None:
+    if loss is None or math.isfinite(loss):
+        return loss
+    if math.isnan(loss):
+        return "nan"
+    return "inf" if loss > 0 else "-inf"

@@ -1,0 +1,77 @@
+"""Detects whether the ranks communicate over RDMA or over TCP sockets."""
+
+import re
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from ciuic.protocol.accelerators import TRANSPORT_BACKENDS, parse_vendor
+
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.messages import Transport, TransportUse
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight
+
+from .ports import DEVICE_DIR
+
+REQUIRED_SAMPLES = 3
+"""Open files are sampled at this many different steps. The first may precede NCCL's initialization and the last may
+follow its shutdown, but the one between them is taken during training."""
+UNKNOWN_CAUSE = "check NCCL_IB_DISABLE, NCCL_NET and NCCL_IB_HCA, and look for NET/IB in the log with NCCL_DEBUG=INFO"
+
+_NETWORK_LINE = re.compile(r" NCCL INFO Using network (?:(?P<rdma>g?IB)|\w*Socket)")
+"""Matches NCCL's choice of network. Plugins such as Libfabric are left out, because they can use either transport."""
+
+
+def has_detectable_transport(config: AgentConfig) -> bool:
+    """Return whether the job communicates between pods, with a backend that needs libibverbs for RDMA."""
+    return config.nodes > 1 and parse_vendor(config.accelerator).backend in TRANSPORT_BACKENDS
+
+
+def has_open_device(pids: Iterable[int]) -> bool | None:
+    """Return whether any of the processes has an RDMA device open, or None if that cannot be determined."""
+    result: bool | None = False
+    for pid in pids:
+        try:
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(FileNotFoundError):
+                    if str(descriptor.readlink()).startswith(f"{DEVICE_DIR}/uverbs"):
+                        return True
+        except (FileNotFoundError, ProcessLookupError):
+            continue
+        except OSError:
+            result = None
+    return result
+
+
+class TransportDetector:
+    """Determines the transport of one attempt from NCCL's log, or else from the files that the ranks have open."""
+
+    def __init__(self, uses_device: Callable[[], bool | None]) -> None:
+        self._uses_device = uses_device
+        self._logged: set[Transport] = set()
+        self._samples: dict[int, bool | None] = {}
+
+    def match_line(self, line: str) -> None:
+        """Record the transport if this line of output names it. This may be called from any thread."""
+        if match := _NETWORK_LINE.search(line):
+            self._logged.add(Transport.RDMA if match["rdma"] else Transport.SOCKET)
+
+    def detect(self, step: int) -> Transport | None:
+        """Return the transport, or None if it is not known yet. `step` is the latest step that a rank has completed."""
+        if self._logged:
+            return Transport.RDMA if Transport.RDMA in self._logged else Transport.SOCKET
+        if step > 0 and step not in self._samples and len(self._samples) < REQUIRED_SAMPLES:
+            self._samples[step] = self._uses_device()
+        samples = list(self._samples.values())
+        if any(samples):
+            return Transport.RDMA
+        return Transport.SOCKET if samples.count(False) == REQUIRED_SAMPLES else None
+
+
+def explain_transport(transport: Transport, config: AgentConfig, preflight: Preflight | None) -> TransportUse:
+    """Add the likely cause if the job has requested RDMA but uses sockets."""
+    if transport is Transport.RDMA or not config.rdma:
+        return TransportUse(transport=transport)
+    findings = preflight.findings if preflight is not None else ()
+    cause = next((finding.full_message for finding in findings if finding.code == RDMA_UNAVAILABLE), UNKNOWN_CAUSE)
+    return TransportUse(transport=transport, cause=cause)

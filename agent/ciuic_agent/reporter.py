@@ -1,0 +1,143 @@
+"""Assembly of the reports that the agent sends to the operator."""
+
+import os
+import time
+
+from ciuic_agent.health.resource_pressure import ResourceMonitor
+from ciuic_agent.rdma.transport import explain_transport, has_detectable_transport
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import AgentState, RankState, Report, TransportUse
+from ciuic_api.wire.preflight import Preflight
+
+from .attempt_runner import AttemptRunner
+from .checkpoint_coordinator import CheckpointCoordinator
+from .pod_state import PodState
+
+
+class Reporter:
+    """Builds reports and detects the changes that must not wait for the next heartbeat."""
+
+    def __init__(
+        self,
+        pod: PodState,
+        runner: AttemptRunner,
+        checkpoints: CheckpointCoordinator,
+        resource_pressure: ResourceMonitor,
+    ) -> None:
+        self._pod = pod
+        self._runner = runner
+        self._checkpoints = checkpoints
+        self._resource_pressure = resource_pressure
+        self._sequence = 0
+        self._urgent_state: tuple[object, ...] = ()
+
+    def build_report(self) -> Report:
+        """Return the complete current state of this pod, with the next sequence number."""
+        pod, runner, checkpoints = self._pod, self._runner, self._checkpoints
+        ranks = runner.ranks
+        self._sequence += 1
+        now = time.monotonic()
+        # Uploads run concurrently, so the order matters: completion, then the last commit, then the scan.
+        # Otherwise a report could claim that uploads are done and still omit the last checkpoint.
+        uploads_done = self._are_uploads_done()
+        upload = checkpoints.get_upload_state()
+        states = ranks.read_states(now)
+        return Report(
+            boot=pod.boot_id,
+            sequence=self._sequence,
+            incarnation=pod.config.incarnation,
+            attempt=pod.local.attempt,
+            state=pod.local.state,
+            ranks=states,
+            transport=self._detect_transport(states),
+            failure=runner.find_failure(now),
+            launch=ranks.launch,
+            hook_missing=pod.config.startup_hook and ranks.is_hook_missing(),
+            command_idle_seconds=ranks.measure_command_idle_seconds(now),
+            local_checkpoints=self._list_local_checkpoints(),
+            replica_checkpoints=checkpoints.replicator.list_replicas(),
+            nodes=pod.launcher.nodes if pod.config.min_nodes else 0,
+            handoff_slot=checkpoints.handoff.slot,
+            importing=ranks.is_importing(now),
+            replication_failing_seconds=checkpoints.replicator.get_failing_seconds(now),
+            run=checkpoints.scanner.run_state,
+            restore_failed=checkpoints.restorer.checkpoint_failure,
+            restore_wait=checkpoints.restorer.get_delay(now),
+            preflight=self._get_preflight(),
+            rendezvous=runner.rendezvous,
+            listener=checkpoints.peers.listener,
+            peers=checkpoints.peers.get_heartbeats(),
+            phase_times=ranks.read_phase_times(),
+            diagnostics=runner.diagnostics.get_summary(pod.local.started_attempt),
+            log=ranks.log.get_states(),
+            resource_pressure=self._resource_pressure.warnings,
+            gpu_faults=runner.gpus.faults,
+            gpus=runner.gpus.usage,
+            load=round(os.getloadavg()[0] / (os.cpu_count() or 1), 1),
+            metrics=ranks.read_metrics(now),
+            rollback=ranks.rollback,
+            warnings=tuple(ranks.warnings.values()),
+            upload=upload,
+            checkpoint_use=checkpoints.assess_use(ranks.read_leader_progress(), now),
+            terminating=pod.is_terminating,
+            upload_idle_seconds=checkpoints.poll_upload_idle_seconds(now),
+            uploads_done=uploads_done,
+        )
+
+    def poll_urgent_change(self) -> bool:
+        """Return whether anything that must be reported immediately has changed since the last call."""
+        runner, ranks = self._runner, self._runner.ranks
+        previous = self._urgent_state
+        self._urgent_state = (
+            self._pod.local,
+            ranks.get_exit_codes(),
+            ranks.launch,
+            ranks.read_startup_stage(),
+            self._checkpoints.restorer.checkpoint_failure,
+            runner.setup_failure,
+            self._get_preflight(),
+            self._checkpoints.scanner.run_state,
+            self._checkpoints.handoff.slot,
+            self._checkpoints.handoff.received,
+            self._are_uploads_done(),
+            runner.diagnostics.newest,
+            ranks.log.list_matched(),
+            self._resource_pressure.warnings,
+            runner.gpus.faults,
+            ranks.rollback,
+            tuple(ranks.warnings.values()),
+        )
+        return self._urgent_state != previous
+
+    def _get_preflight(self) -> Preflight | None:
+        """Return the preflight result, which also tells the operator that the snapshots have been verified."""
+        if self._runner.readiness.verified_snapshots is None:
+            return None
+        return self._runner.preflight.get_result(detailed=self._pod.local.state is AgentState.QUIESCED)
+
+    def _list_local_checkpoints(self) -> tuple[CheckpointId, ...]:
+        """Return the in-memory checkpoints: the verified ones between attempts, otherwise those in the buffer headers."""
+        readiness, received = self._runner.readiness, self._checkpoints.handoff.received
+        if received and not self._pod.local.started_attempt:
+            return received  # The pod was still a spare, with no memory tier of its own, when it ran its checks.
+        if self._pod.local.state is AgentState.QUIESCED and readiness.verified_snapshots is not None:
+            return readiness.verified_snapshots
+        # An empty list while verification is still running would make the checkpoints look lost.
+        return self._checkpoints.list_local()
+
+    def _detect_transport(self, states: tuple[RankState, ...]) -> TransportUse | None:
+        config, runner = self._pod.config, self._runner
+        if not states or self._pod.launcher.nodes == 1 or not has_detectable_transport(config):
+            return None
+        transport = runner.ranks.transport.detect(max(state.step for state in states))
+        return explain_transport(transport, config, runner.preflight.get_result(detailed=False)) if transport else None
+
+    def _are_uploads_done(self) -> bool:
+        if self._runner.ranks.processes.count_alive():
+            return False
+        if self._checkpoints.store is None:
+            return True
+        # Flush first, so that the final log upload does not wait for the checkpoint uploads.
+        if not self._runner.flush_artifacts() or self._checkpoints.has_uploads_to_resume():
+            return False
+        return self._checkpoints.are_uploads_done()

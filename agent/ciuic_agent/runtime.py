@@ -1,0 +1,145 @@
+"""The agent's main loop: observe the pod, step the supervisor and execute its effects."""
+
+import asyncio
+import logging
+import signal
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from ciuic.ipc import messages
+
+from ciuic_agent.health.resource_pressure import ResourceMonitor
+from ciuic_agent.ranks.reporting import StartupStage
+from ciuic_agent.util.attempt_marker import AttemptMarker
+from ciuic_agent.util.rank_messages import decode_rank_message
+from ciuic_agent.util.threads import Wakeup
+from ciuic_api.names import SPARE
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive
+
+from . import supervisor
+from .attempt_runner import AttemptRunner
+from .bootstrap import AgentSetup
+from .checkpoint_coordinator import CheckpointCoordinator
+from .pod_state import PodState
+from .reporter import Reporter
+
+logger = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.5
+FAST_POLL_SECONDS = 0.05
+"""The poll interval until the first step completes, and while the last output of an exited rank is being read."""
+
+
+class Runtime:
+    """Drives the supervisor with directives, signals and rank messages. Create it inside the running event loop."""
+
+    def __init__(self, setup: AgentSetup) -> None:
+        marker = AttemptMarker(setup.memory_dir / "started")
+        state = supervisor.boot(marker.read(), time.monotonic())
+        threads = ThreadPoolExecutor(max_workers=4, thread_name_prefix="agent")
+        self._wakeup = Wakeup()
+        self._rank_socket = messages.bind(setup.launcher.socket_path)
+        self._pod = PodState(
+            config=setup.config, launcher=setup.launcher, local=state, interrupted_attempt=state.started_attempt
+        )
+        self._checkpoints = CheckpointCoordinator(self._pod, threads, self._wakeup.set)
+        self._runner = AttemptRunner(
+            setup, self._pod, self._checkpoints, marker=marker, threads=threads, wakeup=self._wakeup
+        )
+        self._resource_pressure = ResourceMonitor(setup.memory_dir, self._wakeup.set_threadsafe)
+        self.reporter = Reporter(self._pod, self._runner, self._checkpoints, self._resource_pressure)
+
+    async def run(self, request_report: Callable[[], None], early_signals: Sequence[int] = ()) -> int:
+        """Run until the supervisor decides to exit, and return the exit code.
+
+        `request_report` is called when a report should be sent immediately. `early_signals` holds any SIGTERM that
+        arrived before the loop's signal handlers were installed.
+        """
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGCHLD, self._wakeup.set)
+        loop.add_signal_handler(signal.SIGTERM, self._handle_sigterm)
+        if early_signals:
+            self._handle_sigterm()
+        loop.add_reader(self._rank_socket, self._receive_rank_messages)
+        self._runner.ranks.ensure_fork_server()
+        self._resource_pressure.start()
+        await self._checkpoints.peers.start()
+        if self._pod.config.accelerator == "nvidia":
+            self._runner.gpus.start()
+        scan_task = asyncio.create_task(self._checkpoints.scan_forever())
+        try:
+            while True:
+                exit_code = self._reconcile(time.monotonic())
+                if exit_code is not None:
+                    return exit_code
+                self._runner.collect_diagnostics()
+                if self.reporter.poll_urgent_change():
+                    request_report()
+                await self._wakeup.wait_and_clear(self._choose_poll_seconds())
+        finally:
+            scan_task.cancel()
+            loop.remove_reader(self._rank_socket)
+            await self._checkpoints.peers.stop()
+
+    def handle_directive(self, directive: Directive) -> None:
+        """Apply a directive from the operator, unless it is older than the current one."""
+        previous = self._pod.directive
+        if previous is not None and _is_stale(directive, previous):
+            return
+        if previous is None or (previous.slot, previous.nodes) != (directive.slot, directive.nodes):
+            if directive.slot == SPARE:
+                logger.info("this pod is a spare and is waiting for a slot")
+            else:
+                logger.info(
+                    "this pod is assigned slot %s of %s", directive.slot, directive.nodes or self._pod.config.nodes
+                )
+        self._pod.directive = directive
+        self._runner.ranks.log.set_rules(directive.log_patterns)
+        self._checkpoints.apply_directive(directive, changed=directive != previous)
+        self._wakeup.set()
+
+    def _handle_sigterm(self) -> None:
+        logger.info("received SIGTERM; asking the ranks to write a final checkpoint")
+        self._pod.local = supervisor.terminate(self._pod.local, time.monotonic())
+        self._wakeup.set()
+
+    def _receive_rank_messages(self) -> None:
+        while True:
+            try:
+                message = decode_rank_message(self._rank_socket.recv(messages.MAX_DATAGRAM_BYTES))
+            except BlockingIOError:
+                return
+            if message is not None:
+                self._runner.handle_rank_message(message)
+
+    def _reconcile(self, now: float) -> int | None:
+        """Step the supervisor until its state is stable. Returns an exit code if the agent must exit."""
+        pod = self._pod
+        for rank in self._runner.ranks.reap(now):
+            level = logging.INFO if rank.exit_code in (0, STOPPED_EXIT_CODE) else logging.WARNING
+            logger.log(level, "rank %s exited with code %s", rank.rank, rank.exit_code)
+        self._receive_rank_messages()  # a rank's last messages must be in the same report as its exit
+        while True:
+            before = pod.local
+            if pod.directive is not None and pod.directive.attempt == before.attempt:
+                self._runner.preflight.apply_directive(pod.directive)
+            pod.local, effects = supervisor.step(before, pod.directive, self._runner.observe(), now)
+            if pod.local.state is not before.state or pod.local.attempt != before.attempt:
+                logger.info("attempt %s: %s", pod.local.attempt, pod.local.state)
+            for effect in effects:
+                if isinstance(effect, supervisor.Exit):
+                    return effect.code
+                self._runner.execute(effect)
+            if pod.local == before:
+                return None
+
+    def _choose_poll_seconds(self) -> float:
+        ranks = self._runner.ranks
+        is_starting = ranks.processes.count_alive() > 0 and ranks.read_startup_stage() is not StartupStage.TRAINING
+        return FAST_POLL_SECONDS if is_starting or ranks.processes.is_reading_final_output() else POLL_SECONDS
+
+
+def _is_stale(directive: Directive, current: Directive) -> bool:
+    """Return whether `directive` was issued for an earlier attempt, or before this spare was given a slot."""
+    return directive.attempt < current.attempt or (directive.slot == SPARE and current.slot != SPARE)

@@ -1,0 +1,339 @@
+"""A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from botocore.config import Config
+from botocore.exceptions import (
+    BotoCoreError,
+    ClientError,
+    ConnectTimeoutError,
+    NoCredentialsError,
+    ParamValidationError,
+    PartialCredentialsError,
+    SSLError,
+)
+from botocore.parsers import ResponseParserError
+from urllib3.exceptions import HTTPError
+
+from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
+from ciuic_store.redaction import redact
+
+from . import credentials
+from .base import (
+    PART_BYTES,
+    IncompleteUpload,
+    ObjectInfo,
+    ObjectNotFoundError,
+    Store,
+    StoreAuthenticationError,
+    StoreError,
+    StoreFullError,
+    StoreRejectedError,
+    StoreUnreachableError,
+    WriteConflictError,
+    call_with_retries,
+    compute_backoff_seconds,
+)
+from .memory_reader import RangeReader, RequestBody, TransferCanceledError
+
+CONNECT_SECONDS, READ_SECONDS = 3, 10
+SEND_SECONDS = 20
+"""Sending a part may stall for this long on a busy store. urllib3 uses the same value as the connect timeout."""
+CONNECT_ATTEMPTS = 2
+"""A part upload fails after this many attempts if the connection times out."""
+PART_RESPONSE_SECONDS = 60
+"""The response to a part can take this long, because concurrent parts queue up on a slow link or disk."""
+COMPLETE_UPLOAD_SECONDS = 300
+"""The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything again."""
+AUTHENTICATION_CODES = frozenset(
+    {
+        "InvalidAccessKeyId",
+        "SignatureDoesNotMatch",
+        "ExpiredToken",
+        "InvalidToken",
+        "XAdminUserNotFound",  # versitygw returns this with status 404
+    }
+)
+CREATE_IF_ABSENT_HEADERS = (
+    {"If-None-Match": "*"},
+    {"x-oss-forbid-overwrite": "true"},
+    {"x-cos-forbid-overwrite": "true"},
+)
+UNSUPPORTED_HEADER_STATUSES = frozenset({304, 400, 403, 404, 405, 501})
+QUOTA_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
+MAX_ERROR_CHARACTERS = 300
+WRONG_REGION_CODES = frozenset(
+    {"PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"}
+)
+CREDENTIALS_ADVICE = (
+    "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName; pods reload them"
+    " within two minutes"
+)
+
+
+class S3Store(Store):
+    def __init__(self, config: StoreConfig, field: str = "checkpoint.path") -> None:
+        """Create a client for one bucket. `field` is the job field that names the bucket, for use in error messages."""
+        super().__init__(config.concurrency)
+        self.bucket = config.bucket
+        self._field = field
+        self.location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
+        session = credentials.create_session()
+        # botocore's retries are disabled, because only the caller knows how long retrying is useful.
+        self._client = self._create_client(session, config, CONNECT_SECONDS)
+        self._client.meta.events.register("before-parameter-build.s3.PutObject", _extract_extra_headers)
+        self._client.meta.events.register("before-call.s3.PutObject", _add_extra_headers)
+        self._create_headers: dict[str, str] = {}
+        self._upload_first_seen: dict[str, datetime] = {}
+        self._uploader = self._create_client(session, config, SEND_SECONDS)
+        self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
+        self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
+        self._uploader.meta.events.register("before-call.s3.UploadPart", _extend_part_timeout)
+
+    def _create_client(self, session: Any, config: StoreConfig, connect_seconds: float) -> Any:
+        try:
+            return session.client(
+                "s3",
+                endpoint_url=config.endpoint,
+                region_name=config.region or session.region_name or "us-east-1",
+                config=Config(
+                    connect_timeout=connect_seconds,
+                    read_timeout=READ_SECONDS,
+                    retries={"total_max_attempts": 1, "mode": "standard"},
+                    s3={"addressing_style": ADDRESSING[config.path_style], "payload_signing_enabled": True},
+                    max_pool_connections=config.concurrency + 16,
+                    request_checksum_calculation="when_required",  # many stores reject checksum trailers over HTTPS
+                    response_checksum_validation="when_required",  # shards are checked against their manifest
+                ),
+            )
+        except (BotoCoreError, ValueError) as error:
+            raise StoreRejectedError(f"checkpoint.s3 cannot be used: {error}") from error
+
+    # --- Small objects ---
+
+    def get_uri(self, key: str) -> str:
+        return f"s3://{self.bucket}/{key}"
+
+    def get(self, key: str) -> tuple[bytes, str]:
+        """Return the content and ETag of an object. Raises ObjectNotFoundError if it does not exist."""
+        response = self._call("get_object", Key=key)
+        return self._read(response, key), str(
+            response.get("ETag", "")
+        )  # Files added outside the S3 API may have no ETag.
+
+    def put(self, key: str, data: bytes, *, new: bool = False) -> None:
+        self._call("put_object", Key=key, Body=data, ExtraHeaders=self._create_headers if new else {})
+
+    def detect_create_if_absent(self, key: str) -> None:
+        """Select the first header that works. Stores ignore or reject the others, and versioned OSS buckets ignore all."""
+        for headers in CREATE_IF_ABSENT_HEADERS:
+            create = partial(self._call, "put_object", Key=key, Body=b"probe", ExtraHeaders=headers)
+            try:
+                if self._try_create_if_absent(key, create):
+                    self._create_headers, self.has_create_if_absent = headers, True
+                    return
+            except StoreError as error:
+                response = error.__cause__.response if isinstance(error.__cause__, ClientError) else {}
+                if response.get("ResponseMetadata", {}).get("HTTPStatusCode") not in UNSUPPORTED_HEADER_STATUSES:
+                    raise
+
+    def list(self, prefix: str) -> list[ObjectInfo]:
+        entries = self._call("list_objects_v2", Prefix=prefix).get("Contents", ())
+        return [
+            ObjectInfo(entry["Key"], int(entry["Size"]), str(entry["ETag"]), entry["LastModified"]) for entry in entries
+        ]
+
+    def list_directories(self, prefix: str) -> tuple[str, ...]:
+        """Return the names of the directories directly below `prefix`, which must end with a slash."""
+        entries = self._call("list_objects_v2", Prefix=prefix, Delimiter="/").get("CommonPrefixes", ())
+        return tuple(entry["Prefix"].removeprefix(prefix).rstrip("/") for entry in entries)
+
+    def delete(self, key: str) -> None:
+        """Delete one object. Batch deletion is not used because some stores do not support it."""
+        self._call("delete_object", Key=key)
+
+    # --- Large objects ---
+
+    def _upload(self, key: str, body: RangeReader) -> None:
+        """Upload an object. Each request is signed with a SHA-256 of its content, which the store verifies."""
+        try:
+            if body.size_bytes > PART_BYTES:
+                self._upload_multipart(key, body)
+            else:
+                content = RequestBody(body.read_range(range(body.size_bytes)), body.is_needed)
+                self._uploader.put_object(Bucket=self.bucket, Key=key, Body=content)
+        except (ClientError, BotoCoreError, OSError) as error:
+            raise self._translate_error(error, key) from error
+
+    def _upload_multipart(self, key: str, body: RangeReader) -> None:
+        upload_id = self._uploader.create_multipart_upload(Bucket=self.bucket, Key=key)["UploadId"]
+        target = {"Bucket": self.bucket, "Key": key, "UploadId": upload_id}
+
+        def write(index: int, _: int, part: RequestBody) -> dict[str, object]:
+            response = self._uploader.upload_part(**target, PartNumber=index + 1, Body=part)
+            return {"PartNumber": index + 1, "ETag": response["ETag"]}
+
+        try:
+            self._uploader.complete_multipart_upload(
+                **target, MultipartUpload={"Parts": self._write_parts(body, write)}
+            )
+        except BaseException:
+            with suppress(StoreError):
+                self._call("abort_multipart_upload", Key=key, UploadId=upload_id)
+            raise
+
+    def _get_retry_delay(
+        self, attempts: int, response: Any, caught_exception: Exception | None, operation: Any, **_: object
+    ) -> float | None:
+        """Handle botocore's `needs-retry` event: return the seconds to wait before retrying a part, or None to stop."""
+        error = caught_exception
+        if isinstance(error, BotoCoreError) and isinstance(error.kwargs.get("error"), TransferCanceledError):
+            raise TransferCanceledError
+        if isinstance(error, ConnectTimeoutError) and attempts >= CONNECT_ATTEMPTS:
+            return None
+        if response is not None and "Error" in response[1]:
+            error = ClientError(response[1], operation.name)
+            if response[1]["Error"].get("Code") == "NoSuchUpload":
+                return None
+        if not isinstance(error, (ClientError, BotoCoreError, OSError)):
+            return None
+        return (
+            compute_backoff_seconds(attempts)
+            if isinstance(self._translate_error(error, ""), StoreUnreachableError)
+            else None
+        )
+
+    def list_incomplete_uploads(self, prefix: str) -> tuple[IncompleteUpload, ...]:
+        """List incomplete multipart uploads. The result is empty if the store cannot list them or denies access."""
+        try:
+            uploads = self._call("list_multipart_uploads", Prefix=prefix).get("Uploads", ())
+        except StoreError:
+            return ()
+        # SeaweedFS omits the start time. An upload is at least as old as the first listing that showed it.
+        now = datetime.now(UTC)
+        seen = {entry["UploadId"]: self._upload_first_seen.get(entry["UploadId"], now) for entry in uploads}
+        self._upload_first_seen = seen
+        return tuple(
+            IncompleteUpload(entry["Key"], entry["UploadId"], entry.get("Initiated", seen[entry["UploadId"]]))
+            for entry in uploads
+        )
+
+    def abort(self, upload: IncompleteUpload) -> None:
+        self._call("abort_multipart_upload", Key=upload.key, UploadId=upload.upload_id)
+
+    def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
+        def read() -> bytes:
+            response = self._call("get_object", Key=key, Range=f"bytes={part.start}-{part.stop - 1}")
+            return self._read(response, key)
+
+        try:
+            return call_with_retries(read, is_needed)
+        except _NoSuchRange:
+            return b""
+
+    # --- Errors ---
+
+    def _read(self, response: Any, key: str) -> bytes:
+        try:
+            return bytes(response["Body"].read())
+        except (BotoCoreError, HTTPError, OSError) as error:  # botocore does not wrap all urllib3 errors
+            raise StoreUnreachableError(
+                f"the download of {key} from {self.location} was interrupted: {error}"
+            ) from error
+
+    def _call(self, name: str, **arguments: Any) -> Any:
+        """Call an S3 operation, merging all pages if it is a listing. Raises StoreError."""
+        try:
+            if self._client.can_paginate(name):
+                return self._client.get_paginator(name).paginate(Bucket=self.bucket, **arguments).build_full_result()
+            return getattr(self._client, name)(Bucket=self.bucket, **arguments)
+        except (ClientError, BotoCoreError, OSError) as error:
+            raise self._translate_error(error, str(arguments.get("Key", ""))) from error
+        except ResponseParserError as error:  # A proxy can also cause this during an outage.
+            raise StoreUnreachableError(
+                f"{self.location} did not return an S3 response: check that checkpoint.s3.endpoint is the store's S3 API"
+                " and not its web console"
+            ) from error
+
+    def _translate_error(self, error: Exception, key: str) -> StoreError:
+        if isinstance(error, (NoCredentialsError, PartialCredentialsError)):
+            return StoreRejectedError(
+                f"no credentials for {self.location}: set checkpoint.secretName to a Secret that has them or, outside a job,"
+                " set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            )
+        if isinstance(error, ParamValidationError):
+            return StoreRejectedError(f"{self.location} is not a valid checkpoint location: {error}")
+        if isinstance(error, SSLError) and "certificate" in str(error).lower():
+            return StoreRejectedError(f"the certificate of {self.location} is not trusted: {error}")
+        if not isinstance(error, ClientError):
+            return StoreUnreachableError(f"{self.location} is unreachable: {error}")
+        code = str(error.response.get("Error", {}).get("Code", ""))
+        detail = redact(str(error.response.get("Error", {}).get("Message") or code))[:MAX_ERROR_CHARACTERS]
+        status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
+        if code == "NoSuchBucket":
+            return StoreRejectedError(
+                f"{self.location} does not exist: create it, or recreate the job with another {self._field}"
+            )
+        if code == "NoSuchKey" and error.operation_name == "ListObjectsV2":
+            return StoreRejectedError(
+                f"{self.location} cannot be listed: remove the bucket name or path from checkpoint.s3.endpoint"
+            )
+        if code == "NoSuchKey":  # A bare 404 can also come from a proxy whose backend is down.
+            return ObjectNotFoundError(f"{key} is not in {self.location}")
+        if status == 416:
+            return _NoSuchRange(f"{key} in {self.location} is shorter than expected")
+        if status in (409, 412):
+            return WriteConflictError(f"{key} in {self.location} was written by another client")
+        if code in WRONG_REGION_CODES or status == 301:
+            return StoreRejectedError(
+                f"{self.location} is in another region ({code or status}): set checkpoint.s3.region"
+            )
+        if code == "RequestTimeTooSkewed":
+            return StoreAuthenticationError(
+                f"{self.location} rejected the request because this node's clock is wrong: synchronize the clock"
+            )
+        if code in QUOTA_CODES or status == 507:
+            return StoreFullError(f"{self.location} is full ({code or status}): free up space or raise its quota")
+        if code == "SecondLevelDomainForbidden":
+            return StoreRejectedError(
+                f"{self.location} requires virtual-hosted-style URLs: set checkpoint.s3.pathStyle to false"
+            )
+        if code == "InvalidObjectState":
+            return StoreRejectedError(f"{key} in {self.location} is archived: restore it from the archive first")
+        if code == "AccessDenied":
+            return StoreRejectedError(
+                f"{self.location} denied access ({detail}): check the bucket policy and the user's permissions"
+            )
+        if code in AUTHENTICATION_CODES or status in (401, 403):
+            error_type = StoreAuthenticationError if code in AUTHENTICATION_CODES else StoreRejectedError
+            return error_type(f"{self.location} rejected the credentials ({code or status}): {CREDENTIALS_ADVICE}")
+        if status == 501 or code == "NotImplemented":
+            return StoreRejectedError(f"{self.location} lacks a required feature ({detail}): use another object store")
+        return StoreUnreachableError(
+            f"{self.location} returned {status} {code}" + (f": {detail}" if detail != code else "")
+        )
+
+
+def _extend_part_timeout(context: dict[str, Any], **_: object) -> None:
+    context["read_timeout"] = PART_RESPONSE_SECONDS
+
+
+def _extract_extra_headers(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    """Hide the argument `ExtraHeaders` from botocore's validation, which knows only the headers of AWS."""
+    context["extra_headers"] = params.pop("ExtraHeaders", {})
+
+
+def _add_extra_headers(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    params["headers"].update(context["extra_headers"])
+
+
+def _extend_completion_timeout(context: dict[str, Any], **_: object) -> None:
+    context["read_timeout"] = COMPLETE_UPLOAD_SECONDS
+
+
+class _NoSuchRange(StoreError):
+    """The requested byte range starts after the end of the object."""

@@ -1,0 +1,152 @@
+"""Decides which job owns a run, using only PUT, GET and LIST. Claims are append-only:
+
+claims/g<generation>.lock.json                 the first bidder; written only if the store has create-if-absent
+claims/g<generation>.bid.<job UID>.json        the job wants to own the run
+claims/g<generation>.a<attempt>.<job UID>.json the job owns the run
+
+Each change of owner starts a new generation. A job writes its bid, lists the bids, and claims the run only if it is the
+sole bidder. With read-after-write consistency, two bidders cannot both miss each other. The highest generation and attempt
+wins, so a delayed write cannot restore an earlier owner.
+"""
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+
+from ciuic_api.wire.messages import Owner
+from ciuic_store.backends.base import (
+    ObjectNotFoundError,
+    Store,
+    StoreRejectedError,
+    StoreUnreachableError,
+    WriteConflictError,
+)
+
+_NAME = re.compile(r"g(?P<generation>\d+)\.(?:lock|(?:bid|a(?P<attempt>\d+))\.(?P<uid>[\w-]+))\.json")
+
+
+class AmbiguousOwnerError(StoreRejectedError):
+    """Two jobs have written to the run as its owner. Nothing is restored or deleted until the user chooses one."""
+
+
+class Claim(NamedTuple):
+    generation: int
+    attempt: int
+    """This is 0 for a bid or a lock."""
+    uid: str
+    key: str
+
+
+class ClaimLog:
+    def __init__(self, store: Store, prefix: str) -> None:
+        self._store = store
+        self._prefix = f"{prefix}/claims/"
+        self._owners: dict[str, Owner] = {}
+
+    def list_claims(self) -> list[Claim]:
+        """Return all claims, bids and locks, oldest first. Raises AmbiguousOwnerError."""
+        claims = sorted(
+            Claim(int(match["generation"]), int(match["attempt"] or 0), match["uid"] or "", entry.key)
+            for entry in self._store.list(self._prefix)
+            if (match := _NAME.fullmatch(entry.key.removeprefix(self._prefix)))
+        )
+        owners: dict[int, str] = {}
+        for claim in claims:
+            if claim.attempt and owners.setdefault(claim.generation, claim.uid) != claim.uid:
+                raise AmbiguousOwnerError(
+                    f"the jobs with UIDs {owners[claim.generation]} and {claim.uid} claimed the run at the same time:"
+                    f" delete one job, and the objects with its UID in {self._store.get_uri(self._prefix)}"
+                )
+        return claims
+
+    def read_owner(self, own_uid: str) -> Owner | None:
+        """Return the run's owner. If there are only bids, returns a bidder, preferably not the job `own_uid`."""
+        return self._find_owner(self.list_claims(), own_uid)
+
+    def claim(self, claimant: Owner, take_over: str) -> Owner | None:
+        """Claim the run. Returns None on success, or the other job or later attempt that prevents it.
+
+        `take_over` is the UID of a job that may be replaced. The call can be repeated after any failure.
+        """
+        claims = self.list_claims()
+        owner = self._find_owner(claims, claimant.uid)
+        if owner is not None and owner.uid not in (claimant.uid, take_over):
+            return owner
+        if owner is not None and owner.uid == claimant.uid and claims[-1].attempt:
+            generation = claims[-1].generation
+            if owner.attempt >= claimant.attempt:
+                return None if owner == claimant else owner
+        else:
+            self._require_unused_attempt(claims, claimant)
+            generation = claims[-1].generation if claims else 0
+            if owner is None or owner.uid != claimant.uid:
+                generation += 1
+            if rival := self._bid(generation, claimant):
+                return rival
+        self._write(f"g{generation}.a{claimant.attempt}.{claimant.uid}", claimant)
+        owner = self._read_back(generation, claimant)
+        return None if owner == claimant else owner
+
+    def _bid(self, generation: int, claimant: Owner) -> Owner | None:
+        """Bid for a generation, and return a rival if there is one."""
+        if self._store.has_create_if_absent:
+            # Only the lock holder bids, so there is a winner even if two jobs arrive together or listings lag.
+            with suppress(WriteConflictError):
+                self._write(f"g{generation}.lock", claimant, new=True)
+            holder = self._read(f"{self._prefix}g{generation}.lock.json")
+            if holder.uid != claimant.uid:
+                return holder
+        self._write(f"g{generation}.bid.{claimant.uid}", claimant)
+        owner = self._read_back(generation, claimant)
+        return None if owner.uid == claimant.uid else owner
+
+    def _read_back(self, generation: int, claimant: Owner) -> Owner:
+        owner = self._find_owner(
+            [claim for claim in self.list_claims() if claim.generation >= generation], claimant.uid
+        )
+        if owner is None or (owner.uid == claimant.uid and owner.attempt < claimant.attempt):
+            raise StoreUnreachableError(f"{self._store.location} does not list the new claim in {self._prefix} yet")
+        return owner
+
+    def _require_unused_attempt(self, claims: Sequence[Claim], claimant: Owner) -> None:
+        """Refuse a takeover that would hide the checkpoints which another job wrote under the same attempt numbers."""
+        for claim in claims:
+            if claim.uid != claimant.uid and claim.attempt >= claimant.attempt:
+                other = self._read(claim.key)
+                raise StoreRejectedError(
+                    f"job {other.namespace}/{other.name} used the run after this job was started: delete this job and"
+                    " apply it again to resume from the newest checkpoint"
+                )
+
+    def _find_owner(self, claims: Sequence[Claim], own_uid: str) -> Owner | None:
+        if not claims:
+            return None
+        newest = claims[-1]
+        if newest.attempt:
+            if newest.key not in self._owners:
+                self._owners[newest.key] = self._read(newest.key)
+            return self._owners[newest.key]
+        bidders = [self._read(claim.key) for claim in claims if claim.generation == newest.generation]
+        return max(bidders, key=lambda bidder: (bidder.uid != own_uid, bidder.attempt))
+
+    def _write(self, name: str, owner: Owner, *, new: bool = False) -> None:
+        self._store.put(f"{self._prefix}{name}.json", msgspec.json.encode(owner), new=new)
+
+    def _read(self, key: str) -> Owner:
+        try:
+            return msgspec.json.decode(self._store.get(key)[0], type=Owner)
+        except ObjectNotFoundError as error:  # S3 can reject both of two concurrent conditional writes.
+            raise StoreUnreachableError(f"{key} has not been written yet") from error
+        except msgspec.DecodeError as error:
+            raise StoreRejectedError(f"{key} cannot be read ({error}): correct or delete it") from error
+
+
+def find_attempt_owner(claims: Sequence[Claim], attempt: int) -> str | None:
+    """Return the UID of the job that an attempt number belongs to, or None if it precedes all claims.
+
+    A job has all numbers from its first claim up to the first claim of its successor.
+    """
+    return next((claim.uid for claim in reversed(claims) if 0 < claim.attempt <= attempt), None)

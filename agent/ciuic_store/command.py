@@ -1,0 +1,225 @@
+"""List, verify, export or fork the checkpoints of a run. `kubectl deepseek checkpoints` runs this command in a pod.
+
+S3 credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The source run is never modified.
+"""
+
+import argparse
+import json
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ciuic.protocol.units import format_bytes
+from ciuic.snapshots.shard_format import ShardFormatError
+from msgspec.structs import replace
+
+from ciuic_api.wire.lineage import Attempt
+from ciuic_store.archive import read_index
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError
+from ciuic_store.backends.factory import open_store
+from ciuic_store.backends.memory_reader import RangeReader
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.shard_reader import ShardReader
+
+from .errors import ExportError
+from .run_options import (
+    add_checkpoint_option,
+    add_export_options,
+    add_run_options,
+    list_current_checkpoints,
+    locate_url,
+    open_run,
+    select_checkpoint,
+)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    options = _parse_options(arguments)
+    try:
+        options.action(open_run(options, world_size=1, compatibility_key=""), options)
+    except (DamagedCheckpointError, ShardFormatError) as error:
+        sys.exit(f"error: the checkpoint cannot be used: {error}")
+    except (ExportError, StoreError, OSError) as error:
+        sys.exit(f"error: {error}")
+
+
+def list_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> None:
+    """Print the committed checkpoints, newest first. Shards are checked for their size but not read."""
+    times, current = run.list_commit_times(), list_current_checkpoints(run)
+    rows = []
+    for checkpoint in sorted(times, reverse=True):
+        row: dict[str, Any] = {
+            "checkpoint": str(checkpoint),
+            "step": checkpoint.step,
+            "committed": f"{times[checkpoint]:%Y-%m-%dT%H:%M:%SZ}",
+            "state": "Available" if checkpoint in current else "Abandoned",
+        }
+        try:
+            manifest = run.get_manifest(checkpoint)
+            row |= {"shards": manifest.world_size, "sizeBytes": sum(shard.size_bytes for shard in manifest.shards)}
+            run.check_present(manifest)
+        except (DamagedCheckpointError, ObjectNotFoundError) as error:
+            if checkpoint not in run.list_checkpoints():
+                continue  # The job has deleted it in the meantime.
+            row |= {"state": "Damaged", "message": str(error)}
+        rows.append(row)
+    outputs = run.list_outputs()
+    if options.json:
+        print(json.dumps({"run": options.run, "checkpoints": rows, "outputs": outputs}, indent=2))
+        return
+    line = "{:<16} {:>6} {:>14}  {:<20}  {}".format
+    print(line("CHECKPOINT", "SHARDS", "SIZE", "COMMITTED", "STATE") if rows else f"{options.run} has no checkpoints.")
+    for row in rows:
+        size = format_bytes(row["sizeBytes"]) if "sizeBytes" in row else "-"
+        state = ": ".join(filter(None, (row["state"], row.get("message"))))
+        print(line(row["checkpoint"], row.get("shards", "-"), size, row["committed"], state))
+    for uri in outputs:
+        print(f"Final outputs: {uri}")
+
+
+def verify_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> None:
+    """Read every byte of the selected checkpoints and compare the checksums. Raises ExportError if any is damaged."""
+    selected = sorted(run.list_checkpoints(), reverse=True) if options.all else []
+    selected = selected or [select_checkpoint(run, options.checkpoint).checkpoint]
+    damaged = []
+    for checkpoint in selected:
+        try:
+            manifest = run.get_manifest(checkpoint)
+            run.check_present(manifest)
+            reader = run.open_reader(manifest)
+            size_bytes = sum(
+                len(chunk) for shard in manifest.shards for chunk in reader.read_original(shard.rank).chunks
+            )
+            print(f"{checkpoint}: OK, {size_bytes:,} bytes verified")
+        except (DamagedCheckpointError, ObjectNotFoundError) as error:
+            if checkpoint in run.list_checkpoints():
+                print(f"{checkpoint}: damaged: {error}")
+                damaged.append(str(checkpoint))
+            elif options.all:
+                print(f"{checkpoint}: deleted during verification")
+            else:
+                raise ExportError(f"checkpoint {checkpoint} was deleted during verification; try again") from error
+    if damaged:
+        raise ExportError(f"damaged checkpoints: {', '.join(damaged)}")
+
+
+class _ShardSource(RangeReader):
+    """Reads and verifies a stored shard while it is uploaded elsewhere."""
+
+    def __init__(self, reader: ShardReader, rank: int) -> None:
+        super().__init__(reader.manifest.shards[rank].size_bytes)
+        self._reader = reader
+        self._rank = rank
+
+    def read_range(self, part: range) -> memoryview:
+        return memoryview(b"".join(self._reader.read_range(self._rank, part.start, part.stop)))
+
+
+def fork_run(run: CheckpointRepository, options: argparse.Namespace) -> None:
+    """Copy one checkpoint to an unused run. An interrupted copy can be repeated."""
+    manifest = select_checkpoint(run, options.checkpoint)
+    checkpoint, config = manifest.checkpoint, locate_url(options, options.destination)
+    target = CheckpointRepository(
+        open_store(config),
+        config.prefix,
+        world_size=manifest.world_size,
+        compatibility_key=manifest.compatibility_key,
+        job_uid=run.find_writer(checkpoint),
+    )
+    lineage = [Attempt(attempt=checkpoint.attempt)]
+    if target.read_owner() or target.list_checkpoints() or target.list_attempts() not in ([], lineage):
+        raise ExportError(f"{options.destination} is already in use; choose another name for the new run")
+    # With this record, a job that starts before the copy is complete fails instead of training from step 0.
+    target.record_lineage(checkpoint.attempt, lineage)
+    reader = run.open_reader(manifest)
+    for shard in manifest.shards:
+        target.put_shard(replace(shard, best=None, block_size_bytes=BLOCK_BYTES), _ShardSource(reader, shard.rank))
+        print(f"Copied shard {shard.rank + 1} of {manifest.world_size}.")
+    if target.commit(checkpoint, lineage):
+        raise ExportError(f"{options.destination} does not list all copied shards; run the command again")
+    print(f"Copied checkpoint {checkpoint} to {options.destination}.")
+
+
+def export_checkpoint(run: CheckpointRepository, options: argparse.Namespace) -> None:
+    """Write a Hugging Face model, or the files that a custom script saved, to a new directory or S3 prefix."""
+    manifest = select_checkpoint(run, options.checkpoint)
+    if "://" not in options.destination:
+        _export_to_directory(run, manifest, Path(options.destination), options)
+        return
+    config = locate_url(options, options.destination)
+    store = open_store(config)
+    if store.list(f"{config.prefix}/"):
+        raise ExportError(f"{options.destination} is not empty; specify a new location")
+    with tempfile.TemporaryDirectory() as scratch:
+        directory = Path(scratch, "export")
+        _export_to_directory(run, manifest, directory, options)
+        # config.json comes last, so that an incomplete model cannot be loaded.
+        for path in filter(Path.is_file, sorted(directory.rglob("*"), key=lambda path: path.name == "config.json")):
+            with path.open("rb") as file:
+                store.upload(f"{config.prefix}/{path.relative_to(directory)}", file)
+    print(f"Uploaded the files to {options.destination}.")
+
+
+def _export_to_directory(
+    run: CheckpointRepository, manifest: Manifest, directory: Path, options: argparse.Namespace
+) -> None:
+    if manifest.compatibility_key:  # Only the built-in trainer has one.
+        try:
+            from ciuic_trainer.commands.export import export  # Everything else in this module works without PyTorch.
+        except ImportError as error:
+            raise ExportError("the built-in trainer wrote this checkpoint; export it in the trainer image") from error
+        export(argparse.Namespace(**vars(options) | {"directory": directory, "checkpoint": manifest.checkpoint}))
+        return
+    if options.dtype or options.data or options.pretrained or options.no_tokenizer:
+        raise ExportError(
+            "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained and --no-tokenizer"
+        )
+    if directory.exists():
+        raise ExportError(f"{directory} already exists; specify a new directory")
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    reader = run.open_reader(manifest)
+    with tempfile.TemporaryDirectory(prefix=f".{directory.name}-", dir=directory.parent) as scratch:
+        staging = Path(scratch, "files")
+        for slot in range(manifest.world_size):
+            _extract_files(reader, slot, staging)
+        staging.rename(directory)
+    print(f"{directory}: the files of checkpoint {manifest.checkpoint}")
+
+
+def _extract_files(reader: ShardReader, slot: int, directory: Path) -> None:
+    """Extract one pod's files, except for those that a pod with a lower slot has also saved."""
+    index = read_index(reader, slot)
+    for name, version in index.part.files.items():
+        path, start = directory / name.removeprefix(f"{index.part.name}/"), index.offsets[name]
+        if not path.is_relative_to(directory):
+            raise DamagedCheckpointError(f"its file {name} is outside the checkpoint")
+        if not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("wb") as file:
+                file.writelines(reader.read_range(slot, start, start + version.size_bytes))
+
+
+def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m ciuic_store.command", description=__doc__)
+    subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
+    actions = {"list": list_checkpoints, "verify": verify_checkpoints, "export": export_checkpoint, "fork": fork_run}
+    commands = {name: subparsers.add_parser(name, help=action.__doc__) for name, action in actions.items()}
+    for name, command in commands.items():
+        command.set_defaults(action=actions[name])
+        add_run_options(command)
+    commands["list"].add_argument("--json", action="store_true", help="print JSON instead of a table")
+    selection = commands["verify"].add_mutually_exclusive_group()
+    selection.add_argument("--all", action="store_true", help="verify every checkpoint")
+    add_checkpoint_option(selection)
+    for name in ("export", "fork"):
+        commands[name].add_argument("destination", metavar="DESTINATION", help="a URI or an absolute path")
+        add_checkpoint_option(commands[name])
+    add_export_options(commands["export"])
+    return parser.parse_args(arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,102 @@
+"""The JSON manifest that describes a checkpoint's shards, and the order in which checkpoints are tried for a restore."""
+
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import Annotated
+
+import msgspec
+from ciuic.snapshots.shard_format import ShardFormatError, parse_header
+
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+
+from .stored_state import convert_strictly
+
+MANIFEST_VERSION = 1
+BLOCK_BYTES = 8 * 1024**2
+"""Shards are checksummed in blocks of this size, so that part of a shard can be verified without reading all of it."""
+
+
+class DamagedCheckpointError(Exception):
+    """The checkpoint is corrupt, incomplete or incompatible, and cannot be restored."""
+
+
+class UnsupportedVersion(Exception):
+    """The manifest has an unknown format version. The checkpoint is not damaged, so it must not be skipped or deleted."""
+
+
+class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
+    rank: int
+    world_size: int
+    checkpoint: CheckpointId
+    size_bytes: int
+    block_size_bytes: Annotated[int, msgspec.Meta(gt=0)] = BLOCK_BYTES
+    crc32s: tuple[int, ...] = msgspec.field(name="block_crc32s")
+    """The CRC-32 checksum of each block of the shard. The upload fills them in."""
+    best: CheckpointId | None = msgspec.field(default=None, name="best_checkpoint")
+    """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
+
+    def block_range(self, number: int) -> range:
+        """Return the byte range of the given block within the shard."""
+        return range(number * self.block_size_bytes, min((number + 1) * self.block_size_bytes, self.size_bytes))
+
+
+def compute_checksums(payload: memoryview) -> tuple[int, ...]:
+    return tuple(zlib.crc32(payload[offset : offset + BLOCK_BYTES]) for offset in range(0, payload.nbytes, BLOCK_BYTES))
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    version: int = MANIFEST_VERSION
+    checkpoint: CheckpointId
+    world_size: int
+    compatibility_key: str = msgspec.field(name="compatibility_key")
+    shards: tuple[ShardRecord, ...]
+    """The records of all shards, ordered by rank."""
+
+
+def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
+    """Parse a manifest.
+
+    Raises UnsupportedVersion, or DamagedCheckpointError if it does not describe every shard of `checkpoint`.
+    """
+    try:
+        stored = msgspec.json.decode(data, type=dict)
+        version = stored.get("version")
+        if isinstance(version, int) and version != MANIFEST_VERSION:
+            raise UnsupportedVersion(
+                f"checkpoint {checkpoint} has manifest version {version}, but this image supports version"
+                f" {MANIFEST_VERSION}; use the image that wrote it, or choose another checkpoint.run"
+            )
+        manifest = convert_strictly(stored, Manifest)
+    except msgspec.DecodeError as error:
+        raise DamagedCheckpointError(f"its manifest cannot be read: {error}") from error
+    if manifest.checkpoint != checkpoint or any(shard.checkpoint != checkpoint for shard in manifest.shards):
+        raise DamagedCheckpointError("its manifest lists shards of another checkpoint")
+    if [shard.rank for shard in manifest.shards] != list(range(manifest.world_size)):
+        raise DamagedCheckpointError("its manifest does not list every rank's shard")
+    if any(len(shard.crc32s) != -(-shard.size_bytes // shard.block_size_bytes) for shard in manifest.shards):
+        raise DamagedCheckpointError("its manifest does not have every block's checksum")
+    return manifest
+
+
+def merge_attempts(recorded: Iterable[Attempt], from_operator: Iterable[Attempt]) -> list[Attempt]:
+    """Merge the attempt records in S3 with those from the operator, which take precedence, and sort them by number."""
+    links = {link.attempt: link for link in recorded} | {link.attempt: link for link in from_operator}
+    return [links[number] for number in sorted(links)]
+
+
+def sort_for_restore(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
+    """Sort checkpoints for a restore: those on the lineage of attempt `tip`, then the rest, each group newest first."""
+    newest_first = sorted(checkpoints, reverse=True)
+    current = filter_by_lineage(newest_first, tip, attempts)
+    return [*current, *(checkpoint for checkpoint in newest_first if checkpoint not in set(current))]
+
+
+def read_best_checkpoint(payload: memoryview) -> CheckpointId | None:
+    """Return the best checkpoint recorded in a shard's header, or None if the header does not record one."""
+    try:
+        header = parse_header(payload)
+        best = header.state["train"]["best_checkpoint"] if header is not None else None
+        checkpoint: CheckpointId | None = msgspec.convert(best, CheckpointId | None)
+    except (ShardFormatError, KeyError, TypeError, msgspec.ValidationError):
+        return None
+    return checkpoint

@@ -1,0 +1,433 @@
+"""Commits, reads and deletes the checkpoints of one run. All calls block. The run's prefix contains:
+
+claims/                                       the jobs that have owned the run
+attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
+steps/<step>.a<attempt>.<uid>/rank-%05d       a shard
+steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; written after the shard
+manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
+directories/<attempt>.<uid>.json              the checkpoints that slot 0 has found in a script's checkpoint directory
+outputs/a<attempt>.<uid>/                     the other files in that directory when the script finished
+
+`<uid>` is the UID of the job that wrote the object, so no job can overwrite another's data. Imported checkpoints have none.
+Objects are neither read nor deleted if the claims assign their attempt number to another job than their writer.
+"""
+
+import io
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+
+from ciuic_api.training.compatibility import describe_key_difference
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, trace_lineage
+from ciuic_api.wire.messages import Owner, RetentionPolicy
+from ciuic_store.backends.base import (
+    ObjectInfo,
+    ObjectNotFoundError,
+    Store,
+    StoreRejectedError,
+    StoreUnreachableError,
+    WriteConflictError,
+    call_with_retries,
+)
+from ciuic_store.backends.memory_reader import as_range_reader
+
+from .checksums import ChecksumReader
+from .claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
+from .manifest import DamagedCheckpointError, Manifest, ShardRecord, UnsupportedVersion, merge_attempts, read_manifest
+from .retention import find_abandoned, find_expired, find_incomplete
+from .shard_reader import ShardReader, ShardStream
+
+MAX_CONCURRENCY = 8
+"""At most this many requests for per-rank or per-attempt objects run concurrently."""
+
+_NAME = re.compile(r"(?:(?P<step>\d{1,18})\.a)?(?P<attempt>\d{1,18})(?:\.(?P<uid>[\w-]+))?")
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+class CheckpointRepository:
+    def __init__(
+        self, store: Store, prefix: str, *, world_size: int, compatibility_key: str, job_uid: str = ""
+    ) -> None:
+        self._job_uid = job_uid
+        self._claims = ClaimLog(store, prefix)
+        self._committed: dict[CheckpointId, str] | None = None
+        """The name in the store of each checkpoint that was committed at the time of the last listing."""
+        self._store = store
+        self._prefix = prefix
+        self.world_size = world_size
+        self._compatibility_key = compatibility_key
+        self._recorded: set[Attempt] = set()
+        """These attempt records are known to exist in S3."""
+        self._attempts: dict[str, tuple[str, Attempt]] = {}
+        """Caches the ETag and content of each attempt record by object key, since the records never change."""
+
+    @property
+    def parts_uploaded(self) -> int:
+        return self._store.parts_uploaded
+
+    def _key(self, *parts: str) -> str:
+        return "/".join((self._prefix, *parts))
+
+    def _name(self, identifier: object) -> str:
+        """Return the name under which this job stores a checkpoint or an attempt."""
+        return f"{identifier}.{self._job_uid}" if self._job_uid else str(identifier)
+
+    def _shard_key(self, checkpoint: CheckpointId, rank: int) -> str:
+        return self._key("steps", self._name(checkpoint), f"rank-{rank:05d}")
+
+    # --- Ownership ---
+
+    def ping(self) -> None:
+        """Send one cheap request. Raises StoreError if it fails."""
+        with suppress(ObjectNotFoundError):
+            self._store.get(self._key(".probe"))
+
+    def probe(self, nonce: str) -> bool:
+        """Check that the store supports writes, reads, listings and deletes, and return whether it has create-if-absent.
+
+        Raises StoreRejectedError or StoreUnreachableError.
+        """
+        key = self._key(f".probe-{nonce}")
+        self._store.put(key, b"probe")
+        try:
+            if self._store.get(key)[0] != b"probe":
+                raise StoreRejectedError(f"{self._store.location} returned different data than was written to it")
+            if key not in [entry.key for entry in self._store.list(key)]:
+                raise StoreRejectedError(
+                    f"{self._store.location} does not list objects written under {self._prefix}; use a store with"
+                    " read-after-write consistency, an endpoint without the bucket name, and a checkpoint.path that has no"
+                    " empty, '.' or '..' segments"
+                )
+            self._store.detect_create_if_absent(key)
+        finally:
+            self._store.delete(key)
+        return self._store.has_create_if_absent
+
+    def read_owner(self) -> Owner | None:
+        """Return the job that owns the run or has bid for it. Raises AmbiguousOwnerError."""
+        return self._claims.read_owner(self._job_uid)
+
+    def claim(self, claimant: Owner, take_over: str) -> Owner | None:
+        """Claim the run. Returns None on success, or the other job or later attempt that owns it."""
+        return self._claims.claim(claimant, take_over)
+
+    # --- Listing ---
+
+    def _filter_by_owner(self, names: Iterable[str]) -> list[re.Match[str]]:
+        """Parse object names, and drop those whose writer did not own the attempt. Raises AmbiguousOwnerError."""
+        matches = [match for name in names if (match := _NAME.fullmatch(name))]
+        if any(match["uid"] not in (None, self._job_uid) for match in matches):
+            claims = self._claims.list_claims()
+            matches = [
+                match
+                for match in matches
+                if not match["uid"] or find_attempt_owner(claims, int(match["attempt"])) in (None, match["uid"])
+            ]
+        by_attempt: dict[str, re.Match[str]] = {}
+        for match in matches:
+            first = by_attempt.setdefault(match["attempt"], match)
+            if first["uid"] != match["uid"]:
+                raise AmbiguousOwnerError(
+                    f"{first[0]} and {match[0]} in {self._store.get_uri(self._prefix)} are from different jobs with the"
+                    " same attempt number: delete the objects of one job, or choose another checkpoint.run"
+                )
+        return matches
+
+    def _index_checkpoints(self, names: Iterable[str]) -> dict[CheckpointId, str]:
+        matches = self._filter_by_owner(names)
+        return {CheckpointId(int(match["step"]), int(match["attempt"])): match[0] for match in matches if match["step"]}
+
+    def _list_records(self, directory: str) -> dict[str, ObjectInfo]:
+        """List the JSON objects of a directory by their name without the extension."""
+        prefix = self._key(directory, "")
+        entries = (entry for entry in self._store.list(prefix) if entry.key.endswith(".json"))
+        return {entry.key.removeprefix(prefix).removesuffix(".json"): entry for entry in entries}
+
+    def list_attempts(self) -> list[Attempt]:
+        """Return all attempt records of the run, sorted by attempt number."""
+        records = self._list_records("attempts")
+        listed = [records[match[0]] for match in self._filter_by_owner(records)]
+        fresh = [entry for entry in listed if self._attempts.get(entry.key, (None,))[0] != entry.etag]
+        for entry, link in zip(
+            fresh, self._map_concurrently(lambda info: self._read_attempt(info.key), fresh), strict=True
+        ):
+            self._attempts[entry.key] = (entry.etag, link)
+        return sorted((self._attempts[entry.key][1] for entry in listed), key=lambda attempt: attempt.attempt)
+
+    def _read_attempt(self, key: str) -> Attempt:
+        data, _ = self._store.get(key)
+        try:
+            return msgspec.json.decode(data, type=Attempt)
+        except msgspec.DecodeError as error:
+            raise StoreRejectedError(
+                f"{key} cannot be read ({error}): restore the object, or choose another checkpoint.run"
+            ) from error
+
+    def list_checkpoints(self) -> list[CheckpointId]:
+        """List the committed checkpoints, which are those that have a manifest."""
+        return list(self._list_committed())
+
+    def list_commit_times(self) -> dict[CheckpointId, datetime]:
+        records = self._list_records("manifests")
+        return {checkpoint: records[name].modified for checkpoint, name in self._index_checkpoints(records).items()}
+
+    def list_outputs(self) -> list[str]:
+        """Return the URI of the final outputs of each attempt that has any."""
+        names = self._store.list_directories(self._key("outputs/"))
+        return [self._store.get_uri(self._key("outputs", name, "")) for name in names]
+
+    def _list_committed(self) -> dict[CheckpointId, str]:
+        self._committed = committed = self._index_checkpoints(self._list_records("manifests"))
+        return committed
+
+    def _locate(self, checkpoint: CheckpointId) -> str:
+        """Return the name in the store of a committed checkpoint. Raises ObjectNotFoundError."""
+        name = (self._committed or {}).get(checkpoint) or self._list_committed().get(checkpoint)
+        if name is None:
+            raise ObjectNotFoundError(f"the manifest of checkpoint {checkpoint} is not in {self._store.location}")
+        return name
+
+    def find_writer(self, checkpoint: CheckpointId) -> str:
+        """Return the UID of the job that wrote a committed checkpoint, which is empty if it was imported."""
+        return self._locate(checkpoint).removeprefix(str(checkpoint)).lstrip(".")
+
+    def _is_inherited(self, checkpoint: CheckpointId) -> bool:
+        """Return whether an earlier owner committed the checkpoint, so that this job must not write it again."""
+        committed = self._committed if self._committed is not None else self._list_committed()
+        return committed.get(checkpoint) not in (None, self._name(checkpoint))
+
+    def get_manifest(self, checkpoint: CheckpointId) -> Manifest:
+        """Read the manifest of a checkpoint.
+
+        Raises DamagedCheckpointError, ObjectNotFoundError, or StoreRejectedError if its version is unsupported.
+        """
+        data, _ = self._store.get(self._key("manifests", f"{self._locate(checkpoint)}.json"))
+        try:
+            return read_manifest(data, checkpoint)
+        except UnsupportedVersion as error:
+            raise StoreRejectedError(str(error)) from error
+
+    def check_present(self, manifest: Manifest) -> None:
+        """Raise DamagedCheckpointError if the S3 listing shows that a shard of the manifest is missing or has the wrong size."""
+        prefix = self._key("steps", self._locate(manifest.checkpoint), "")
+        listed = {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
+        for shard in manifest.shards:
+            key = f"{prefix}rank-{shard.rank:05d}"
+            if key not in listed:
+                raise DamagedCheckpointError(f"rank-{shard.rank:05d} is missing")
+            if listed[key] != shard.size_bytes:
+                raise DamagedCheckpointError(
+                    f"rank-{shard.rank:05d} has {listed[key]} bytes instead of {shard.size_bytes}"
+                )
+
+    # --- Writing ---
+
+    def put_shard(self, record: ShardRecord, body: io.IOBase) -> None:
+        """Upload a shard and then its record. This is idempotent, because the key identifies the checkpoint and rank."""
+        if self._is_inherited(record.checkpoint):
+            return
+        key = self._shard_key(record.checkpoint, record.rank)
+        reader = ChecksumReader(as_range_reader(body))
+        try:
+            self._store.upload(key, reader)
+        except StoreUnreachableError:  # The upload may have succeeded even though its response was lost.
+            if (key, record.size_bytes) not in [(entry.key, entry.size_bytes) for entry in self._store.list(key)]:
+                raise
+        record = msgspec.structs.replace(record, crc32s=reader.finish())
+        call_with_retries(partial(self._store.put, f"{key}.json", msgspec.json.encode(record)))
+
+    def put_diagnostics(self, name: str, data: bytes) -> str:
+        """Upload one pod's diagnostics of a failure to the run's prefix and return their S3 URI.
+
+        The upload is retried, because all pods upload together after a hang and the data cannot be collected again.
+        """
+        key = self._key("diagnostics", name)
+        self._store.upload(key, io.BytesIO(data))
+        return self._store.get_uri(key)
+
+    def put_profile(self, name: str, file: io.IOBase) -> str:
+        """Upload a profiler trace to the run's prefix and return its S3 URI."""
+        key = self._key("diagnostics", "profiles", name)
+        self._store.upload(key, file)
+        return self._store.get_uri(key)
+
+    def put_output(self, attempt: int, name: str, file: io.IOBase) -> str:
+        """Upload a final output of a custom script and return its S3 URI."""
+        key = self._key("outputs", self._name(f"a{attempt}"), name)
+        self._store.upload(key, file)
+        return self._store.get_uri(key)
+
+    def put_announcement(self, attempt: int, data: bytes) -> None:
+        self._store.put(self._key("directories", f"{self._name(attempt)}.json"), data)
+
+    def get_announcement(self, attempt: int) -> bytes:
+        return self._store.get(self._key("directories", f"{self._name(attempt)}.json"))[0]
+
+    def record_lineage(self, attempt: int, lineage: Sequence[Attempt]) -> None:
+        """Write the missing records of an attempt and its ancestors.
+
+        Raises WriteConflictError if the attempt already has a different record.
+        """
+        links = [link for link in trace_lineage(attempt, lineage) if link not in self._recorded]
+        stored = {link.attempt: link for link in self.list_attempts()} if links else {}
+        for link in links:
+            if link.attempt not in stored:
+                self._put_once(self._key("attempts", f"{self._name(link.attempt)}.json"), link)
+            elif link.attempt == attempt and stored[attempt] != link:
+                # The operator compacts long lineages, so only an ancestor's record may differ.
+                raise WriteConflictError(f"attempt {attempt} is already recorded with another lineage")
+            self._recorded.add(link)
+
+    def _put_once(self, key: str, record: msgspec.Struct) -> None:
+        """Write a record unless it exists. Raises WriteConflictError if it exists with other content."""
+        data = msgspec.json.encode(record)
+        try:
+            stored, _ = self._store.get(key)
+        except ObjectNotFoundError:
+            with suppress(WriteConflictError):
+                self._store.put(key, data, new=True)
+                return
+            stored, _ = self._store.get(key)
+        if stored != data:
+            raise WriteConflictError(f"{key} in {self._store.location} was written by another client")
+
+    def commit(self, checkpoint: CheckpointId, lineage: Sequence[Attempt]) -> list[int]:
+        """Commit a checkpoint by writing its manifest. If any shards are missing, returns their ranks and writes nothing.
+
+        The attempts in `lineage` are recorded too. Even an attempt without checkpoints is needed to link later attempts to
+        the checkpoints of its ancestors.
+        """
+        if self._is_inherited(checkpoint):
+            return []
+        names = {_basename(entry.key) for entry in self._store.list(self._key("steps", self._name(checkpoint), ""))}
+        missing = [rank for rank in range(self.world_size) if f"rank-{rank:05d}.json" not in names]
+        if missing:
+            return missing
+        records = self._map_concurrently(lambda rank: self._read_shard_record(checkpoint, rank), range(self.world_size))
+        self.record_lineage(checkpoint.attempt, lineage)
+        manifest = Manifest(
+            checkpoint=checkpoint,
+            world_size=self.world_size,
+            compatibility_key=self._compatibility_key,
+            shards=tuple(records),
+        )
+        self._put_once(self._key("manifests", f"{self._name(checkpoint)}.json"), manifest)
+        return []
+
+    def _read_shard_record(self, checkpoint: CheckpointId, rank: int) -> ShardRecord:
+        key = f"{self._shard_key(checkpoint, rank)}.json"
+        try:
+            record = msgspec.json.decode(self._store.get(key)[0], type=ShardRecord)
+        except msgspec.DecodeError as error:
+            raise DamagedCheckpointError(f"{key} cannot be read: {error}") from error
+        if (record.checkpoint, record.rank, record.world_size) != (checkpoint, rank, self.world_size):
+            raise DamagedCheckpointError(f"{key} describes another shard")
+        return record
+
+    # --- Deleting: first the manifest, then the shards ---
+
+    def delete_expired(
+        self, tip: int, lineage: Sequence[Attempt], keep: RetentionPolicy, may_delete: Callable[[], bool]
+    ) -> Iterator[CheckpointId]:
+        """Delete expired and incomplete checkpoints on the lineage. Each iteration deletes one and yields its ID."""
+        attempts, manifests = merge_attempts(self.list_attempts(), lineage), self._list_committed()
+        names = self._list_uploaded() | manifests
+        incomplete = find_incomplete(names, manifests, tip, attempts, keep)
+        best = self._find_best(filter_by_lineage(manifests, tip, attempts))
+        for checkpoint in [*incomplete, *find_expired(manifests, tip, attempts, keep, best)]:
+            if self._delete(names[checkpoint], may_delete):
+                yield checkpoint
+
+    def _find_best(self, newest_first: Sequence[CheckpointId]) -> CheckpointId | None:
+        """Return the committed checkpoint with the lowest validation loss, according to the newest manifests."""
+        for checkpoint in newest_first:
+            best = self.get_manifest(checkpoint).shards[0].best
+            if best is None or best in newest_first:
+                return best
+        return None
+
+    def delete_abandoned(
+        self, tip: int, lineage: Sequence[Attempt], before: datetime, may_delete: Callable[[], bool]
+    ) -> Iterator[CheckpointId]:
+        """Abort stale multipart uploads, then delete and yield the checkpoints of abandoned branches one at a time.
+
+        Only data written earlier than `before` is removed, because a disconnected attempt may still be uploading.
+        """
+        attempts = merge_attempts(self.list_attempts(), lineage)
+        names = self._list_uploaded() | self._list_committed()
+        uploads = self._store.list_incomplete_uploads(self._key("steps/"))
+        unfinished = self._index_checkpoints(upload.key.split("/")[-2] for upload in uploads)
+        stale = {name for checkpoint, name in unfinished.items() if checkpoint.attempt < tip}
+        for upload in uploads:
+            if upload.initiated < before and upload.key.split("/")[-2] in stale and may_delete():
+                self._store.abort(upload)
+        for checkpoint in find_abandoned(names, tip, attempts):
+            is_old = all(entry.modified < before for entry in self._list_objects(names[checkpoint]))
+            if is_old and self._delete(names[checkpoint], may_delete):
+                yield checkpoint
+
+    def highest_attempt(self) -> int:
+        """Return the highest attempt number that has uploaded a shard, committed or not, or 0 if none has."""
+        return max((checkpoint.attempt for checkpoint in self._list_uploaded()), default=0)
+
+    def _list_uploaded(self) -> dict[CheckpointId, str]:
+        return self._index_checkpoints(self._store.list_directories(self._key("steps/")))
+
+    def _list_objects(self, name: str) -> list[ObjectInfo]:
+        manifest = self._store.list(self._key("manifests", f"{name}.json"))
+        return [*manifest, *self._store.list(self._key("steps", name, ""))]
+
+    def _delete(self, name: str, may_delete: Callable[[], bool]) -> bool:
+        """Delete a checkpoint from S3. Returns False if permission to delete is denied or revoked."""
+        if not may_delete():
+            return False
+        self._store.delete(self._key("manifests", f"{name}.json"))
+        keys = [entry.key for entry in self._store.list(self._key("steps", name, ""))]
+        if not may_delete():
+            return False
+        self._map_concurrently(self._store.delete, keys)
+        return True
+
+    # --- Reading ---
+
+    def read_shard(
+        self, checkpoint: CheckpointId, rank: int, is_needed: Callable[[], bool] = lambda: True
+    ) -> ShardStream:
+        """Stream the shard for a rank of this job, resharding the checkpoint if it was written at another world size.
+
+        Raises DamagedCheckpointError or ObjectNotFoundError, either immediately or while the stream is read.
+        """
+        manifest = self.get_manifest(checkpoint)
+        if mismatch := describe_key_difference(manifest.compatibility_key, self._compatibility_key):
+            raise DamagedCheckpointError(f"it is incompatible with this job: {mismatch}")
+        reader = self.open_reader(manifest, is_needed)
+        if manifest.world_size == self.world_size:
+            return reader.read_original(rank)
+        return reader.read_resharded(rank, self.world_size)
+
+    def open_reader(self, manifest: Manifest, is_needed: Callable[[], bool] = lambda: True) -> ShardReader:
+        name = self._locate(manifest.checkpoint)
+        return ShardReader(self._store, manifest, lambda rank: self._key("steps", name, f"rank-{rank:05d}"), is_needed)
+
+    def _map_concurrently(self, call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+        if len(items) < 2:
+            return [call(item) for item in items]
+        with ThreadPoolExecutor(max_workers=MAX_CONCURRENCY, thread_name_prefix="objects") as pool:
+            futures = [pool.submit(call_with_retries, partial(call, item)) for item in items]
+            try:
+                return [future.result() for future in futures]
+            finally:
+                for future in futures:
+                    future.cancel()
+
+
+def _basename(key: str) -> str:
+    return key.rsplit("/", 1)[1]

@@ -1,0 +1,149 @@
+"""Streams the shards of a committed checkpoint from S3 and verifies the checksum of each block.
+
+At the original world size, shards are read unchanged. At another world size, only the blocks that the new rank needs are
+read, and one block per source shard is cached.
+"""
+
+import logging
+import zlib
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ciuic.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
+from ciuic.snapshots.shard_format import ShardFormatError, ShardHeader, parse_header
+
+from ciuic_store.backends.base import Store
+
+from .manifest import DamagedCheckpointError, Manifest
+
+logger = logging.getLogger(__name__)
+
+
+class ShardStream(NamedTuple):
+    size_bytes: int
+    chunks: Generator[memoryview, None, None]
+    """Yields the shard's verified bytes in order.
+
+    Raises DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError or TransferCanceledError.
+    """
+
+
+class _Block(NamedTuple):
+    source: int
+    """The rank whose shard contains this block."""
+    number: int
+
+
+@dataclass(frozen=True)
+class ShardReader:
+    store: Store
+    manifest: Manifest
+    key: Callable[[int], str]
+    """Returns the S3 object key of a rank's shard."""
+    is_needed: Callable[[], bool]
+
+    def read_original(self, rank: int) -> ShardStream:
+        """Stream a rank's shard exactly as it was written."""
+        record = self.manifest.shards[rank]
+        blocks = [_Block(rank, number) for number in range(len(record.crc32s))]
+        return ShardStream(record.size_bytes, (data for _, data in self._read(blocks)))
+
+    def read_range(self, rank: int, start: int, end: int) -> Iterator[memoryview]:
+        """Stream the bytes of a shard from offset `start` up to `end` or the end of the shard."""
+        record = self.manifest.shards[rank]
+        end, block_bytes = min(end, record.size_bytes), record.block_size_bytes
+        numbers = range(start // block_bytes, -(-end // block_bytes)) if start < end else ()
+        for block, data in self._read([_Block(rank, number) for number in numbers]):
+            offset = block.number * block_bytes
+            yield data[max(start - offset, 0) : end - offset]
+
+    def read_resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ShardStream:
+        """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""
+        any_source = find_nearest_rank(rank, world_size, self.manifest.world_size)
+        headers, cached_blocks = self._read_headers([any_source])
+        reshard_plan = plan_reshard(headers[any_source], rank, world_size, kinds)
+        more_headers, more_blocks = self._read_headers(
+            [source for source in reshard_plan.sources if source != any_source]
+        )
+        headers, cached_blocks = headers | more_headers, cached_blocks | more_blocks
+        shard = build_header(reshard_plan, rank, world_size, headers)
+        return ShardStream(shard.total_bytes, self._assemble(shard.header, reshard_plan.pieces, headers, cached_blocks))
+
+    def read_header(self, rank: int) -> ShardHeader:
+        """Read only the header of a rank's shard. Raises DamagedCheckpointError or ObjectNotFoundError."""
+        headers, _ = self._read_headers([rank])
+        return headers[rank]
+
+    def _read_headers(self, sources: Sequence[int]) -> tuple[dict[int, ShardHeader], dict[int, tuple[int, memoryview]]]:
+        """Return the headers of the given ranks' shards, and the index and data of the last block read from each."""
+        headers, cached_blocks = {}, {}
+        for (source, number), block in self._read([_Block(source, 0) for source in sources]):
+            header_bytes = block
+            try:
+                while (parsed := parse_header(header_bytes)) is None:
+                    number += 1
+                    if number == len(self.manifest.shards[source].crc32s):
+                        raise DamagedCheckpointError(
+                            f"rank-{source:05d} in the store is not a valid shard: it is shorter than its header"
+                        )
+                    (block,) = (block for _, block in self._read([_Block(source, number)]))
+                    header_bytes = memoryview(bytes(header_bytes) + bytes(block))
+            except ShardFormatError as error:
+                raise DamagedCheckpointError(f"rank-{source:05d} in the store is not a valid shard: {error}") from error
+            headers[source], cached_blocks[source] = parsed, (number, block)
+        return headers, cached_blocks
+
+    def _assemble(
+        self,
+        header_bytes: bytes,
+        pieces: Sequence[SourceRange],
+        headers: Mapping[int, ShardHeader],
+        cached_blocks: dict[int, tuple[int, memoryview]],
+    ) -> Generator[memoryview, None, None]:
+        """Yield the new header and then each byte range. Ranges ascend within each source shard, so no block is read twice."""
+        yield memoryview(header_bytes)
+        blocks = dict.fromkeys(block for piece in pieces for block, _ in _locate_blocks(piece, headers, self.manifest))
+        downloads = self._read([block for block in blocks if cached_blocks[block.source][0] != block.number])
+        for piece in pieces:
+            if piece.source is None:
+                yield memoryview(bytes(piece.size_bytes))
+            for (source, number), part in _locate_blocks(piece, headers, self.manifest):
+                if cached_blocks[source][0] != number:
+                    _, block = next(downloads)
+                    cached_blocks[source] = number, block
+                yield cached_blocks[source][1][part]
+
+    def _read(self, blocks: Sequence[_Block]) -> Iterator[tuple[_Block, memoryview]]:
+        ranges = [
+            (self.key(block.source), self.manifest.shards[block.source].block_range(block.number)) for block in blocks
+        ]
+        for block, part, first in zip(blocks, ranges, self.store.read_ranges(ranges, self.is_needed), strict=True):
+            data = first
+            if not self._is_valid(block, data):
+                # Rule out corruption in transit, because a checkpoint reported as damaged is never used again.
+                (data,) = self.store.read_ranges([part], self.is_needed)
+                if not self._is_valid(block, data):
+                    raise DamagedCheckpointError(f"rank-{block.source:05d} in the store fails its checksum")
+                logger.warning(
+                    "rank-%05d in the store failed its checksum once but was valid when downloaded again", block.source
+                )
+            yield block, memoryview(data)
+
+    def _is_valid(self, block: _Block, data: bytes) -> bool:
+        record = self.manifest.shards[block.source]
+        return (len(data), zlib.crc32(data)) == (len(record.block_range(block.number)), record.crc32s[block.number])
+
+
+def _locate_blocks(
+    piece: SourceRange, headers: Mapping[int, ShardHeader], manifest: Manifest
+) -> Iterator[tuple[_Block, slice]]:
+    """Yield each block of the source shard that a byte range overlaps, with the overlapping slice of that block."""
+    if piece.source is None:
+        return
+    block_bytes = manifest.shards[piece.source].block_size_bytes
+    start = headers[piece.source].size_bytes + piece.start
+    end = start + piece.size_bytes
+    for number in range(start // block_bytes, -(-end // block_bytes)):
+        block_start = number * block_bytes
+        yield _Block(piece.source, number), slice(max(start - block_start, 0), min(end - block_start, block_bytes))

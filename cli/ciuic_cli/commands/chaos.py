@@ -1,0 +1,77 @@
+"""The `chaos` subcommand, which injects a fault into a running job."""
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+from ciuic.protocol.chaos import Chaos
+from rich.text import Text
+
+from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHAOS, LABEL_INCARNATION, LABEL_SLOT
+from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import (
+    JobSummary,
+    Json,
+    summarize_job,
+)
+from ciuic_cli.client.kube import EXEC_TIMEOUT_SECONDS
+from ciuic_cli.common.console import out
+from ciuic_cli.common.errors import CliError
+
+from .options import Context, JobName, Kubeconfig, Namespace, print_watch_hint
+
+INJECT_COMMAND = (AGENT_PYTHON, "-m", "ciuic_agent.chaos")
+
+
+def inject_fault(
+    fault: Annotated[Chaos, typer.Argument(help="Type of fault to inject.", metavar="FAULT")],
+    name: JobName,
+    rank: Annotated[int, typer.Option("--rank", "-r", min=0, help="Target rank; pod faults affect its pod.")] = 0,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Inject a fault into a job to test its recovery.
+
+    Requires the chart value chaos.allowed=true.
+    """
+    cluster = kube.connect(kubeconfig, context, namespace)
+    job = cluster.get_job(name)
+    summary = summarize_job(job, [])
+    if summary.is_finished:
+        raise CliError(f"{name} has finished ({summary.state}); cannot inject a fault")
+    pod = find_target_pod(cluster.list_pods(job), summary, rank)
+    target = f"rank {rank} (pod {pod['metadata']['name']}, node {pod['spec'].get('nodeName', 'none')})"
+    if fault.targets_pod:
+        cluster.delete_pod(pod["metadata"]["name"], evict=fault is Chaos.EVICT_POD)
+    else:
+        code, output = cluster.execute(
+            pod["metadata"]["name"], (*INJECT_COMMAND, fault.value, str(rank)), EXEC_TIMEOUT_SECONDS
+        )
+        if code:
+            raise CliError(f"{output or f'exit code {code}'} ({target})")
+    out.print(Text(f"Injected a fault into {target}: {fault.value}"), soft_wrap=True)
+    print_watch_hint(cluster, name)
+
+
+def find_target_pod(pods: Sequence[Json], job: JobSummary, rank: int) -> Json:
+    """Return the active pod of a rank. Raises CliError if there is none or it does not allow fault injection."""
+    ranks = job.nodes * job.ranks_per_node
+    if rank >= ranks:
+        raise CliError(f"{job.name} has no rank {rank}; its ranks are 0 to {ranks - 1}")
+    slot = str(rank // job.ranks_per_node)
+    active = [pod for pod in pods if pod["metadata"]["labels"].get(LABEL_SLOT) == slot and _is_active(pod)]
+    if not active:
+        raise CliError(f"rank {rank} of {job.name} has no active pod ({job.state}: {job.message})")
+    pod = max(active, key=lambda pod: int(pod["metadata"]["labels"].get(LABEL_INCARNATION, "0")))
+    if (pod["metadata"].get("annotations") or {}).get(ANNOTATION_CHAOS) != "allowed":
+        raise CliError(
+            f"pod {pod['metadata']['name']} was created with fault injection disabled; set the chart value"
+            " chaos.allowed to true, then delete the pod or recreate the job"
+        )
+    return pod
+
+
+def _is_active(pod: Json) -> bool:
+    phase = (pod.get("status") or {}).get("phase")
+    return "deletionTimestamp" not in pod["metadata"] and phase in ("Pending", "Running")

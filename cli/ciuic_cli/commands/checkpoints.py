@@ -1,0 +1,200 @@
+"""The `checkpoints` subcommands, which list, verify, export and fork the checkpoints of a job's run."""
+
+import enum
+import json
+import re
+from collections.abc import Callable, Sequence
+from typing import Annotated
+
+import typer
+from ciuic.protocol.records import CheckpointId
+
+from ciuic_api import names
+from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
+from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
+from ciuic_cli.client import kube
+from ciuic_cli.client.kube import Cluster, Json
+from ciuic_cli.client.store_pod import build_store_pod, inherit_user, run_pod
+from ciuic_cli.common.console import print_hint
+from ciuic_cli.common.errors import CliError
+from ciuic_cli.common.output import OutputFormat, print_data
+
+from .options import Context, JobName, Kubeconfig, Namespace, Output
+
+EXPORT_MOUNT_PATH = "/ciuic-export"
+
+app = typer.Typer(
+    help="List, verify, export and fork a job's checkpoints, using a temporary pod.", no_args_is_help=True
+)
+
+Run = Annotated[str | None, typer.Option(help="Use another run under the job's checkpoint.path, such as team/old-job.")]
+Step = Annotated[
+    str | None,
+    typer.Option("--step", "--checkpoint", help="A step, or a checkpoint such as 1000.a2 (default: newest)."),
+]
+
+
+class Dtype(enum.StrEnum):
+    BF16 = "bf16"
+    FP16 = "fp16"
+    FP32 = "fp32"
+
+
+@app.command("list")
+def list_checkpoints(
+    name: JobName,
+    run: Run = None,
+    output: Output = OutputFormat.TABLE,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """List the committed checkpoints, newest first."""
+    cluster = kube.connect(kubeconfig, context, namespace)
+    job = cluster.get_job(name)
+    if output is OutputFormat.TABLE:
+        _run_action(cluster, job, "list", run, [])
+        return
+    lines: list[str] = []
+    try:
+        _run_action(cluster, job, "list", run, ["--json"], print_line=lines.append)
+        # A pod's log also contains standard error, so warnings can surround the document.
+        start, end = lines.index("{"), lines.index("}") + 1
+        print_data(json.loads("\n".join(lines[start:end])), output)
+        del lines[start:end]
+    except ValueError as error:
+        raise CliError(
+            "the pod that lists the checkpoints printed no valid JSON; run the command without -o"
+        ) from error
+    finally:
+        for line in lines:
+            print_hint(line)
+
+
+@app.command("verify")
+def verify_checkpoints(
+    name: JobName,
+    step: Step = None,
+    verify_all: Annotated[bool, typer.Option("--all", help="Verify every checkpoint.")] = False,
+    run: Run = None,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Read a whole checkpoint and compare its checksums. The exit code is 1 if it is damaged."""
+    if verify_all and step is not None:
+        raise CliError("--all and --step cannot be combined; remove one of them")
+    cluster = kube.connect(kubeconfig, context, namespace)
+    _run_action(cluster, cluster.get_job(name), "verify", run, ["--all"] if verify_all else _build_selection(step))
+
+
+@app.command("export")
+def export_checkpoint(
+    name: JobName,
+    destination: Annotated[
+        str, typer.Argument(help="pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX. It must not exist yet.")
+    ],
+    step: Step = None,
+    dtype: Annotated[
+        Dtype | None, typer.Option(help="Data type of the weights (default: as pretrained, or bf16).")
+    ] = None,
+    data: Annotated[
+        str | None,
+        typer.Option(
+            help="Directory in the pod with tokenizer.json (default: the pretrained model or the job's data)."
+        ),
+    ] = None,
+    pretrained: Annotated[
+        str | None, typer.Option(help="New location of the pretrained model's files, if they have moved.")
+    ] = None,
+    tokenizer: Annotated[bool, typer.Option(help="Include the tokenizer.")] = True,
+    run: Run = None,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Export a checkpoint as a Hugging Face model or, for a custom script, as the files that it saved."""
+    volume, _, directory = destination.partition("://")[2].partition("/")
+    if not re.fullmatch(CHECKPOINT_URI_PATTERN, destination) or not _is_relative_path(directory.rstrip("/")):
+        raise CliError(f"the destination is {destination!r}; use pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX")
+    claims = {EXPORT_MOUNT_PATH: volume} if destination.startswith(PVC_SCHEME) else {}
+    arguments = [f"{EXPORT_MOUNT_PATH}/{directory}" if claims else destination, *_build_selection(step)]
+    arguments += [
+        f"--{option}={value}"
+        for option, value in (("dtype", dtype), ("data", data), ("pretrained", pretrained))
+        if value
+    ]
+    if not tokenizer:
+        arguments.append("--no-tokenizer")
+    cluster = kube.connect(kubeconfig, context, namespace)
+    _run_action(cluster, cluster.get_job(name), "export", run, arguments, claims)
+    print_hint(f"The export is in {destination}.")
+
+
+@app.command("fork")
+def fork_run(
+    name: JobName,
+    new_run: Annotated[str, typer.Argument(help="Name of the new run, such as team/lower-lr.")],
+    step: Step = None,
+    run: Run = None,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Start a new run from a checkpoint by copying it. The original run is not changed."""
+    cluster = kube.connect(kubeconfig, context, namespace)
+    job = cluster.get_job(name)
+    _run_action(cluster, job, "fork", run, [_locate_run(job, new_run), *_build_selection(step)])
+    print_hint(f"To continue from it, apply a job with the same checkpoint.path and with checkpoint.run: {new_run}")
+
+
+def _build_selection(step: str | None) -> list[str]:
+    if step is None:
+        return []
+    if not step.isdecimal() and CheckpointId.parse(step) is None:
+        raise CliError(f"--step is {step!r}; use a step such as 1000, or a checkpoint such as 1000.a2")
+    return [f"--checkpoint={step}"]
+
+
+def _is_relative_path(path: str) -> bool:
+    return not {"", ".", ".."} & set(path.split("/"))
+
+
+def _locate_run(job: Json, run: str | None) -> str:
+    """Return the URI of a run under the job's checkpoint path, by default that of the job's own run."""
+    metadata, checkpoint = job["metadata"], job["spec"].get("checkpoint") or {}
+    path = checkpoint.get("path") or metadata.get("annotations", {}).get(names.ANNOTATION_CHECKPOINT_PATH)
+    if not path:
+        raise CliError(
+            f"job {metadata['name']} has no checkpoint.path, so the operator does not manage its checkpoints"
+        )
+    if run is not None and not (re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,255}", run) and _is_relative_path(run)):
+        raise CliError(f"{run!r} is not the name of a run; use a name such as team-a/moe-16b")
+    run = run or checkpoint.get("run") or names.default_run(metadata["namespace"], metadata["name"])
+    return f"{path.rstrip('/')}/{run}"
+
+
+def _run_action(
+    cluster: Cluster,
+    job: Json,
+    action: str,
+    run: str | None,
+    arguments: Sequence[str],
+    claims: dict[str, str] | None = None,
+    print_line: Callable[[str], None] = typer.echo,
+) -> None:
+    uri, claims = _locate_run(job, run), dict(claims or {})
+    if uri.startswith(PVC_SCHEME):
+        claims[STORE_VOLUME_PATH] = uri.removeprefix(PVC_SCHEME).partition("/")[0]
+    converts_model = action == "export" and "training" in job["spec"]  # This needs PyTorch and the tokenizer.
+    python = "python" if converts_model else names.AGENT_PYTHON
+    command = [python, "-u", "-m", "ciuic_store.command", action, uri, *arguments]
+    s3 = (job["spec"].get("checkpoint") or {}).get("s3") or {}
+    command += [f"--{option}={s3[option]}" for option in ("endpoint", "region") if s3.get(option)]
+    if "pathStyle" in s3:
+        command.append("--path-style" if s3["pathStyle"] else "--no-path-style")
+    pod = build_store_pod(job, command, claims, mount_data=converts_model)
+    if claims:
+        inherit_user(pod, cluster.list_pods(job))
+    if exit_code := run_pod(cluster, pod, print_line):
+        raise typer.Exit(exit_code)

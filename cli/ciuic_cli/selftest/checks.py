@@ -1,0 +1,199 @@
+"""The checks of the self-test. Each one acts on the running job and verifies the result in the job's status."""
+
+import enum
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from ciuic_api.names import AGENT_PYTHON
+from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import State
+from ciuic_api.wire.agent_config import SCRATCH_PATH
+from ciuic_cli.client.job_summary import JobSummary, Pod, summarize_job
+from ciuic_cli.client.kube import EXEC_TIMEOUT_SECONDS, Cluster, Json
+from ciuic_cli.common.errors import ApiUnreachableError, CliError
+
+POLL_SECONDS = 1.0
+TRANSPORT_WAIT_SECONDS = 30.0
+TRAINING_STEPS = 20
+UNTRAINED_LOSS, MAX_TRAINED_LOSS = 6.9, 6.7
+"""Random guesses among the Tiny model's 1,024 tokens have a loss of ln(1024)."""
+SIGNAL_SCRIPT = """
+import os, pathlib, signal, sys
+from ciuic.ipc.progress import ProgressReader
+os.kill(ProgressReader(pathlib.Path(sys.argv[1])).read().pid, signal.Signals[sys.argv[2]])
+"""
+
+
+class Outcome(enum.StrEnum):
+    PASS = "PASS"
+    WARN = "WARN"
+    FAIL = "FAIL"
+    SKIP = "SKIP"
+
+
+@dataclass(frozen=True)
+class Result:
+    outcome: Outcome
+    detail: str
+
+
+class SelfTest:
+    """Runs the checks on a job that has been created. `on_wait` receives the job's message whenever its reason changes."""
+
+    def __init__(self, cluster: Cluster, job: Json, timeout_seconds: float, on_wait: Callable[[str], None]) -> None:
+        self._cluster = cluster
+        self._job = job
+        self._timeout_seconds = timeout_seconds
+        self._on_wait = on_wait
+        self._reason = ""
+        self._injected_faults = 0
+
+    def run(self) -> Iterator[tuple[str, Result]]:
+        """Yield the name and result of each check. After an error that leaves the job unusable, the rest are skipped."""
+        checks = {
+            "preflight": self._check_preflight,
+            "bandwidth": self._check_bandwidth,
+            "train": self._check_training,
+            "transport": self._check_transport,
+            "kill": self._check_kill,
+            "hang": self._check_hang,
+            "resume": self._check_resume,
+        }
+        failed = ""
+        for name, check in checks.items():
+            try:
+                result = Result(Outcome.SKIP, f"The {failed} check failed.") if failed else check()
+            except CliError as error:
+                failed, result = name, Result(Outcome.FAIL, str(error))
+            yield name, result
+
+    def _check_preflight(self) -> Result:
+        job = self._wait("the pods to start", lambda job: job.ranks_started and len(_list_pods(job)) == job.nodes)
+        nodes = ", ".join(sorted({pod.node for pod in _list_pods(job)}))
+        lines = [f"Started {format_count(job.nodes * job.ranks_per_node, 'rank')} on {nodes}."]
+        findings = self._job["status"].get("preflight", {}).get("findings", ())
+        lines += [f"{finding['code']}: {finding['message']}; {finding.get('remedy', '')}" for finding in findings]
+        return Result(Outcome.WARN if findings else Outcome.PASS, "\n".join(lines))
+
+    def _check_bandwidth(self) -> Result:
+        job = self._refresh()
+        if job.nodes == 1:
+            return Result(Outcome.SKIP, "This needs at least 2 pods.")
+        preflight = self._job["status"].get("preflight", {})
+        megabits = preflight.get("benchmark", {}).get("allReduceMegabitsPerSecond")
+        if not megabits:
+            return Result(Outcome.FAIL, "The all-reduce benchmark has no result. See the preflight findings.")
+        detail = f"All-reduce between two pods reaches {megabits / 1000:.2f} Gbit/s."
+        if interface := preflight.get("interface"):
+            detail += f" The interface is {interface}."
+        if len({pod.node for pod in _list_pods(job)}) < job.nodes:
+            return Result(Outcome.WARN, f"{detail} Some pods share a node, so their traffic does not use the network.")
+        return Result(Outcome.PASS, detail)
+
+    def _check_training(self) -> Result:
+        job = self._wait(
+            f"step {TRAINING_STEPS}", lambda job: job.step >= TRAINING_STEPS and job.last_checkpoint is not None
+        )
+        if not float(job.loss or "nan") < MAX_TRAINED_LOSS:
+            return Result(
+                Outcome.FAIL, f"The loss is {job.loss} at step {job.step}, but should be below {MAX_TRAINED_LOSS}."
+            )
+        return Result(Outcome.PASS, f"The loss is {job.loss} at step {job.step} (untrained: {UNTRAINED_LOSS}).")
+
+    def _check_transport(self) -> Result:
+        spec, deadline = self._job["spec"], time.monotonic() + TRANSPORT_WAIT_SECONDS
+        if spec["nodes"] == 1:
+            return Result(Outcome.SKIP, "This needs at least 2 pods.")
+        self._wait("the transport", lambda _: "transport" in self._job["status"] or time.monotonic() > deadline)
+        transport = self._job["status"].get("transport")
+        if transport is None:
+            return Result(Outcome.WARN, "The collective library did not report its transport.")
+        if transport == "RDMA":
+            return Result(Outcome.PASS, "Collectives use RDMA.")
+        if spec.get("network", {}).get("rdma", {}).get("mode", "None") != "None":
+            return Result(Outcome.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/rdma.md.")
+        return Result(Outcome.PASS, "Collectives use TCP sockets. RDMA was not requested.")
+
+    def _check_kill(self) -> Result:
+        job = self._refresh()
+        return self._check_recovery(job.nodes * job.ranks_per_node - 1, "SIGKILL", Reason.RANK_KILLED)
+
+    def _check_hang(self) -> Result:
+        return self._check_recovery(0, "SIGSTOP", Reason.HANG)
+
+    def _check_recovery(self, rank: int, signal: str, expected: Reason) -> Result:
+        before = self._wait("all pods to run", lambda job: len(_list_pods(job)) == job.nodes)
+        pod = _list_pods(before)[rank // before.ranks_per_node]
+        progress_file = f"{SCRATCH_PATH}/attempt-{before.attempt}/progress-{rank:05d}"
+        command = (AGENT_PYTHON, "-c", SIGNAL_SCRIPT, progress_file, signal)
+        code, output = self._cluster.execute(pod.name, command, EXEC_TIMEOUT_SECONDS)
+        if code:
+            raise CliError(f"Cannot send {signal} to rank {rank} in pod {pod.name}: {output}")
+        self._injected_faults += 1
+        step = self._wait_until_resumed(before)
+        failure = self._job["status"]["lastFailure"]
+        if (failure["reason"], failure.get("rank")) != (expected, rank):
+            return Result(
+                Outcome.FAIL, f"Expected {expected} for rank {rank}, but got {failure['reason']}: {failure['message']}"
+            )
+        seconds = failure.get("recoveredSeconds", "?")
+        return Result(
+            Outcome.PASS,
+            f"{signal} to rank {rank} was reported as {expected}. Resumed from step {step} after {seconds} s.",
+        )
+
+    def _check_resume(self) -> Result:
+        path = self._job["spec"]["checkpoint"]["path"]
+        self._cluster.suspend(self._job, True)
+        before = self._wait("the job to be suspended", lambda job: job.state == State.SUSPENDED)
+        self._cluster.suspend(self._job, False)
+        return Result(Outcome.PASS, f"New pods resumed from step {self._wait_until_resumed(before)} in {path}.")
+
+    def _wait_until_resumed(self, before: JobSummary) -> int:
+        """Wait until a later attempt has trained and saved, and return the step that it restored."""
+
+        def has_saved(job: JobSummary) -> bool:
+            saved = job.last_checkpoint
+            is_new = saved is not None and saved.attempt > before.attempt and job.state == State.RUNNING
+            return job.attempt > before.attempt and job.ranks_started and (is_new or not job.restored)
+
+        job = self._wait("training to resume", has_saved)
+        step = int(job.restored.partition(".")[0] or 0)
+        saved_step = before.last_checkpoint.step if before.last_checkpoint else 1
+        if step < saved_step:
+            raise CliError(f"Training restarted from step {step}, although step {saved_step} had been saved.")
+        return step
+
+    def _refresh(self) -> JobSummary:
+        self._job = self._cluster.get_job(self._job["metadata"]["name"])
+        return summarize_job(self._job, self._cluster.list_pods(self._job))
+
+    def _wait(self, goal: str, is_reached: Callable[[JobSummary], bool]) -> JobSummary:
+        """Poll the job until it reaches a goal. Raises CliError on a timeout or a failure that was not injected."""
+        deadline = time.monotonic() + self._timeout_seconds
+        while True:
+            try:
+                job = self._refresh()
+            except ApiUnreachableError as error:
+                message = str(error)
+            else:
+                message = f"{job.reason or job.state}: {job.message}"
+                if job.is_finished or job.reason == Reason.INVALID_SPEC:
+                    raise CliError(message)
+                if job.restarts > self._injected_faults and job.last_failure is not None:
+                    raise CliError(f"The job restarted unexpectedly. {job.last_failure.message}")
+                if is_reached(job):
+                    return job
+                if job.reason != self._reason:
+                    self._reason = job.reason
+                    self._on_wait(message)
+            if time.monotonic() >= deadline:
+                raise CliError(f"Timed out after {self._timeout_seconds:.0f} s waiting for {goal}. {message}")
+            time.sleep(POLL_SECONDS)
+
+
+def _list_pods(job: JobSummary) -> list[Pod]:
+    """Return the running pods of the job in slot order."""
+    return [pod for pod in job.pods if pod.phase == "Running" and pod.slot >= 0]

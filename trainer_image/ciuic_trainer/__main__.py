@@ -1,0 +1,155 @@
+"""The entry point of one training rank. The agent normally starts it, but it also runs standalone:
+
+    torchrun --nproc-per-node 2 -m ciuic_trainer training.json
+
+training.json contains a `spec.training`. A standalone run has no progress monitoring and writes no checkpoints.
+On SIGTERM, all ranks finish the current step, write a final checkpoint and exit.
+
+Exit codes:
+    0   All steps completed.
+    75  Stopped by SIGTERM.
+    76  Another rank's checkpoint shard is damaged.
+    1   Any other error, with a message or traceback on stderr.
+"""
+
+import atexit
+import os
+import signal
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pydantic
+from ciuic.errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
+from ciuic.ipc import fault_injection, flight_recorder, progress, rank_env
+from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
+from ciuic.ipc.rank_env import RankEnv, RankEnvError
+from ciuic.system import ptrace
+
+from ciuic_api.spec.elastic import find_partition_error
+from ciuic_api.training import deepspeed_config
+from ciuic_api.training.deepspeed_config import DeepSpeed
+from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
+from ciuic_api.training.spec import LENGTH_REQUIRED, Training
+from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
+
+FAILED_EXIT_CODE = 1
+
+
+class StopRequest:
+    """Records that SIGTERM was received, so that the training loop can stop after the current step."""
+
+    def __init__(self) -> None:
+        self._requested = False
+        signal.signal(signal.SIGTERM, self._handle_signal)
+
+    def __call__(self) -> bool:
+        return self._requested
+
+    def _handle_signal(self, _signal: int, _frame: object) -> None:
+        self._requested = True
+
+
+def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
+    stop_requested = StopRequest()  # Install the handler before the slow imports.
+    ptrace.allow_tracing()
+    flight_recorder.start_dump_server(environ)
+    fault_injection.install_handler(environ)
+    with tempfile.TemporaryDirectory(prefix="ciuic-rank-") as scratch:
+        try:
+            env = (
+                RankEnv.from_environ(environ)
+                if rank_env.ATTEMPT in environ
+                else build_standalone_env(environ, Path(scratch))
+            )
+            training = read_training(env, arguments)
+            from .trainer import train
+
+            try:
+                return 0 if train(env, training, stop_requested) else STOPPED_EXIT_CODE
+            except DivergedError as error:
+                Sender(env.messages_socket).send(RollbackRequested(env.rank, error.rollback))
+                raise
+        except (TrainerError, RankEnvError) as error:
+            print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
+            return PEER_FAILED_EXIT_CODE if isinstance(error, PeerDamagedError) else FAILED_EXIT_CODE
+
+
+def build_standalone_env(environ: Mapping[str, str], scratch: Path) -> RankEnv:
+    """Build the rank environment for a plain torchrun launch, with defaults for the variables that the agent sets."""
+    progress.create(scratch / "progress")
+    defaults = {
+        rank_env.ATTEMPT: "1",
+        rank_env.PROGRESS_FILE: str(scratch / "progress"),
+        rank_env.MESSAGES_SOCKET: str(scratch / "messages"),
+        rank_env.MEMORY_TIER_DIR: str(scratch / "memory"),
+        rank_env.MEMORY_TIER_BYTES: "0",
+        rank_env.CHECKPOINT_EVERY_STEPS: "0",
+        rank_env.MEMORY_EVERY_STEPS: "0",
+        rank_env.ACCELERATOR: "cpu",
+        rank_env.COMPATIBILITY_KEY: "",
+        rank_env.JOB: "",
+        rank_env.GRACE_SECONDS: "30",
+        rank_env.LOG_DIR: "logs",
+        "NODE_RANK": environ.get("GROUP_RANK", "0"),
+    }
+    return RankEnv.from_environ({**defaults, **environ})
+
+
+def read_training(
+    env: RankEnv, arguments: Sequence[str], deepspeed: Path = Path(deepspeed_config.DEEPSPEED_CONFIG_PATH)
+) -> Training:
+    """Load `spec.training` and merge in the mounted DeepSpeed ConfigMap, if it names one. Raises ConfigurationError."""
+    path = Path(arguments[0]) if arguments else env.training_file
+    if path is None:
+        raise ConfigurationError("no configuration was given; pass the path of a JSON file that contains spec.training")
+    try:
+        training = Training.model_validate_json(path.read_bytes())
+    except (OSError, pydantic.ValidationError) as error:
+        raise ConfigurationError(f"{path}: {error}") from error
+    if (training.steps is None) == (training.epochs is None):
+        raise ConfigurationError(f"{path}: {LENGTH_REQUIRED}")
+    if (config_map := training.deepspeed_config_map) is not None:
+        try:
+            config = DeepSpeed.model_validate_json(deepspeed.read_bytes())
+        except (OSError, pydantic.ValidationError) as error:
+            detail = str(error)
+            if isinstance(error, pydantic.ValidationError):
+                detail = "; ".join(map(_format_validation_error, error.errors()))
+            raise ConfigurationError(
+                f"{config_map.key} of ConfigMap {config_map.name} is not a valid DeepSpeed configuration: {detail}"
+            ) from error
+        training = training.model_copy(update={"deepspeed": config})
+    if problems := find_deepspeed_error(training, env.full_world_size):
+        source = f"{config_map.key} of ConfigMap {config_map.name}" if config_map else "training.deepspeed"
+        raise ConfigurationError(f"{source}: {problems}")
+    if env.elastic_world_sizes is not None and (problem := find_partition_error(training, env.local_world_size)):
+        raise ConfigurationError(problem)
+    return training.with_deepspeed_overrides(env.full_world_size)
+
+
+def _format_validation_error(error: Mapping[str, Any]) -> str:
+    location = ".".join(map(str, error["loc"]))
+    return f"{location}: {error['msg']}" if location else str(error["msg"])
+
+
+def exit_immediately(code: int) -> NoReturn:
+    """Exit without interpreter teardown, which takes seconds and would delay the detection of the exit."""
+    with suppress(SystemExit):
+        sys.exit(code)  # wandb hooks sys.exit to record the exit code.
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+if __name__ == "__main__":
+    try:
+        exit_code = main(sys.argv[1:], os.environ)
+    except Exception:  # noqa: BLE001 - prints the standard traceback
+        sys.excepthook(*sys.exc_info())
+        exit_code = FAILED_EXIT_CODE
+    exit_immediately(exit_code)

@@ -1,0 +1,178 @@
+"""Diagnoses and reports steps with a non-finite or spiking loss or gradient, following the policy in `optim.guards`.
+
+All ranks see the same loss, gradient norm and verdict, so they all run the same diagnostic collectives.
+"""
+
+import torch
+import torch.distributed
+from ciuic.errors import DivergedError, TrainerError
+from ciuic.ipc.messages import RankWarning, Sender
+
+from ciuic_api.wire.messages import Rollback, WarningReason
+from ciuic_trainer.checkpoints.state import TrainState
+from ciuic_trainer.data.sampler import SampleOrder
+from ciuic_trainer.engine.nonfinite import find_nonfinite_output, find_nonfinite_weight
+from ciuic_trainer.metrics.log import Log
+from ciuic_trainer.optim.guards import (
+    BAD_MICRO_BATCHES,
+    FAULTY_RANK_STEPS,
+    MAX_EXCLUDED_SAMPLES,
+    RECENT_STEPS,
+    SKIPS_ALLOWED,
+    GuardState,
+    StepStart,
+    Verdict,
+    build_rollback,
+    classify_step,
+    find_bad_micro_batches,
+    is_normal_loss,
+    reset_spike_baseline,
+    update_guard_state,
+)
+from ciuic_trainer.optim.reduce_on_plateau import reset_loss_history
+
+from .step import Stepper, StepResult
+
+
+class AnomalyMonitor:
+    """Checks each training step for numerical anomalies and requests a rollback when skipping steps does not help."""
+
+    def __init__(self, stepper: Stepper, sender: Sender, log: Log) -> None:
+        self._stepper = stepper
+        self._config = stepper.training.guards
+        self._sender = sender
+        self._log = log
+
+    def classify(self, state: GuardState, loss: float, norm: float) -> Verdict:
+        return classify_step(self._config, state, loss, norm)
+
+    def after_step(self, train: TrainState, order: SampleOrder, cursor: int, result: StepResult) -> GuardState:
+        """Diagnose the step that just ran on the samples starting at `cursor`, and return the new guard state.
+
+        Raises DivergedError if training cannot continue, or TrainerError if this rank's device appears faulty.
+        """
+        previous, location = train.guard, ""
+        bad_samples: dict[int, int] = {}
+        if not result.verdict.finite:
+            if weight := find_nonfinite_weight(self._stepper.engine.module, self._stepper.device.torch):
+                message = f"step {train.step}: the weights of {weight} are not finite"
+                raise self._build_divergence_error(train, message, previous.latest_step)
+            bad_samples, location = self._find_cause(order, cursor, result)
+        state = update_guard_state(
+            self._config,
+            previous,
+            train.step,
+            cursor,
+            result.verdict,
+            result.loss,
+            result.gradient_norm,
+            bad_samples,
+            micro_steps=result.micro_steps,
+        )
+        if result.verdict.bad:
+            self._report_skipped_step(train.step, result, location, list(bad_samples))
+        if state.lr_factor != previous.lr_factor:
+            self._report_lr_change(train.step, previous.lr_factor, state.lr_factor)
+        env = self._stepper.env
+        if env.world_size > 1 and (state.bad_rank, state.bad_rank_steps) == (env.rank, FAULTY_RANK_STEPS):
+            raise TrainerError(
+                f"step {train.step}: only this rank had non-finite losses for {FAULTY_RANK_STEPS} consecutive steps;"
+                " its device is probably faulty"
+            )
+        if state.consecutive_bad_steps > SKIPS_ALLOWED and result.verdict.finite:
+            recomputed_loss = self._stepper.recompute_loss(
+                order, state.last_good_step.cursor, state.last_good_step.micro_steps
+            )
+            if is_normal_loss(self._config, state, recomputed_loss):
+                self._log.info(
+                    f"step {train.step}: the loss remains high at {result.loss:.6g}, but is normal"
+                    f" ({recomputed_loss:.6g}) on earlier"
+                    " samples; the data has changed and the model is intact, so training continues"
+                )
+                train.reduce_on_plateau = reset_loss_history(train.reduce_on_plateau)
+                return reset_spike_baseline(state)
+        if state.consecutive_bad_steps > SKIPS_ALLOWED:
+            message = (
+                f"steps {train.step - SKIPS_ALLOWED} to {train.step} were all skipped, the last with {result.verdict}, loss"
+                f" {result.loss:.6g}"
+            )
+            if location:
+                message += f", first non-finite value in {location}"
+            raise self._build_divergence_error(train, message, state.suspect_step)
+        exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * max(self._stepper.rank_batch_sizes))
+        if len(state.excluded_samples) > exclusion_limit:
+            message = f"step {train.step}: more than {exclusion_limit} samples cause non-finite losses; check the training data"
+            raise DivergedError(message, Rollback(message=message))
+        return state
+
+    def _build_divergence_error(self, train: TrainState, message: str, since: StepStart) -> DivergedError:
+        env = self._stepper.env
+        restored = env.restore.step if env.restore is not None else 0
+        recently_rolled_back = bool(env.skips) and train.step - restored <= RECENT_STEPS
+        return DivergedError(
+            message, build_rollback(since, train.consumed_samples, message, restored if recently_rolled_back else None)
+        )
+
+    def _find_cause(self, order: SampleOrder, cursor: int, result: StepResult) -> tuple[dict[int, int], str]:
+        """Return the samples that caused a non-finite step, mapped to their ranks, and where the first NaN or Inf arose."""
+        stepper = self._stepper
+        finite = result.micro_losses.isfinite().to(torch.uint8)
+        ranks = [torch.empty_like(finite) for _ in range(stepper.env.world_size)]
+        torch.distributed.all_gather(ranks, finite)
+        micro_batches = [(rank, micro) for rank, flags in enumerate(ranks) for micro in range(len(flags))]
+        bad_batches = [
+            micro_batches[number]
+            for number in find_bad_micro_batches([bool(flag) for flags in ranks for flag in flags])
+        ]
+        split = stepper.split_step(result.micro_steps)
+        samples = {
+            order.sample(position): rank
+            for rank, micro_step in bad_batches
+            for position in split.get_positions(cursor, micro_step, rank)
+        }
+        if result.verdict is Verdict.GRADIENT_NOT_FINITE:
+            scale = stepper.engine.loss_scale
+            scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
+            return samples, f"the gradient of {result.bad_gradient}{scaled}"
+        positions = result.positions[int(finite.argmin())]
+        batch = stepper.read_micro_batch(order, cursor, positions).move(stepper.device.copy_from_host)
+        location = find_nonfinite_output(stepper.engine, batch.model_inputs(), stepper.device.torch)
+        return samples, location or "the loss itself"
+
+    def _report_skipped_step(self, step: int, result: StepResult, location: str, bad_samples: list[int]) -> None:
+        self._log.record(
+            "guard",
+            step=step,
+            verdict=result.verdict.value,
+            loss=result.loss,
+            gradient_norm=result.gradient_norm,
+            first_nonfinite=location or None,
+            excluded_samples=bad_samples,
+        )
+        message = (
+            f"Step {step} was skipped on all ranks: {result.verdict}, loss {result.loss:.6g}, gradient norm"
+            f" {result.gradient_norm:.6g}"
+        )
+        if location:
+            message += f", first non-finite value in {location}"
+        if bad_samples:
+            message += f"; samples {bad_samples} will not be used again"
+        self._report(WarningReason.STEP_SKIPPED, f"{message}.")
+
+    def _report_lr_change(self, step: int, previous: float, factor: float) -> None:
+        self._log.record("guard-lr", step=step, factor=factor)
+        if factor < previous:
+            self._report(
+                WarningReason.LEARNING_RATE_LOWERED,
+                f"Step {step}: steps were skipped repeatedly, so the learning rate is now {factor:g} times the scheduled rate.",
+            )
+        else:
+            self._report(
+                "LearningRateRaised",
+                f"Step {step}: training is stable again, so the learning rate is now {factor:g} times the scheduled rate.",
+            )
+
+    def _report(self, reason: str, message: str) -> None:
+        if self._stepper.env.local_rank == 0:
+            self._sender.send(RankWarning(self._stepper.env.rank, reason, message))
+        self._log.info(message)

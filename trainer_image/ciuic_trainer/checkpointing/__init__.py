@@ -1,1 +1,0 @@
-"""Checkpoint formats, the memory tier, the storage layout and resharding. Does not import torch."""

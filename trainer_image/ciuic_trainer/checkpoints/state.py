@@ -1,0 +1,109 @@
+"""The built-in trainer's loop state and run metadata, which a checkpoint shard stores next to the engine's state."""
+
+import msgspec
+from ciuic.engine.adapter import Engine
+from ciuic.engine.device import Device
+from ciuic.errors import RestoreError
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic.snapshots.shard_format import Shard, parse_shard
+from ciuic.snapshots.snapshot import Snapshot, capture_engine, restore_engine
+from ciuic_store.stored_state import RunMetadata, Stored, convert_strictly
+
+from ciuic_api.training.compatibility import describe_key_difference
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.data.mixture import Mixture
+from ciuic_trainer.data.sampler import LATEST_ORDER, OrderVersion
+from ciuic_trainer.optim.dynamic_accumulation import AccumulationState
+from ciuic_trainer.optim.guards import GuardState
+from ciuic_trainer.optim.reduce_on_plateau import PlateauState
+
+
+class DataState(msgspec.Struct, kw_only=True):
+    order_version: OrderVersion = LATEST_ORDER
+    """A run keeps the sample order with which it started."""
+    trained_samples: int = 0
+    """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback skipped."""
+
+
+class TrainState(msgspec.Struct, kw_only=True):
+    """The training loop's state between two steps.
+
+    The encoded field names of this struct and the structs in it are part of the checkpoint format. To rename an attribute, keep
+    its stored name with `msgspec.field(name=...)`.
+    """
+
+    step: int = 0
+    """The number of completed optimizer steps, including skipped ones."""
+    consumed_samples: int = 0
+    """The data cursor: the number of samples that all ranks together have used or skipped."""
+    samples_per_step: int = 0
+    """The configured global batch size, before any adjustment of gradient accumulation."""
+    skipped_steps: int = 0
+    last_eval_step: int | None = msgspec.field(default=None, name="last_eval_step")
+    eval_loss: float | None = None
+    eval_samples: int = msgspec.field(default=0, name="eval_samples")
+    """The number of samples on which the evaluation losses were measured, or 0 if unknown."""
+    best_eval_loss: float | None = None
+    best_eval_step: int | None = None
+    best_checkpoint: CheckpointId | None = None
+    """The uploaded checkpoint with the lowest evaluation loss. Retention never deletes it."""
+    best_checkpoint_loss: float | None = None
+    mixture: Mixture = Mixture()
+    reduce_on_plateau: PlateauState = msgspec.field(default=PlateauState(), name="reduce_on_plateau")
+    dynamic_accumulation: AccumulationState = msgspec.field(default=AccumulationState(), name="dynamic_accumulation")
+    guard: GuardState = GuardState()
+    data: DataState | msgspec.UnsetType = msgspec.UNSET
+    """Checkpoints of custom scripts, and those written before the sample order had a version, do not store this field."""
+
+    def get_data(self) -> DataState:
+        """Return the data state, and create it first if the run is new or its checkpoint has none."""
+        if self.data is msgspec.UNSET:
+            version = OrderVersion.RANDOM_WINDOWS if self.consumed_samples else LATEST_ORDER
+            self.data = DataState(order_version=version, trained_samples=self.consumed_samples)
+        return self.data
+
+
+def take_snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata) -> Snapshot:
+    """Collect this rank's state for a checkpoint."""
+    return capture_engine(engine, device, run=msgspec.to_builtins(run), train=msgspec.to_builtins(train))
+
+
+def restore_snapshot(shard: Shard, engine: Engine, device: Device, run: RunMetadata) -> TrainState:
+    """Load a checkpoint shard into the engine and return the loop state. Raises RestoreError if incompatible or damaged."""
+    _require_compatible(load_section(shard, "run", RunMetadata), run)
+    train = load_section(shard, "train", TrainState)
+    restore_engine(shard, engine, device)
+    return train
+
+
+def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
+    """Read the run's metadata from the header of a checkpoint in the memory tier."""
+    pinned, _ = MemoryTier(env.memory_tier_dir, env.rank, env.world_size).pin(checkpoint)
+    with pinned:
+        return load_section(parse_shard(pinned.payload()), "run", RunMetadata)
+
+
+def load_section(shard: Shard, name: str, struct_type: type[Stored]) -> Stored:
+    """Load one section of a shard's JSON state. Raises RestoreError if a field is missing, unknown or invalid."""
+    try:
+        return convert_strictly(shard.state.get(name), struct_type)
+    except msgspec.ValidationError as error:
+        raise RestoreError(
+            f"cannot load the {name} state of checkpoint {shard.identity.checkpoint}: {error}; use the image and command that"
+            " wrote it, or choose another checkpoint.run"
+        ) from error
+
+
+def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
+    problem = describe_key_difference(saved.compatibility_key, current.compatibility_key)
+    for name, old, new in (
+        ("the digest of training.data", saved.data_digest, current.data_digest),
+        ("the sequence length", saved.sequence_length, current.sequence_length),
+    ):
+        if not problem and old != new:
+            problem = f"{name} is {old} in the checkpoint and {new} in this job"
+    if problem:
+        raise RestoreError(
+            f"the checkpoint is incompatible: {problem}; undo the change or choose another checkpoint.run"
+        )

@@ -1,0 +1,244 @@
+"""Reads fixed-length samples from token shards.
+
+A dataset consists of manifest.json and raw little-endian uint32 shards. A sample has `length + 1` tokens, which gives `length`
+inputs and `length` next-token targets. It is either cut from a stream of text, or packed from whole records and padded.
+"""
+
+import bisect
+import enum
+import itertools
+import sys
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+from ciuic.errors import ConfigurationError
+from ciuic.ipc.progress import Phase, ProgressWriter
+
+from ciuic_api.training.spec import OverlongRecords
+
+from .packing import RECORD_DTYPE, PackedShard, pack_shard
+from .sampler import SampleOrder
+
+FORMAT = "ciuic-tokens-1"
+FLAGGED_FORMAT = "ciuic-tokens-2"
+"""In this format, the two highest bits of each token are the following flags."""
+NO_LOSS = 1 << 31
+"""Predicting this token does not count toward the loss."""
+DOCUMENT_START = 1 << 30
+TOKEN_MASK = DOCUMENT_START - 1
+MANIFEST = "manifest.json"
+TOKENIZER, TOKENIZER_CONFIG, CHAT_TEMPLATE = "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"
+TOKENIZER_FILES = (
+    *(TOKENIZER, TOKENIZER_CONFIG, CHAT_TEMPLATE, "special_tokens_map.json", "added_tokens.json"),
+    *("vocab.json", "vocab.txt", "merges.txt", "tokenizer.model"),
+)
+DTYPE = "<u4"
+
+Tokens = npt.NDArray[np.uint32]
+
+
+class Split(enum.StrEnum):
+    TRAIN = "train"
+    HELD_OUT = "held-out"
+
+
+class Shard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    file: str
+    split: Split
+    tokens: int
+    crc32: int
+    records: int = 0
+    """The number of entries that this shard has in the record index."""
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Describes a dataset. Defaults are not encoded, so that a new field does not change the digest of existing datasets."""
+
+    format: str
+    dtype: str
+    vocabulary_size: int
+    """Every token ID in the dataset is less than this value."""
+    end_token: int
+    """The ID of the token that separates documents."""
+    tokenizer_crc32: int
+    shards: tuple[Shard, ...]
+    record_index: Shard | None = None
+    """If set, the data consists of records that must not be split. This file lists them in the order of `shards`."""
+    stop_token: int | None = None
+    """The ID of the token with which the chat template ends an answer."""
+    highest_token: int | None = None
+    """The highest token ID that occurs. Only FLAGGED_FORMAT records it."""
+
+    def all_files(self) -> tuple[Shard, ...]:
+        return self.shards if self.record_index is None else (*self.shards, self.record_index)
+
+    def tokens(self, split: Split) -> int:
+        return sum(shard.tokens for shard in self.shards if shard.split == split)
+
+    def digest(self) -> str:
+        """Return a fingerprint of the dataset, which checkpoints store to detect changed data on restore."""
+        return f"{zlib.crc32(msgspec.json.encode(self)):08x}"
+
+
+def read_manifest(directory: Path) -> Manifest:
+    try:
+        return parse_manifest((directory / MANIFEST).read_bytes(), str(directory / MANIFEST))
+    except OSError as error:
+        raise ConfigurationError(
+            f"training.data.path: {directory / MANIFEST} cannot be read ({error.strerror});"
+            " create the dataset with `ciuic-tokenize TEXT... DIRECTORY`"
+        ) from error
+
+
+def parse_manifest(data: bytes, location: str) -> Manifest:
+    try:
+        manifest = msgspec.json.decode(data, type=Manifest)
+    except msgspec.DecodeError as error:
+        raise ConfigurationError(f"training.data.path: {location} is not a token manifest: {error}") from error
+    if manifest.format not in (FORMAT, FLAGGED_FORMAT) or manifest.dtype != DTYPE:
+        raise ConfigurationError(
+            f"training.data.path: {location} has format {manifest.format!r} with {manifest.dtype!r} tokens;"
+            f" this version requires {FORMAT!r} or {FLAGGED_FORMAT!r} with {DTYPE!r}; recreate the dataset with `ciuic-tokenize`"
+        )
+    return manifest
+
+
+class TokenFiles(Protocol):
+    """Provides the token shards of one dataset, from a local directory or an S3 prefix."""
+
+    name: str
+    manifest: Manifest
+
+    def tokens(self, shard: Shard) -> Tokens:
+        """Return a shard's tokens, of shape (tokens,), blocking until the shard is available."""
+
+    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
+        """Announce which shards of the split are read next, in approximate order. Its other shards may be released."""
+
+
+def max_sequence_length(sources: Sequence[TokenFiles], splits: Sequence[Split]) -> int:
+    """Return the largest sequence length for which every source has at least one sample in every given split."""
+    lengths = (
+        max((shard.tokens - 1 for shard in files.manifest.shards if shard.split == split), default=0)
+        for files in sources
+        if files.manifest.record_index is None  # Records are padded to any length.
+        for split in splits
+    )
+    return min(lengths, default=sys.maxsize)
+
+
+class _IndexedShard(NamedTuple):
+    files: TokenFiles
+    shard: Shard
+    samples: int
+    packing: PackedShard | None = None
+
+
+def _index_shards(files: TokenFiles, split: Split, length: int, overlong: OverlongRecords) -> Iterator[_IndexedShard]:
+    manifest = files.manifest
+    if manifest.record_index is None:
+        yield from (_IndexedShard(files, s, (s.tokens - 1) // length) for s in manifest.shards if s.split == split)
+        return
+    files.prefetch(split, [manifest.record_index])
+    index, end = files.tokens(manifest.record_index).view(RECORD_DTYPE), 0
+    for shard in manifest.shards:
+        end += shard.records
+        if shard.split == split:
+            packing = pack_shard(index[end - shard.records : end], length, overlong)
+            yield _IndexedShard(files, shard, len(packing), packing)
+
+
+class TokenSplit:
+    """Indexes the training or held-out samples of all data sources, without shuffling."""
+
+    def __init__(
+        self,
+        sources: Sequence[TokenFiles],
+        split: Split,
+        length: int,
+        *,
+        required: bool = True,
+        progress: ProgressWriter | None = None,
+        overlong: OverlongRecords = OverlongRecords.TRUNCATE,
+    ) -> None:
+        """Index the samples of `length` tokens. If `required`, a source without samples raises ConfigurationError."""
+        self._progress = progress
+        self._sources = sources
+        self._split = split
+        self._length = length
+        self.flagged = any(files.manifest.format == FLAGGED_FORMAT for files in sources)
+        """Whether the tokens of all samples have flag bits."""
+        with self._loading():
+            shards = [shard for files in sources for shard in _index_shards(files, split, length, overlong)]
+        self.packings = [shard.packing for shard in shards if shard.packing is not None]
+        self._shards = [shard for shard in shards if shard.samples > 0]
+        self.sizes = tuple(tuple(shard.samples for shard in self._shards if shard.files is files) for files in sources)
+        """The number of samples in each shard, indexed by source and then by shard."""
+        self._ends = list(itertools.accumulate(itertools.chain(*self.sizes)))
+        empty = [files for files, sizes in zip(sources, self.sizes, strict=True) if not sizes]
+        if required and empty:
+            problem = (
+                f"shard longer than training.sequenceLength = {length} tokens; lower sequenceLength or add more text"
+            )
+            if empty[0].manifest.record_index is not None:
+                problem = (
+                    f"record whose answer fits into training.sequenceLength = {length} tokens; raise sequenceLength"
+                )
+            raise ConfigurationError(
+                f"training.data.path: {empty[0].name} has no {split} {problem}"
+                + (", or turn evaluation off" if split is Split.HELD_OUT else "")
+            )
+
+    def __len__(self) -> int:
+        return self._ends[-1]
+
+    def __getitem__(self, sample: int) -> Tokens:
+        """Return the tokens of one sample, of shape (length + 1,)."""
+        index = self.find_shard(sample)
+        number = sample - (self._ends[index - 1] if index else 0)
+        files, shard, _, packing = self._shards[index]
+        tokens, end_token = files.tokens(shard), files.manifest.end_token
+        if packing is not None:
+            records = np.concatenate([tokens[part] for part in packing.get_ranges(number)])
+            padding = np.full(self._length + 1 - len(records), end_token | NO_LOSS, dtype=np.uint32)
+            padding[0] |= DOCUMENT_START
+            return np.concatenate((records, padding))
+        tokens = tokens[number * self._length : (number + 1) * self._length + 1]
+        if self.flagged and files.manifest.format != FLAGGED_FORMAT:
+            tokens = tokens.copy()
+            tokens[1:][tokens[:-1] == end_token] |= DOCUMENT_START
+        return tokens
+
+    def _loading(self) -> AbstractContextManager[None]:
+        return self._progress.within(Phase.DATA) if self._progress is not None else nullcontext()
+
+    def read(self, samples: Sequence[int]) -> npt.NDArray[np.int64]:
+        """Read samples into an array of shape (samples, length + 1). Slow storage counts as data loading, not as a hung step."""
+        with self._loading():
+            return np.array([self[sample] for sample in samples], dtype=np.int64)
+
+    def find_shard(self, sample: int) -> int:
+        """Return the index, counted across all sources, of the shard that contains a sample."""
+        return bisect.bisect_right(self._ends, sample)
+
+    def prefetch(self, indices: Sequence[int]) -> None:
+        """Request the shards that are read next, most urgent first. Only requested shards are downloaded and can be read."""
+        requested = [self._shards[index] for index in indices]
+        for source in self._sources:
+            source.prefetch(self._split, [entry.shard for entry in requested if entry.files is source])
+
+
+def read_batch(split: TokenSplit, order: SampleOrder, first_position: int, count: int) -> npt.NDArray[np.int64]:
+    """Read `count` consecutive samples of the shuffled order into an array of shape (count, length + 1)."""
+    samples = [order.sample(position) for position in range(first_position, first_position + count)]
+    upcoming = order.upcoming_shards(first_position)
+    # A batch can extend past the prefetched windows if they are short.
+    beyond = [shard for shard in map(split.find_shard, samples) if shard not in upcoming]
+    split.prefetch(tuple(dict.fromkeys((*beyond, *upcoming))))
+    return split.read(samples)

@@ -1,0 +1,69 @@
+"""Locates the first NaN or Inf in the weights, gradients or module outputs.
+
+All ranks must call these functions together, and all get the same result. Each needs a full pass over the tensors, so they run
+only after a bad step.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed
+from ciuic.engine.adapter import Engine, local_partition
+
+_NONE = 2**31 - 1
+
+
+@torch.no_grad()
+def find_nonfinite_weight(module: Any, device: torch.device) -> str | None:
+    names = [name for name, _ in module.named_parameters()]
+    flags = [not bool(local_partition(parameter).isfinite().all()) for _, parameter in module.named_parameters()]
+    return _find_first_flagged(names, flags, device)
+
+
+@torch.no_grad()
+def find_nonfinite_gradient(engine: Engine, device: torch.device) -> str | None:
+    """Return the name of the first parameter with a non-finite gradient. Call this between backward pass and update."""
+    gradients = {name: engine.local_gradient(parameter) for name, parameter in engine.module.named_parameters()}
+    return _find_first_flagged(
+        list(gradients), [not bool(gradient.isfinite().all()) for gradient in gradients.values()], device
+    )
+
+
+@torch.no_grad()
+def find_nonfinite_output(engine: Engine, inputs: Mapping[str, torch.Tensor], device: torch.device) -> str | None:
+    """Return the name of the first, innermost module with a non-finite output."""
+    names: list[str] = []
+    flags: list[bool] = []
+    engine.eval()
+    with _record_outputs(engine.module, names, flags):
+        engine(**inputs, use_cache=False)
+    engine.train()
+    return _find_first_flagged(names, flags, device)
+
+
+@contextmanager
+def _record_outputs(module: Any, names: list[str], flags: list[bool]) -> Iterator[None]:
+    def make_hook(name: str) -> Any:
+        def hook(_module: Any, _inputs: Any, outputs: Any) -> None:
+            tensors = outputs if isinstance(outputs, tuple) else (outputs,)
+            floats = [tensor for tensor in tensors if torch.is_tensor(tensor) and tensor.is_floating_point()]
+            names.append(name)
+            flags.append(not all(bool(tensor.isfinite().all()) for tensor in floats))
+
+        return hook
+
+    handles = [child.register_forward_hook(make_hook(name)) for name, child in module.named_modules() if name]
+    try:
+        yield
+    finally:
+        for handle in handles:
+            handle.remove()
+
+
+def _find_first_flagged(names: list[str], flags: list[bool], device: torch.device) -> str | None:
+    """Return the first name that is flagged on any rank. All ranks must pass the same names."""
+    first = torch.tensor(flags.index(True) if True in flags else _NONE, dtype=torch.int32, device=device)
+    torch.distributed.all_reduce(first, op=torch.distributed.ReduceOp.MIN)
+    return None if int(first) == _NONE else names[int(first)]

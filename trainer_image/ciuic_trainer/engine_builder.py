@@ -1,0 +1,166 @@
+"""Builds the DeepSpeed configuration, optimizer and engine for a model.
+
+The engine always runs ZeRO stage 3. Lower stages keep the weights gathered between updates, and stage 1 also defers the gradient
+reduction. Checkpoints, guards and digests are therefore the same for all stages, and a job can resume with a different stage.
+"""
+
+import sys
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import deepspeed
+import torch
+from ciuic.engine.adapter import (
+    Engine,
+    TensorFunction,
+    gathered_shape,
+    import_lazy_modules,
+    init_distributed,
+    relocate_optimizer_tensors,
+    skip_matrix_initialization,
+)
+from ciuic.engine.device import Device
+from ciuic.errors import ConfigurationError
+
+from ciuic_api.training.deepspeed_config import OffloadDevice
+from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS
+from ciuic_api.training.spec import Training
+from ciuic_trainer.kernels.selection import find_optimizer_problem
+from ciuic_trainer.model.build import (
+    build_model,
+    build_transformers_config,
+    choose_expert_implementation,
+    layer_classes,
+    reset_buffers,
+)
+from ciuic_trainer.model.expert_parallel import distribute_experts
+from ciuic_trainer.model.init import initialize_weights, verify_initialization
+from ciuic_trainer.model.linear_precision import compute_in_fp8, compute_in_fp32, select_layers
+from ciuic_trainer.model.precision import PrecisionChoice
+from ciuic_trainer.model.pretrained import load_pretrained_weights
+from ciuic_trainer.optim.param_groups import build_parameter_groups
+from ciuic_trainer.pretrained.source import Pretrained
+
+from .engine import nvme_offload
+
+
+def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
+    """Build the DeepSpeed configuration. The trainer, not DeepSpeed, controls gradient accumulation and the learning rate."""
+    bucket = min(BUCKET_ELEMENTS, training.model.dimensions().parameters)
+    settings = training.deepspeed_config().settings
+    return {
+        **settings.model_dump(include={"steps_per_print", "wall_clock_breakdown"}, exclude_none=True),
+        "train_micro_batch_size_per_gpu": training.get_micro_batch_size(),
+        "managed_gradient_accumulation": False,
+        "gradient_clipping": training.gradient_clipping,
+        "zero_allow_untested_optimizer": True,
+        "zero_force_ds_cpu_optimizer": False,  # It needs JIT compilation, unlike PyTorch's fused AdamW.
+        "bf16": {"enabled": dtype == torch.bfloat16},
+        "fp16": settings.fp16.model_dump() | {"enabled": dtype == torch.float16},
+        "communication_data_type": settings.communication_data_type,
+        "data_types": {"grad_accum_dtype": "fp32"},
+        "timers": {"throughput": {"enabled": False}},  # The timer synchronizes before every forward pass.
+        "zero_optimization": {
+            "stage": 3,
+            "overlap_comm": not device.is_cpu,
+            "reduce_bucket_size": bucket,
+            "stage3_prefetch_bucket_size": bucket if not device.is_cpu else 0,
+            "stage3_param_persistence_threshold": 0,  # Shard all parameters, including small ones.
+            "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # The default keeps up to 1e9 elements gathered.
+            "memory_efficient_linear": False,  # Activation checkpointing already frees the gathered weights.
+            **_build_zero_overrides(training),
+        },
+    }
+
+
+def _build_zero_overrides(training: Training) -> dict[str, Any]:
+    """Return the job's ZeRO settings, translated for the stage 3 engine."""
+    zero = training.deepspeed_config().resolve_zero(training.model.dimensions().hidden_size)
+    given = zero.model_dump(exclude_none=True, exclude={"stage", "offload_param", "offload_optimizer"})
+    overrides = {key: int(value) if isinstance(value, float) else value for key, value in given.items()}
+    for key, offload in (("offload_param", zero.offload_param), ("offload_optimizer", zero.offload_optimizer)):
+        if offload.device is not OffloadDevice.NONE:  # For NVMe, see engine/nvme_offload.py.
+            overrides[key] = {"device": "cpu", "pin_memory": offload.pin_memory}
+    if zero.stage < 3:
+        overrides["stage3_param_persistence_threshold"] = sys.maxsize
+    return overrides
+
+
+def build_engine(
+    training: Training, device: Device, precision: PrecisionChoice, pretrained: Pretrained | None, fresh: bool
+) -> Engine:
+    """Build the model and its DeepSpeed engine. All ranks must call this. Raises ConfigurationError.
+
+    If `fresh` is false, the weights are placeholders that the caller must overwrite from a checkpoint.
+    """
+    import_lazy_modules()
+    dtype = precision.dtype
+    config = build_deepspeed_config(training, dtype, device)
+    if pretrained is None:
+        model_config = build_transformers_config(training.model, training.get_sequence_length())
+    else:
+        model_config = build_transformers_config(pretrained.spec, training.get_sequence_length(), pretrained.directory)
+    model_config._experts_implementation = choose_expert_implementation(model_config, device.torch, dtype)
+    init_distributed(device.backend)
+    # The dtype argument of zero.Init is ignored on devices without fp16.
+    with skip_matrix_initialization(), deepspeed.zero.Init(config_dict_or_path=config):
+        model = build_model(model_config)
+    for name, parameter in model.named_parameters():
+        # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
+        if not parameter.requires_grad and (pretrained is not None or len(gathered_shape(parameter)) > 1):
+            raise ConfigurationError(
+                f"training.model: {name} is not trained, so checkpoints would not include it; choose another model_type"
+            )
+    if training.expert_parallel > 1:
+        with skip_matrix_initialization():
+            distribute_experts(model, training.expert_parallel)
+    deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
+    reset_buffers(model, device.torch)
+    for buffer in model.buffers():  # Different processors may round the initial values differently.
+        torch.distributed.broadcast(buffer, 0)
+    initialize_weights(model, training.seed, fresh=fresh)
+    verify_initialization(model, device.torch, dtype, matrices=fresh)
+    if pretrained is not None and fresh:
+        load_pretrained_weights(model, pretrained.open_weights(), pretrained.read_block_size())
+    in_fp32, in_bf16 = select_layers(model, training.linear_precision)
+    compute_in_fp32(model, in_fp32)
+    if precision.fp8:
+        compute_in_fp8(
+            model,
+            exclude=in_fp32 | in_bf16,
+            sequence_length=training.get_sequence_length(),
+            emulate=device.is_cpu,
+        )
+    return _initialize_engine(model, training, device, config)
+
+
+def _initialize_engine(model: torch.nn.Module, training: Training, device: Device, config: dict[str, Any]) -> Engine:
+    """Create the engine and its optimizer state. Tensors that are offloaded to NVMe move to memory-mapped files."""
+    zero = training.zero()
+    zeros_like: TensorFunction = torch.zeros_like
+    with ExitStack() as stack:
+        if zero.offload_optimizer.nvme_path:
+            directory = zero.offload_optimizer.nvme_path
+            stack.enter_context(relocate_optimizer_tensors(partial(nvme_offload.copy_to_disk, directory=directory)))
+            zeros_like = partial(nvme_offload.zeros_like, directory=directory)
+        wrapped, *_ = deepspeed.initialize(
+            model=model, optimizer=_build_optimizer(model, training, device), config=config
+        )
+    engine = Engine(wrapped)
+    if zero.offload_param.nvme_path:
+        engine.relocate_weights(partial(nvme_offload.copy_to_disk, directory=zero.offload_param.nvme_path))
+    engine.create_adam_state(zeros_like)
+    if zero.stage < 2:
+        engine.reduce_once_per_step()
+    return engine
+
+
+def _build_optimizer(model: Any, training: Training, device: Device) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(
+        build_parameter_groups(model, training),
+        lr=0.0,
+        betas=(training.adam.beta1, training.adam.beta2),
+        eps=training.adam.epsilon,
+        fused=find_optimizer_problem(training, device) is None or None,
+    )

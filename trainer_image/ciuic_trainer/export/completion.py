@@ -1,0 +1,127 @@
+"""Exports the model after the last step. The ranks send their master weights to rank 0, which writes the files."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+import torch
+import torch.distributed
+from ciuic.engine.adapter import Engine, partition_size
+from ciuic.engine.device import Device
+from ciuic.engine.zero_partition import full_shape
+from ciuic.errors import ConfigurationError
+from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.snapshots.snapshot import get_persistent_buffers
+from ciuic_store.stored_state import RunMetadata
+
+from ciuic_api.training.spec import Training
+from ciuic_trainer.metrics.log import Log
+from ciuic_trainer.preparation.job_data import JobData
+from ciuic_trainer.pretrained.folders import Folder, open_folder
+from ciuic_trainer.pretrained.source import Pretrained
+
+from .description import Description, describe_model, encode_json
+from .weights import Weight
+from .writer import PROVENANCE, read_exporting_job, write_file, write_model
+
+FIELD = "training.export.path"
+GATHER_ELEMENTS = 2**25
+"""A parameter is gathered in pieces of this size, which limits the device memory that the export needs."""
+
+
+class CompletionExport:
+    """Performs `training.export`, or does nothing if it is not set."""
+
+    def __init__(self, training: Training, pretrained: Pretrained | None, data: JobData, env: RankEnv) -> None:
+        self._training = training
+        self._pretrained = pretrained
+        self._data = data
+        self._env = env
+        self.claim = (env.job, training.export.path) if training.export else None
+
+    def check_destination(self, restored: RunMetadata | None) -> None:
+        """Check the destination before training, unless the restored run has done so. Raises ConfigurationError."""
+        if self.claim is not None and self._env.rank == 0 and (restored is None or restored.export_claim != self.claim):
+            with self._claim_destination(self.claim[1]):
+                pass
+
+    def run(self, engine: Engine, step: int, device: Device, progress: ProgressWriter, log: Log) -> None:
+        """Write the model. All ranks must call this. Raises ConfigurationError if the destination cannot be written."""
+        export, pretrained = self._training.export, self._pretrained
+        if export is None:
+            return
+        progress.enter(Phase.EXPORT)
+        model, directory = (pretrained.spec, pretrained.directory) if pretrained else (self._training.model, None)
+        description = describe_model(model, self._training.get_sequence_length(), directory, export.dtype)
+        weights = list(_list_weights(engine, description.dtype, device, progress))
+        if self._env.rank == 0:
+            log.info(f"exporting the model to {export.path}")
+            if self._data.overrides_tokenizer or not description.has_tokenizer():
+                self._add_data_tokenizer(description, log)
+            description.add_stop_token(self._data.stop_token)
+            provenance = {"job": self._env.job, "step": step, "pretrained": model.pretrained}
+            provenance["revision"] = pretrained.revision if pretrained else None
+            with self._claim_destination(export.path) as folder:
+                size_bytes = write_model(folder, description, weights, provenance)
+            log.record("export", step=step, path=export.path, bytes=size_bytes)
+            log.info(f"exported step {step} to {export.path} ({size_bytes:,} bytes of weights)")
+        else:
+            for weight in weights:
+                weight.load()
+        # A rank that exited early would look stuck or finished while rank 0 is still uploading.
+        torch.distributed.barrier()
+
+    @contextmanager
+    def _claim_destination(self, path: str) -> Iterator[Folder]:
+        """Yield the destination if it is empty or belongs to this job. An empty one gets a file that names the job."""
+        folder = open_folder(path, self._env, FIELD)
+        try:
+            names = [name for name in folder.list_files() if not name.startswith(".")]
+            if not names:
+                write_file(folder, PROVENANCE, encode_json({"job": self._env.job}))
+            elif PROVENANCE not in names or read_exporting_job(folder) != self._env.job:
+                raise ConfigurationError(
+                    f"{FIELD}: {path} has files that this job did not export, such as {names[0]}; choose an empty location"
+                )
+            yield folder
+        except OSError as error:
+            raise ConfigurationError(
+                f"{FIELD}: {path} cannot be written: {error}; check the volume's permissions and free space"
+            ) from error
+
+    def _add_data_tokenizer(self, description: Description, log: Log) -> None:
+        path, end_token = self._data.first_directory, self._data.sources[0].manifest.end_token
+        if not description.use_data_tokenizer(open_folder(path, self._env, "training.data"), end_token):
+            log.info(f"the export has no tokenizer, because {path} has none")
+
+
+def _list_weights(engine: Engine, dtype: torch.dtype, device: Device, progress: ProgressWriter) -> Iterator[Weight]:
+    """Yield the parameters, which all ranks must load together, and then the buffers, which keep their dtype."""
+    for group in engine.sub_groups():
+        offset = 0
+        for name, parameter in group.parameters.items():
+            partition = group.master_weights.detach()[offset : offset + partition_size(parameter)]
+            shape = full_shape(parameter)
+            yield Weight(name, shape, dtype, partial(_gather, partition, math.prod(shape), dtype, device, progress))
+            offset += len(partition)
+    for name, buffer in get_persistent_buffers(engine).items():
+        yield Weight(name.removeprefix("buffer."), tuple(buffer.shape), buffer.dtype, buffer.cpu)
+
+
+def _gather(
+    partition: torch.Tensor, elements: int, dtype: torch.dtype, device: Device, progress: ProgressWriter
+) -> torch.Tensor:
+    """Return a whole flattened parameter on the CPU of rank 0, and an empty tensor on the other ranks."""
+    progress.enter(Phase.EXPORT)
+    world_size, is_writer = torch.distributed.get_world_size(), torch.distributed.get_rank() == 0
+    whole = torch.empty(world_size, len(partition) if is_writer else 0, dtype=dtype)
+    piece_size = max(1, GATHER_ELEMENTS // world_size)
+    for start in range(0, len(partition), piece_size):
+        piece = partition[start : start + piece_size].to(device.torch)
+        pieces = torch.empty(world_size, len(piece), dtype=piece.dtype, device=device.torch)
+        torch.distributed.all_gather(list(pieces), piece)
+        if is_writer:
+            whole[:, start : start + len(piece)] = pieces
+    return whole.flatten()[:elements]

@@ -1,0 +1,157 @@
+"""Computes the cross-entropy loss in chunks of tokens, so that the logits of a whole micro-batch never exist.
+
+The chunks are computed inside the forward method of the output head, where ZeRO has gathered its weight, and are recomputed in the
+backward pass. This costs one more multiplication with the head. Tied embeddings need no special handling.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from ciuic.engine.adapter import Engine, TensorFunction
+from torch.nn.functional import cross_entropy
+
+from .checks import UnavailableError, require_close
+
+_ATTRIBUTE = "ciuic_chunked_loss"
+_PROBE_TOKENS = 4
+_PROBE_RANGE = 64.0
+"""The magnitude of the test logits. It is large enough to reveal soft capping."""
+
+
+@dataclass(frozen=True)
+class _ChunkedLoss:
+    head: torch.nn.Linear
+    project: TensorFunction
+    """The original forward method of the head, which runs without hooks."""
+    transform: TensorFunction
+    """The function that the model applies to the output of the head."""
+    chunk_tokens: int
+
+    def compute_token_losses(self, hidden: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        return cross_entropy(self.transform(self.project(hidden)).float(), labels, reduction="none")
+
+
+def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> torch.Tensor:
+    """Run a model or an engine on `inputs`, and return the summed cross-entropy in nats as an fp32 scalar.
+
+    `labels` has shape (samples, length) and holds the target of each position, or -100 for a position without a loss.
+    """
+    module = model.module if isinstance(model, Engine) else model
+    chunked: _ChunkedLoss | None = getattr(module, _ATTRIBUTE, None)
+    if chunked is None:
+        return cross_entropy(model(**inputs).logits.float().flatten(0, 1), labels.flatten(), reduction="sum")
+
+    def compute_losses(hidden: torch.Tensor) -> torch.Tensor:
+        parameters = chunked.head.parameters()
+        losses: torch.Tensor = _TokenLosses.apply(chunked, hidden.flatten(0, 1), labels.flatten(), *parameters)
+        return losses.view(*labels.shape, 1)
+
+    with _replace_forward(chunked.head, compute_losses), _bypass_transform(module, chunked.head):
+        token_losses: torch.Tensor = model(**inputs).logits
+    return token_losses.sum()
+
+
+@torch.no_grad()
+def enable_chunked_loss(engine: Engine, max_logits: int) -> None:
+    """Limit the loss to `max_logits` logits at a time. All ranks must call this.
+
+    Raises UnavailableError if the model changes the output of its head in a way that the chunks would not reproduce.
+    """
+    head = engine.module.get_output_embeddings()  # type: ignore[operator]
+    if not isinstance(head, torch.nn.Linear):
+        raise UnavailableError("the model's output head is not a linear layer")
+    test_logits = torch.linspace(-_PROBE_RANGE, _PROBE_RANGE, _PROBE_TOKENS * head.out_features, device=engine.device)
+    test_logits = test_logits.view(1, _PROBE_TOKENS, -1)
+    engine.eval()
+    with _replace_forward(head, lambda _hidden: test_logits.clone()):
+        tokens = torch.ones(1, _PROBE_TOKENS, dtype=torch.int64, device=engine.device)
+        expected = engine(input_ids=tokens, use_cache=False).logits
+    engine.train()
+    transform = _build_transform(engine.model_config.get_text_config())
+    require_close("logits", transform(test_logits), expected, tolerance=1e-5)
+    chunked = _ChunkedLoss(head, head.forward, transform, max(1, max_logits // head.out_features))
+    setattr(engine.module, _ATTRIBUTE, chunked)
+
+
+def _build_transform(config: Any) -> TensorFunction:
+    """Return the function that transformers models apply to their logits: scaling (Cohere, Granite) or capping (Gemma)."""
+    factor, divisor, cap = (
+        getattr(config, name, None) for name in ("logit_scale", "logits_scaling", "final_logit_softcapping")
+    )
+
+    def transform(logits: torch.Tensor) -> torch.Tensor:
+        if factor is not None:
+            logits = logits * factor
+        if divisor is not None:
+            logits = logits / divisor
+        if cap is not None:
+            logits = torch.tanh(logits / cap) * cap
+        return logits
+
+    return transform
+
+
+@contextmanager
+def _replace_forward(head: Any, forward: Callable[[torch.Tensor], torch.Tensor]) -> Iterator[None]:
+    original, head.forward = head.forward, forward
+    try:
+        yield
+    finally:
+        head.forward = original
+
+
+@contextmanager
+def _bypass_transform(model: torch.nn.Module, head: torch.nn.Module) -> Iterator[None]:
+    """Make the model return the unchanged output of its head as `logits`."""
+    outputs: list[torch.Tensor] = []
+
+    def replace_logits(_model: Any, _inputs: Any, output: Any) -> None:
+        (output.logits,) = outputs
+
+    # ZeRO's hooks attach its backward pass to a module's output. They must have run on the head, but not yet on the model.
+    with (
+        head.register_forward_hook(lambda _head, _inputs, output: outputs.append(output)),
+        model.register_forward_hook(replace_logits, prepend=True),
+    ):
+        yield
+
+
+class _TokenLosses(torch.autograd.Function):
+    """Maps hidden states of shape (tokens, hidden_size) to fp32 losses of shape (tokens,)."""
+
+    @staticmethod
+    def forward(
+        context: Any, loss: _ChunkedLoss, hidden: torch.Tensor, labels: torch.Tensor, *parameters: torch.Tensor
+    ) -> torch.Tensor:
+        # Saving the parameters themselves, not views of them, lets ZeRO release them until the backward pass.
+        context.loss, context.parameters = loss, parameters
+        context.save_for_backward(hidden, labels)
+        chunks = zip(torch.split(hidden, loss.chunk_tokens), torch.split(labels, loss.chunk_tokens), strict=True)
+        return torch.cat([loss.compute_token_losses(*chunk) for chunk in chunks])
+
+    @staticmethod
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        loss, parameters = context.loss, context.parameters
+        hidden, labels = context.saved_tensors
+        hidden_gradient = torch.empty_like(hidden)
+        sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
+
+        def add_chunk(rows: slice) -> None:
+            inputs = hidden[rows].detach().requires_grad_()
+            with torch.enable_grad():
+                losses = loss.compute_token_losses(inputs, labels[rows])
+            hidden_gradient[rows], *parts = torch.autograd.grad(losses, (inputs, *parameters), gradient[rows])
+            for total, part in zip(sums, parts, strict=True):
+                total.add_(part)
+
+        for start in range(0, len(labels), loss.chunk_tokens):
+            add_chunk(slice(start, start + loss.chunk_tokens))
+        return (
+            None,
+            hidden_gradient,
+            None,
+            *(total.to(like.dtype) for total, like in zip(sums, parameters, strict=True)),
+        )

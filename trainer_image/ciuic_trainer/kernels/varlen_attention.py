@@ -1,0 +1,194 @@
+"""Runs attention separately for each packed document, with PyTorch's variable-length FlashAttention kernel.
+
+A dense document mask needs memory and time that grow with the square of the sequence length, and it rules out FlashAttention.
+"""
+
+import itertools
+import re
+from typing import Any, NamedTuple
+
+import torch
+from ciuic.engine.adapter import Engine
+from torch.nn.functional import pad, scaled_dot_product_attention
+from transformers import AttentionInterface
+
+from .checks import UnavailableError, describe_failure, require_close
+
+IMPLEMENTATION = "ciuic_varlen"
+"""The name of the attention function. It has no mask function, so transformers builds no mask."""
+_RECORDER = "ciuic_recorder"
+_LAYER_TYPES = frozenset({"full_attention", "sliding_attention"})
+_UNSUPPORTED_OPTIONS = ("softcap", "s_aux", "position_bias")
+_ATTENTION_DROPOUT = re.compile(r"att(n|ention)_.*drop")
+_PROBE_DOCUMENTS = ((1, 70, 25), (96,), (33, 63))
+"""The document lengths in each sample of the test batch."""
+_PROBE_WINDOW = 9
+_TOLERANCE = 0.03
+"""The allowed relative error. Rounding to bf16 gives less than 0.01, and a wrong mask gives more than 0.1."""
+
+
+class _Layout(NamedTuple):
+    """The arguments of an attention layer that select a kernel."""
+
+    heads: int
+    key_value_heads: int
+    key_size: int
+    value_size: int
+    dtype: torch.dtype
+    scaling: float | None
+    has_window: bool
+
+
+def enable_varlen_attention(engine: Engine) -> None:
+    """Switch the model to variable-length attention. All ranks must call this, after position IDs have been set up.
+
+    Raises UnavailableError, and leaves the model unchanged, if the kernel does not reproduce the outputs and gradients of masked
+    attention for each kind of layer in the model.
+    """
+    config = engine.model_config
+    _require_plain_attention(engine.module, config.get_text_config())
+    original = config._attn_implementation
+    hook = engine.module.register_forward_pre_hook(_add_document_boundaries, with_kwargs=True)
+    try:
+        for layout in _record_layouts(engine):
+            _check_kernel(layout, engine.device)
+    except UnavailableError:
+        hook.remove()
+        config._attn_implementation = original
+        raise
+    AttentionInterface.register(IMPLEMENTATION, _attend)
+    config._attn_implementation = IMPLEMENTATION
+
+
+def run_kernel(
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    boundaries: torch.Tensor,
+    longest: int,
+    *,
+    scale: float | None,
+    window: int | None,
+) -> torch.Tensor:
+    """Run causal attention on tensors of shape (tokens, heads, size). A token attends to at most `window` tokens."""
+    from torch.nn.attention.varlen import varlen_attn
+
+    output = varlen_attn(
+        *(query, key, value, boundaries, boundaries, longest, longest),
+        scale=scale,
+        window_size=(-1 if window is None else window - 1, 0),
+        enable_gqa=query.shape[1] != key.shape[1],
+    )
+    assert isinstance(output, torch.Tensor)
+    return output
+
+
+def _attend(
+    _module: Any, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, _mask: None, **options: Any
+) -> tuple[torch.Tensor, None]:
+    """Map inputs of shape (samples, heads, length, size) to an output of shape (samples, length, heads, value_size)."""
+    samples, heads, length, key_size = query.shape
+    value_size = value.shape[-1]
+    if value_size != key_size:  # Latent attention has smaller values, but the kernel needs equal sizes.
+        value = pad(value, (0, key_size - value_size))
+    query, key, value = (tensor.transpose(1, 2).flatten(0, 1) for tensor in (query, key, value))
+    output = run_kernel(
+        *(query, key, value, options["cu_seq_lens_q"], options["max_length_q"]),
+        scale=options.get("scaling"),
+        window=options.get("sliding_window"),
+    )
+    return output[..., :value_size].reshape(samples, length, heads, value_size).contiguous(), None
+
+
+def _add_document_boundaries(_model: Any, arguments: Any, options: dict[str, Any]) -> Any:
+    return arguments, options | _find_boundaries(options["position_ids"])
+
+
+def _find_boundaries(position_ids: torch.Tensor) -> dict[str, Any]:
+    """Return the document offsets in the flattened batch and the longest length, as transformers passes them to a layer."""
+    is_start = position_ids.diff(dim=1, prepend=position_ids[:, :1]) != 1
+    starts = is_start.flatten().nonzero().flatten()
+    boundaries = pad(starts, (0, 1), value=position_ids.numel()).int()
+    return {"cu_seq_lens_q": boundaries, "max_length_q": int(boundaries.diff().max())}
+
+
+def _require_plain_attention(model: Any, config: Any) -> None:
+    """Reject models whose mask or dropout carries information that is not among the arguments of the attention function."""
+    if not (model._supports_attention_backend and model._supports_flash_attn and getattr(config, "is_causal", True)):
+        raise UnavailableError(f"transformers does not support it for {config.model_type}")
+    if other_types := set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES:
+        raise UnavailableError(f"the model has layers of the type {min(other_types)}")
+    for name, value in config.to_dict().items():
+        if _ATTENTION_DROPOUT.search(name) and value:
+            raise UnavailableError(f"the model has {name} {value}")
+
+
+@torch.no_grad()
+def _record_layouts(engine: Engine) -> list[_Layout]:
+    """Run the model once, and return the distinct arguments with which it calls the attention function."""
+    layouts: list[_Layout] = []
+    problems: list[str] = []  # An exception in the middle of a forward pass would leave ZeRO in an inconsistent state.
+
+    def record(_module: Any, query: Any, key: Any, value: Any, mask: Any, **options: Any) -> tuple[torch.Tensor, None]:
+        samples, heads, length, key_size = query.shape
+        problems.extend(f"the model uses {name}" for name in _UNSUPPORTED_OPTIONS if options.get(name) is not None)
+        if mask is not None or "cu_seq_lens_q" not in options:
+            problems.append("the model builds its own attention mask")
+        has_window = options.get("sliding_window") is not None
+        layouts.append(
+            _Layout(heads, key.shape[1], key_size, value.shape[3], query.dtype, options.get("scaling"), has_window)
+        )
+        return value.new_zeros(samples, length, heads, value.shape[3]), None
+
+    AttentionInterface.register(_RECORDER, record)
+    engine.model_config._attn_implementation = _RECORDER
+    engine.eval()
+    engine(input_ids=torch.ones(1, 4, dtype=torch.int64, device=engine.device), use_cache=False)
+    engine.train()
+    config = engine.model_config.get_text_config()
+    if getattr(config, "sliding_window", None) and not getattr(config, "layer_types", None):
+        problems.extend("the model applies its sliding window by a mask" for layout in layouts if not layout.has_window)
+    if problems or not layouts:
+        raise UnavailableError(next(iter(problems), "the model has its own attention function"))
+    return list(dict.fromkeys(layouts))
+
+
+def _check_kernel(layout: _Layout, device: torch.device) -> None:
+    """Compare the kernel's output and gradients with fp32 attention under a dense mask, on random inputs."""
+    rows = [list(itertools.chain(*map(range, lengths))) for lengths in _PROBE_DOCUMENTS]
+    positions = torch.tensor(rows, device=device)
+    samples, length = positions.shape
+    generator = torch.Generator().manual_seed(0)
+
+    def draw(heads: int, size: int) -> torch.Tensor:
+        return torch.randn(samples, heads, length, size, generator=generator).to(device, layout.dtype).requires_grad_()
+
+    inputs = (
+        draw(layout.heads, layout.key_size),
+        draw(layout.key_value_heads, layout.key_size),
+        draw(layout.key_value_heads, layout.value_size),
+    )
+    output_gradient = draw(layout.heads, layout.value_size).detach().transpose(1, 2)
+    window = _PROBE_WINDOW if layout.has_window else None
+    try:
+        output, _ = _attend(
+            None, *inputs, None, scaling=layout.scaling, sliding_window=window, **_find_boundaries(positions)
+        )
+        actual = output.detach(), *torch.autograd.grad(output, inputs, output_gradient)
+    except (
+        ImportError,
+        RuntimeError,
+        TypeError,
+        ValueError,
+    ) as error:  # Older PyTorch versions have another signature.
+        raise UnavailableError(describe_failure(error)) from error
+
+    indices = torch.arange(length, device=device)
+    distances = indices[:, None] - indices[None, :]
+    mask = (distances >= 0) & (distances <= positions[:, None, :, None]) & (distances < (window or length))
+    query, key, value = (tensor.float().repeat_interleave(layout.heads // tensor.shape[1], dim=1) for tensor in inputs)
+    output = scaled_dot_product_attention(query, key, value, mask, scale=layout.scaling).transpose(1, 2)
+    expected = output.detach(), *torch.autograd.grad(output, inputs, output_gradient.float())
+    names = ("outputs", "query gradients", "key gradients", "value gradients")
+    for name, result, reference in zip(names, actual, expected, strict=True):
+        require_close(name, result, reference, tolerance=_TOLERANCE)

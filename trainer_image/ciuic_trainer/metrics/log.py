@@ -1,0 +1,92 @@
+"""Writes the training log: readable lines from rank 0, and JSON lines from every rank.
+
+If CIUIC_JSON_LOG_DIR is set, each rank writes a file there, such as `rank-00000.jsonl`, which rotates to
+`rank-00000.00001.jsonl`. With JsonLines in training.trackers, the same files are written to a directory that the agent uploads to
+S3. With JsonStdout, rank 0 also writes its JSON lines to stdout.
+
+Each record has `kind`, `time` (Unix seconds), `attempt` and `rank`. The kinds are start, warning, restore, step, experts,
+lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile and end. Each step has exactly one `step`
+record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly. Non-finite values are written as the
+strings "nan" and "inf".
+"""
+
+import json
+import math
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TextIO
+
+from ciuic.ipc.rank_env import RankEnv
+
+from ciuic_api.training.spec import TrackerKind
+
+from .rotating_file import RotatingFile
+from .trackers import METRIC_PREFIXES, extract_metrics, open_trackers
+
+JSON_LOG_DIR = "CIUIC_JSON_LOG_DIR"
+
+
+class Log:
+    def __init__(
+        self, env: RankEnv, environ: Mapping[str, str], out: TextIO, trackers: tuple[TrackerKind, ...]
+    ) -> None:
+        self._identity = {"attempt": env.attempt, "rank": env.rank}
+        self._human = out if env.rank == 0 else None
+        self._out = out if env.rank == 0 and TrackerKind.JSON_STDOUT in trackers else None
+        directories = [Path(directory) for directory in (environ.get(JSON_LOG_DIR),) if directory]
+        if TrackerKind.JSON_LINES in trackers:
+            directories.append(env.log_dir)
+        name = f"rank-{env.rank:05d}"
+        self._files = [
+            RotatingFile(directory, lambda number: f"{name}.{number:05d}.jsonl" if number else f"{name}.jsonl")
+            for directory in directories
+        ]
+        self._trackers = open_trackers(trackers, env.log_dir, env.job, env.attempt) if env.rank == 0 else []
+        self._logged_errors: set[str] = set()
+        """The write errors that were already logged. Writes continue, because a full disk may get free space again."""
+
+    def record(self, kind: str, **fields: Any) -> None:
+        if kind in METRIC_PREFIXES:
+            for tracker in list(self._trackers):
+                try:
+                    tracker.add(fields["step"], extract_metrics(kind, fields))
+                except OSError as error:
+                    self._log_once(f"cannot write {type(tracker).__name__} metrics, training continues: {error}")
+                except Exception as error:  # noqa: BLE001 - third-party trackers can raise anything
+                    self._trackers.remove(tracker)
+                    self.info(
+                        f"disabled the {type(tracker).__name__} tracker after an error, training continues: {error!r}"
+                    )
+        if self._out is None and not self._files:
+            return
+        entry = {"kind": kind, "time": round(time.time(), 3), **self._identity, **fields}
+        line = json.dumps({key: _to_json_value(value) for key, value in entry.items()}) + "\n"
+        if self._out is not None:
+            self._out.write(line)
+            self._out.flush()
+        for file in self._files:
+            try:
+                file.write(line.encode())
+            except OSError as error:
+                self._log_once(f"cannot write to {file.path}, training continues: {error}")
+
+    def _log_once(self, text: str) -> None:
+        if text not in self._logged_errors:
+            self._logged_errors.add(text)
+            self.info(text)
+
+    def info(self, text: str) -> None:
+        if self._human is not None:
+            self._human.write(text + "\n")
+            self._human.flush()
+
+
+def format_fp32(loss: float) -> str:
+    """Format an fp32 value with enough digits to recover it exactly."""
+    return f"{loss:.9g}"
+
+
+def _to_json_value(value: Any) -> Any:
+    """Convert NaN and infinity to strings, because JSON cannot represent them."""
+    return str(value) if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,0 +1,155 @@
+"""Builds the causal language model of `spec.training.model` with transformers.
+
+It is built inside zero.Init, so every parameter is partitioned as soon as it exists.
+"""
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from ciuic.errors import ConfigurationError
+from transformers import AutoConfig, AutoModelForCausalLM
+from transformers.modeling_layers import GradientCheckpointingLayer
+from transformers.models.auto.configuration_auto import CONFIG_MAPPING
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
+from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
+from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
+
+from ciuic_api.training.compatibility import encode_sizes
+from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Preset, ScoringFunc
+from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy
+
+from .config_overrides import coerce_floats
+from .pretrained_config import load_pretrained_config
+
+EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
+"""The MoE expert implementations to try, fastest first. grouped_mm does not support every device, dtype and size.
+
+batched_mm is omitted because it copies an expert's weights for every token, which needs hundreds of GB in training.
+"""
+
+
+def build_transformers_config(model: Model, sequence_length: int, pretrained: Path | None = None) -> Any:
+    """Build the transformers configuration. `pretrained` is the directory with the config.json of the initial weights.
+
+    Raises ConfigurationError if transformers rejects `training.model.config`, or if `pretrained` describes a different model.
+    """
+    if pretrained is not None:
+        return _check_sequence_length(load_pretrained_config(model, pretrained), sequence_length)
+    if model.config is None:
+        config = _deepseek_config(model.architecture(), sequence_length)
+        config.initializer_range = INITIALIZER_RANGES[model.preset or Preset.TINY]
+        return config
+    values = {"max_position_embeddings": sequence_length} | model.config.model_dump()
+    if model.config.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+        raise ConfigurationError(
+            f"training.model.config.model_type is {model.config.model_type!r}, for which transformers has no causal language"
+            " model; use the value from the model's config.json"
+        )
+    try:
+        config = AutoConfig.for_model(**coerce_floats(values, CONFIG_MAPPING[values["model_type"]]))
+    except Exception as error:  # Each architecture raises its own error types.
+        raise ConfigurationError(f"training.model.config is rejected by transformers: {error}") from error
+    config.pad_token_id = None  # Samples are never padded, and ZeRO-3 cannot index a padding row of the embedding.
+    config.use_cache = False
+    return _check_sequence_length(config, sequence_length)
+
+
+def _check_sequence_length(config: Any, sequence_length: int) -> Any:
+    """Return `config`, or raise ConfigurationError if its position embedding table is shorter than the sequence length."""
+    positions = getattr(config, "max_position_embeddings", None)
+    rotary = getattr(config, "rope_parameters", None) is not None
+    if not rotary and positions is not None and positions < sequence_length and _has_position_table(config):
+        raise ConfigurationError(
+            f"training.sequenceLength is {sequence_length} and the model has {positions} positions; lower it to {positions} or less"
+        )
+    return config
+
+
+def _has_position_table(config: Any) -> bool:
+    """Return whether the model has a position embedding table. Models without one may still set max_position_embeddings."""
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(config)
+    names = (name for tensors in (model.named_parameters(), model.named_buffers()) for name, _ in tensors)
+    return any("wpe" in name or "position" in name for name in names)
+
+
+def _deepseek_config(model: Architecture, sequence_length: int) -> Any:
+    overrides = {"max_position_embeddings": sequence_length, "tie_word_embeddings": False, "use_cache": False}
+    fields = encode_sizes(model) | {"num_key_value_heads": model.num_attention_heads} | overrides
+    match model.scoring_func:
+        case ScoringFunc.SIGMOID:
+            return DeepseekV3Config(**fields, num_mtp_layers=0)
+        case ScoringFunc.SOFTMAX:
+            method = "group_limited_greedy" if model.n_group > 1 else "greedy"
+            return DeepseekV2Config(**fields, topk_method=method)
+
+
+def build_model(config: Any) -> Any:
+    """Build the model with uninitialized weights and per-layer activation checkpointing.
+
+    Without recomputation, autograd would keep views of the gathered expert weights alive from forward to backward.
+    """
+    model = AutoModelForCausalLM.from_config(config)
+    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False})
+    return model
+
+
+def layer_classes(model: Any) -> list[type]:
+    """Return the layer classes that activation checkpointing recomputes as a unit."""
+    return sorted(
+        {type(module) for module in model.modules() if isinstance(module, GradientCheckpointingLayer)}, key=str
+    )
+
+
+def reset_buffers(model: Any, device: torch.device) -> None:
+    """Recreate the model's buffers in fp32, because zero.Init rounds even rotary frequencies to the weights' dtype."""
+    for name, module in list(model.named_modules()):
+        if type(module).__name__.endswith("RotaryEmbedding"):
+            model.set_submodule(name, type(module)(model.config).to(device))
+        if (scale := getattr(module, "scalar_embed_scale", None)) is not None:  # Gemma models have this.
+            module.embed_scale = torch.nn.Buffer(torch.tensor(scale, device=device), persistent=False)
+    for router in find_biased_routers(model).values():
+        router.e_score_correction_bias = torch.nn.Buffer(torch.zeros(router.num_experts, device=device))
+
+
+def find_biased_routers(model: Any) -> dict[str, Any]:
+    """Return the MoE routers that have a load-balancing bias, by module name."""
+    return {name: module for name, module in model.named_modules() if isinstance(module, DeepseekV3TopkRouter)}
+
+
+def model_class(config: Any) -> Any:
+    return AutoModelForCausalLM._model_mapping[type(config)]
+
+
+def choose_expert_implementation(config: Any, device: torch.device, dtype: torch.dtype) -> str | None:
+    """Return the fastest MoE expert implementation that passes a forward and backward test with two full-size experts.
+
+    Returns None if the model has no experts or no selectable implementation.
+    """
+    if not model_class(config)._can_set_experts_implementation():
+        return None
+    inner = getattr(config, "moe_intermediate_size", None) or getattr(config, "intermediate_size", config.hidden_size)
+    probe_config = DeepseekV3Config(hidden_size=config.hidden_size, moe_intermediate_size=inner, n_routed_experts=2)
+    failures = []
+    for implementation in EXPERT_IMPLEMENTATIONS:
+        probe_config._experts_implementation = implementation
+        experts = DeepseekV3Experts(probe_config).to(device, dtype)
+        for weight in experts.parameters():
+            torch.nn.init.ones_(weight)
+        hidden = torch.ones(4, config.hidden_size, device=device, dtype=dtype, requires_grad=True)
+        expert_indices = torch.tensor([[0, 1], [1, 0], [0, 1], [1, 0]], device=device)
+        try:
+            experts(hidden, expert_indices, torch.ones(4, 2, device=device, dtype=dtype)).sum().backward()
+        except (RuntimeError, NotImplementedError) as error:
+            failures.append(f"{implementation}: {error}")
+            continue
+        return implementation
+    raise RuntimeError(f"no MoE expert implementation works on {device}: {'; '.join(failures)}")
+
+
+def compute_loss_sum(model: Any, batch: Batch) -> torch.Tensor:
+    """Return the cross-entropy in nats, summed over the batch's labels, as an fp32 scalar."""
+    return compute_cross_entropy(model, batch.labels, **batch.model_inputs(), use_cache=False)

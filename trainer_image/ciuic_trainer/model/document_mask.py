@@ -1,0 +1,83 @@
+"""Prevents attention across the documents packed into a sample by restarting the position IDs at each document.
+
+For most models, transformers derives the attention mask from such position IDs. Some models ignore them or carry recurrent state
+across documents; `require_isolation` detects those.
+"""
+
+from typing import Any
+
+import torch
+import torch.distributed
+from ciuic.engine.adapter import Engine
+from ciuic.errors import ConfigurationError
+from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
+from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
+
+from ciuic_api.training.model import Model
+
+PROBE_TOKENS = 4
+"""The number of tokens per document in the test for cross-document attention."""
+MAX_LEAKAGE = 0.01
+"""The allowed influence of one document on the next, relative to the influence without a document boundary.
+
+On a CPU it measured exactly 0 for models that isolate documents, and at least 0.06 for the others. The margin allows for rounding.
+"""
+
+
+def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
+    """Return each token's position within its document, which ends with `end_token`. Both tensors have shape (samples, length)."""
+    indices = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
+    document_starts = torch.zeros_like(indices)
+    document_starts[:, 1:] = torch.where(tokens[:, :-1] == end_token, indices[:, 1:], 0)
+    return indices - document_starts.cummax(dim=1).values
+
+
+def isolate_documents(model: torch.nn.Module, end_token: int) -> None:
+    """Register a hook that passes per-document position IDs to every forward pass of the model."""
+
+    def add_positions(_model: torch.nn.Module, arguments: Any, options: dict[str, Any]) -> Any:
+        return arguments, {"position_ids": compute_position_ids(options["input_ids"], end_token), **options}
+
+    model.register_forward_pre_hook(add_positions, with_kwargs=True)
+
+
+def join_documents(model: torch.nn.Module) -> None:
+    """Register a hook that removes the position IDs of packed records, so that each sample is one sequence."""
+
+    def remove_positions(_model: torch.nn.Module, arguments: Any, options: dict[str, Any]) -> Any:
+        return arguments, options | {"position_ids": None}
+
+    model.register_forward_pre_hook(remove_positions, with_kwargs=True)
+
+
+@torch.no_grad()
+def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
+    """Raise ConfigurationError on all ranks if the model's logits for a document depend on the preceding document.
+
+    The check runs one document after two different prefixes, with and without an end token between them. DeepSeek models skip it
+    to restart faster, because the test suite covers them.
+    """
+    config = engine.model_config
+    if type(config) in (DeepseekV2Config, DeepseekV3Config):
+        return
+    vocabulary = model.dimensions().vocabulary_size
+    first, second, document = torch.randint(
+        1, vocabulary, (3, PROBE_TOKENS), generator=torch.Generator().manual_seed(0)
+    )
+    rows = torch.stack([torch.cat((prefix, document)) for prefix in (first, second, first, second)])
+    rows[:, PROBE_TOKENS - 1] = torch.tensor([0, 0, 1, 1])
+    tokens = (rows + end_token) % vocabulary  # Only 0 maps to the end token.
+    engine.eval()
+    logits = engine(input_ids=tokens.to(engine.device), use_cache=False).logits[:, PROBE_TOKENS:].float()
+    engine.train()
+    changes = (logits[0::2] - logits[1::2]).abs().mean(dim=(1, 2))
+    torch.distributed.all_reduce(changes)
+    with_boundary, without_boundary = changes.tolist()
+    if with_boundary < MAX_LEAKAGE * without_boundary:
+        return
+    field = "config.model_type is" if model.pretrained is None else "pretrained has the model_type"
+    raise ConfigurationError(
+        f"training.model.{field} {config.model_type!r}, a model that cannot isolate the documents packed into one"
+        " sample; choose a model that separates them by position IDs, such as llama, qwen3 or deepseek_v3, or set"
+        " training.documentMasking to false"
+    )

@@ -1,0 +1,116 @@
+"""Loads the config.json of a pretrained model. Code that comes with the model runs only with `trustRemoteCode`."""
+
+import json
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import torch
+from ciuic.errors import ConfigurationError
+from transformers import AutoConfig, AutoModelForCausalLM
+from transformers.models.auto.configuration_auto import CONFIG_MAPPING
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
+
+from ciuic_api.training.compatibility import encode_sizes
+from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, Model
+
+from .config_overrides import apply_overrides, coerce_floats
+from .weight_files import CONFIG, FIELD
+
+_UNUSED_FIELDS = ("quantization_config", "auto_map")
+_KERNEL_FIELDS = ("attn_implementation", "experts_implementation")
+"""These fields, also with an underscore prefix, can name a kernel repository that transformers would download and run."""
+
+
+def read_stored_config(name: str | None, directory: Path) -> dict[str, Any]:
+    """Return the content of a model's config.json. Raises ConfigurationError."""
+    try:
+        stored = json.loads((directory / CONFIG).read_bytes())
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(
+            f"{FIELD}: {name} has no usable {CONFIG} ({error}); name the directory that contains this file"
+        ) from error
+    if not isinstance(stored, dict) or not isinstance(stored.get("model_type"), str):
+        raise ConfigurationError(f"{FIELD}: {name}/{CONFIG} has no model_type; use a model in Hugging Face format")
+    return stored
+
+
+def is_built_in(model_type: str) -> bool:
+    """Return whether transformers implements a causal language model of this type."""
+    return model_type in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+
+def get_overrides(model: Model) -> dict[str, Any]:
+    """Return the fields that are set in `training.model.config`."""
+    return model.config.model_dump(exclude_unset=True) if model.config is not None else {}
+
+
+def load_pretrained_config(model: Model, directory: Path) -> Any:
+    """Load the pretrained config.json and apply `training.model.config` on top of it. Raises ConfigurationError."""
+    stored = read_stored_config(model.pretrained, directory)
+    fields = {
+        name: value
+        for name, value in stored.items()
+        if name not in _UNUSED_FIELDS and not name.lstrip("_").startswith(_KERNEL_FIELDS)
+    }
+    try:
+        config_class = _find_config_class(model, stored, directory)
+        config = config_class.from_dict(coerce_floats(deepcopy(fields), config_class))
+    except ConfigurationError:
+        raise
+    except Exception as error:  # Each architecture raises its own error types.
+        raise ConfigurationError(f"{FIELD}: transformers cannot load {model.pretrained}: {error}") from error
+    if config.get_text_config() is not config or not all(hasattr(config, name) for name in REQUIRED_CONFIG_FIELDS):
+        raise ConfigurationError(
+            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, which the trainer cannot build; choose a"
+            " text-only causal language model"
+        )
+    _require_same_architecture(model, config)
+    config = apply_overrides(
+        config, coerce_floats(fields, config_class), coerce_floats(get_overrides(model), config_class)
+    )
+    config.use_cache, config.pad_token_id = False, None
+    config.dtype = None  # The job's precision applies, not that of the stored weights.
+    if isinstance(config, DeepseekV3Config):
+        config.num_mtp_layers = 0
+    return config
+
+
+def _find_config_class(model: Model, stored: dict[str, Any], directory: Path) -> Any:
+    """Return the configuration class, preferring that of transformers to the model's own code."""
+    model_type = stored["model_type"]
+    if is_built_in(model_type):
+        return CONFIG_MAPPING[model_type]
+    problem = f"{FIELD}: {model.pretrained} has the model_type {model_type!r}, for which transformers has no causal language model"
+    if "AutoModelForCausalLM" not in stored.get("auto_map", {}):
+        raise ConfigurationError(f"{problem}; choose another model")
+    if not model.trust_remote_code:
+        raise ConfigurationError(
+            f"{problem}; review the model's Python files, and set training.model.trustRemoteCode: true to run them"
+        )
+    config = AutoConfig.from_pretrained(directory, trust_remote_code=True, local_files_only=True)
+    with torch.device("meta"):  # This registers the model's class, so that later calls need no permission.
+        AutoModelForCausalLM.from_config(config, trust_remote_code=True)
+    return type(config)
+
+
+def _require_same_architecture(model: Model, config: Any) -> None:
+    """Raise ConfigurationError if the model type or sizes that the job states differ from the pretrained `config`."""
+    expected = {name: value for name, value in get_overrides(model).items() if name in REQUIRED_CONFIG_FIELDS}
+    architecture = model.architecture()
+    if (model.preset or model.scoring_func) and config.model_type != MODEL_TYPES[architecture.scoring_func]:
+        raise ConfigurationError(
+            f"training.model.scoringFunc is {architecture.scoring_func}, which requires model_type"
+            f" {MODEL_TYPES[architecture.scoring_func]}, but {model.pretrained}/{CONFIG} has {config.model_type}; remove"
+            " scoringFunc and preset"
+        )
+    sizes = encode_sizes(architecture)
+    expected |= {name: size for name, size in sizes.items() if model.preset or getattr(model, name) is not None}
+    for name, value in expected.items():
+        actual = getattr(config, name, "not set")
+        if actual != value:
+            raise ConfigurationError(
+                f"{FIELD}: {name} is {actual} in {model.pretrained}/{CONFIG} and {value} in training.model; remove it from"
+                " training.model, because the sizes come from the pretrained model"
+            )

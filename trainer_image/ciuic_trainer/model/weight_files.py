@@ -1,0 +1,109 @@
+"""Reads pretrained safetensors files from a directory in the pod, or from S3 through the agent.
+
+From S3, each rank requests only the byte ranges of its partitions, in batches, so the job downloads the model once in total.
+"""
+
+import json
+import mmap
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from ciuic.errors import ConfigurationError
+from ciuic_store import data_requests
+from ciuic_store.data_requests import DataFile, ObjectRange
+
+from ciuic_trainer.data import remote_files
+
+FIELD = "training.model.pretrained"
+CONFIG, INDEX, SINGLE_FILE = "config.json", "model.safetensors.index.json", "model.safetensors"
+LENGTH_BYTES = 8
+"""A safetensors file starts with its header length, encoded in this many bytes."""
+BATCH_BYTES = 32 * 1024**2
+PREFETCH_BATCHES = 2
+"""At most this many batches of weights are downloading or waiting on disk at a time."""
+
+
+class WeightFiles(Protocol):
+    name: str
+    names: list[str]
+    """The names of the safetensors files."""
+
+    def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
+        """Yield the content of each requested byte range, in order."""
+
+
+def list_weight_files(directory: Path) -> list[str]:
+    """Return the safetensors file names from the index in a model directory, or the default name if there is no index."""
+    if not (directory / INDEX).exists():
+        return [SINGLE_FILE]
+    try:
+        return sorted(set(json.loads((directory / INDEX).read_bytes())["weight_map"].values()))
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ConfigurationError(f"{FIELD}: {INDEX} is malformed ({error!r}); copy the model again") from error
+
+
+class LocalWeightFiles:
+    def __init__(self, name: str, directory: Path) -> None:
+        self.name = name
+        self.names = list_weight_files(directory)
+        self._directory = directory
+        self._mapped: dict[str, memoryview] = {}
+        if missing := [file for file in self.names if not (directory / file).is_file()]:
+            raise ConfigurationError(
+                f"{FIELD}: {name} has no {missing[0]}; use a complete copy of the model with safetensors weights"
+            )
+
+    def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
+        for piece in pieces:
+            if piece.file not in self._mapped:
+                with (self._directory / piece.file).open("rb") as opened:  # PyTorch needs a writable buffer.
+                    self._mapped[piece.file] = memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY))
+            yield self._mapped[piece.file][piece.start : piece.end]
+
+
+class RemoteWeightFiles:
+    def __init__(self, url: str, names: list[str], directory: Path, requester: str) -> None:
+        self.name = url
+        self.names = names
+        self._directory = directory
+        self._requester = requester
+        self._batches = 0
+
+    def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
+        batches = []
+        for batch in _batches(pieces):
+            self._batches += 1
+            batches.append(DataFile(name=f"{self._requester}-{self._batches}", url=self.name, pieces=tuple(batch)))
+        for number, file in enumerate(batches):
+            data_requests.request_files(self._directory, self._requester, batches[number : number + PREFETCH_BATCHES])
+            data = memoryview(bytearray(remote_files.wait_for_download(self._directory, file.name, FIELD).read_bytes()))
+            for piece in file.pieces:
+                yield data[: piece.size_bytes]
+                data = data[piece.size_bytes :]
+        data_requests.request_files(self._directory, self._requester, ())
+
+
+def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
+    batch: list[ObjectRange] = []
+    size_bytes = 0
+    for piece in pieces:
+        if batch and size_bytes + piece.size_bytes > BATCH_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(piece)
+        size_bytes += piece.size_bytes
+    if batch:
+        yield batch
+
+
+def read_headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
+    """Yield the name, data offset in bytes and parsed header of each safetensors file."""
+    names = files.names
+    lengths = [
+        int.from_bytes(data, "little") for data in files.read([ObjectRange(name, 0, LENGTH_BYTES) for name in names])
+    ]
+    ends = [LENGTH_BYTES + length for length in lengths]
+    texts = files.read([ObjectRange(name, LENGTH_BYTES, end) for name, end in zip(names, ends, strict=True)])
+    for name, end, text in zip(names, ends, texts, strict=True):
+        yield name, end, json.loads(bytes(text))

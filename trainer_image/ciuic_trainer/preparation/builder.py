@@ -1,0 +1,199 @@
+"""Builds a dataset from raw files. The output is deterministic, and the input may be larger than memory."""
+
+import itertools
+import multiprocessing
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future, ProcessPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from ciuic.errors import ConfigurationError
+from ciuic.system.cgroup_cpu import count_usable_cpus
+
+from ciuic_trainer.data.dataset import (
+    DTYPE,
+    FLAGGED_FORMAT,
+    FORMAT,
+    MANIFEST,
+    NO_LOSS,
+    TOKEN_MASK,
+    Manifest,
+    Shard,
+    Split,
+    Tokens,
+)
+from ciuic_trainer.data.packing import RECORD_DTYPE
+
+from .encoder import Encoder
+from .examples import Example, InvalidRecordError, Text, parse_example
+from .raw_files import TOKEN_SUFFIXES, RawFile, split_suffixes
+from .readers import OnRead, read_records, read_token_documents
+
+RECORD_INDEX = "records.bin"
+CHUNK_EXAMPLES = 256
+SERIAL_CHUNKS = 8
+"""Input of at most this many chunks is encoded without starting worker processes."""
+MAX_WORKERS = 16
+
+Located = tuple[str, Example]
+"""An example and its location in the input."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BuildOptions:
+    field: str = "text"
+    document_lines: int = 64
+    held_out_every: int = 20
+    """With 0, nothing is held out."""
+    shard_tokens: int = 4_000_000
+
+    def choose_split(self, number: int) -> Split:
+        is_held_out = self.held_out_every > 0 and (number + 1) % self.held_out_every == 0
+        return Split.HELD_OUT if is_held_out else Split.TRAIN
+
+
+def build_dataset(
+    files: Sequence[RawFile], encoder: Encoder, directory: Path, options: BuildOptions, on_read: OnRead
+) -> Manifest:
+    """Write the tokenizer and shards to `directory`, and return their manifest. Raises ConfigurationError.
+
+    The dataset is not complete until `write_manifest` is called.
+    """
+    documents: Iterable[Tokens]
+    token_files = [file for file in files if split_suffixes(file.name)[0] in TOKEN_SUFFIXES]
+    if token_files:
+        if others := [file for file in files if file not in token_files]:
+            raise ConfigurationError(
+                f"{token_files[0].name} holds tokens, but {others[0].name} does not; select one kind with a pattern such as"
+                " *.bin"
+            )
+        has_records = is_flagged = False
+        documents = itertools.chain.from_iterable(
+            read_token_documents(file, encoder.end_token, encoder.vocabulary_size, on_read) for file in files
+        )
+    else:
+        examples = read_examples(files, options, on_read)
+        first = list(itertools.islice(examples, 1))
+        has_records = any(not isinstance(example, Text) for _, example in first)
+        is_flagged = has_records or encoder.flags_text
+        documents = _encode_all(encoder, itertools.chain(first, examples))
+    writers = {split: _ShardWriter(directory, split, options.shard_tokens, has_records) for split in Split}
+    for number, document in enumerate(documents):
+        writers[options.choose_split(number)].write(document)
+    shards = tuple(shard for writer in writers.values() for shard in writer.finish())
+    if not any(shard.split is Split.TRAIN for shard in shards):
+        raise ConfigurationError(f"{files[0].name} has no records for training; add some, or hold out fewer")
+    index = b"".join(part for writer in writers.values() for part in writer.index)
+    highest_token = max(encoder.end_token, *(writer.highest_token for writer in writers.values()))
+    return Manifest(
+        format=FLAGGED_FORMAT if is_flagged else FORMAT,
+        dtype=DTYPE,
+        vocabulary_size=encoder.vocabulary_size,
+        end_token=encoder.end_token,
+        tokenizer_crc32=encoder.save(directory),
+        shards=shards,
+        record_index=_write_shard(directory / RECORD_INDEX, Split.TRAIN, index) if has_records else None,
+        stop_token=encoder.chat.find_stop_token() if has_records and encoder.chat is not None else None,
+        highest_token=highest_token if is_flagged else None,
+    )
+
+
+def write_manifest(directory: Path, manifest: Manifest) -> None:
+    (directory / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(manifest)))
+
+
+def read_examples(files: Sequence[RawFile], options: BuildOptions, on_read: OnRead) -> Iterator[Located]:
+    """Yield the examples of all files, which must be either all text or all conversations. Raises ConfigurationError."""
+    first_locations: dict[bool, str] = {}
+    for file in files:
+        for location, value in read_records(file, options.field, options.document_lines, on_read):
+            try:
+                example = parse_example(value, options.field)
+            except InvalidRecordError as error:
+                raise ConfigurationError(f"{location} {error}") from error
+            first_locations.setdefault(isinstance(example, Text), location)
+            if len(first_locations) > 1:
+                raise ConfigurationError(
+                    f"{first_locations[True]} is plain text, but {first_locations[False]} is a conversation; put them in"
+                    " separate training.data.sources"
+                )
+            yield location, example
+
+
+def _encode_all(encoder: Encoder, examples: Iterator[Located]) -> Iterator[Tokens]:
+    """Encode examples in order. Chat templates run in Python, so only processes can render them in parallel."""
+    chunks = iter(lambda: list(itertools.islice(examples, CHUNK_EXAMPLES)), [])
+    workers = min(count_usable_cpus(), MAX_WORKERS)
+    for chunk in itertools.islice(chunks, SERIAL_CHUNKS if workers > 1 else None):
+        yield from _encode_chunk(encoder, chunk)
+    pending: deque[Future[list[Tokens]]] = deque()
+    with ProcessPoolExecutor(workers, multiprocessing.get_context("fork"), _worker_encoder.append, (encoder,)) as pool:
+        for chunk in chunks:
+            pending.append(pool.submit(_encode_in_worker, chunk))
+            if len(pending) > 2 * workers:
+                yield from pending.popleft().result()
+        for future in pending:
+            yield from future.result()
+
+
+_worker_encoder: list[Encoder] = []
+"""In a worker process, this holds the encoder that it inherited."""
+
+
+def _encode_in_worker(chunk: list[Located]) -> list[Tokens]:
+    return _encode_chunk(_worker_encoder[0], chunk)
+
+
+def _encode_chunk(encoder: Encoder, chunk: list[Located]) -> list[Tokens]:
+    documents = []
+    for location, example in chunk:
+        try:
+            documents.append(encoder.encode(example))
+        except InvalidRecordError as error:
+            raise ConfigurationError(f"{location} {error}") from error
+    return documents
+
+
+class _ShardWriter:
+    """Writes shards of at least `shard_tokens` tokens, split at document boundaries. The last shard may be shorter."""
+
+    def __init__(self, directory: Path, split: Split, shard_tokens: int, has_records: bool) -> None:
+        self._directory = directory
+        self._split = split
+        self._shard_tokens = shard_tokens
+        self._has_records = has_records
+        self._documents: list[Tokens] = []
+        self._tokens = 0
+        self._shards: list[Shard] = []
+        self.index: list[bytes] = []
+        """The record index of each finished shard."""
+        self.highest_token = 0
+
+    def write(self, document: Tokens) -> None:
+        self._documents.append(document)
+        self._tokens += len(document)
+        if self._tokens >= self._shard_tokens:
+            self._flush()
+
+    def finish(self) -> list[Shard]:
+        if self._documents:
+            self._flush()
+        return self._shards
+
+    def _flush(self) -> None:
+        documents, self._documents, self._tokens = self._documents, [], 0
+        entries = [(len(tokens), np.argmin(tokens & NO_LOSS)) for tokens in documents if self._has_records]
+        self.index.append(np.array(entries, RECORD_DTYPE).tobytes())
+        path = self._directory / f"{self._split}-{len(self._shards):05d}.bin"
+        joined = np.concatenate(documents).astype(DTYPE)
+        self.highest_token = max(self.highest_token, int((joined & TOKEN_MASK).max()))
+        self._shards.append(_write_shard(path, self._split, joined.tobytes(), len(entries)))
+
+
+def _write_shard(path: Path, split: Split, data: bytes, records: int = 0) -> Shard:
+    path.write_bytes(data)
+    return Shard(file=path.name, split=split, tokens=len(data) // 4, crc32=zlib.crc32(data), records=records)

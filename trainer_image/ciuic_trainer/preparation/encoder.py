@@ -1,0 +1,164 @@
+"""Loads a tokenizer and converts examples to flagged tokens, with the same token IDs as transformers and TRL."""
+
+import json
+import shutil
+import zlib
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+from ciuic.errors import ConfigurationError
+from tokenizers import Tokenizer
+
+from ciuic_api.training.spec import PromptFormat
+from ciuic_trainer.data.dataset import (
+    CHAT_TEMPLATE,
+    DOCUMENT_START,
+    NO_LOSS,
+    TOKENIZER,
+    TOKENIZER_CONFIG,
+    TOKENIZER_FILES,
+    Tokens,
+)
+
+from .chat_template import ChatTemplate, Mask, count_common_prefix, require_unicode
+from .examples import Completion, Conversation, Example, InvalidRecordError, Text
+
+END_TOKEN = "<|endoftext|>"
+
+
+class Encoder:
+    """Encodes text as a stream of documents, and conversations and completions as records with a loss mask."""
+
+    def __init__(self, backend: Tokenizer, end_token: str, *, flags_text: bool) -> None:
+        """Without `flags_text`, special tokens in text are spelled out, so the end token alone can separate documents."""
+        backend.no_truncation()  # Published tokenizers often truncate or pad, which would corrupt training data.
+        backend.no_padding()
+        backend.encode_special_tokens = not flags_text
+        self.flags_text = flags_text
+        vocabulary: dict[str, int] = backend.get_vocab()
+        self.end_token = vocabulary[end_token]
+        self.vocabulary_size = max(vocabulary.values()) + 1
+        self.chat: ChatTemplate | None = None
+        self._backend = backend
+        self._files: list[Path] = []
+        self._custom_template: str | None = None
+        self._prompt_format = PromptFormat.CHAT
+
+    @classmethod
+    def load(
+        cls,
+        path: Path,
+        *,
+        end_token: str | None = None,
+        chat_template: str | None = None,
+        prompt_format: PromptFormat = PromptFormat.CHAT,
+        trust_remote_code: bool = False,
+    ) -> Self:
+        """Load a model directory's tokenizer, or a tokenizer.json and the files next to it. Raises ConfigurationError."""
+        directory = path.parent if path.name == TOKENIZER else path
+        is_model = any((directory / name).is_file() for name in (TOKENIZER_CONFIG, "config.json"))
+        try:
+            tokenizer = _load_from_model(directory, trust_remote_code) if is_model else None
+            file = path / TOKENIZER if path.is_dir() else path
+            backend = Tokenizer.from_file(str(file)) if tokenizer is None else tokenizer.backend_tokenizer
+        except Exception as error:  # The tokenizers library raises plain Exception.
+            raise ConfigurationError(f"the tokenizer in {path} cannot be used: {error}") from error
+        end_token = end_token or (tokenizer.eos_token if tokenizer is not None else None) or END_TOKEN
+        if backend.token_to_id(end_token) is None:
+            raise ConfigurationError(
+                f"the tokenizer in {path} has no token {end_token!r}; specify its end-of-document token with --end-token,"
+                f" or as eos_token in {TOKENIZER_CONFIG}"
+            )
+        if chat_template is not None:
+            if tokenizer is None:
+                raise ConfigurationError(
+                    f"a chat template needs the special tokens in {TOKENIZER_CONFIG}; add it to {directory}"
+                )
+            tokenizer.chat_template = chat_template
+        encoder = cls(backend, end_token, flags_text=True)
+        encoder._custom_template, encoder._prompt_format = chat_template, prompt_format
+        if tokenizer is not None:
+            encoder._files = list_tokenizer_files(directory)
+            encoder.chat = ChatTemplate(tokenizer) if tokenizer.chat_template else None
+        return encoder
+
+    def save(self, directory: Path) -> int:
+        """Copy the tokenizer's files to `directory`, and return a checksum that identifies the tokenizer."""
+        for stale in list_tokenizer_files(directory):
+            stale.unlink()
+        serialized = self._backend.to_str(pretty=True).encode()
+        (directory / TOKENIZER).write_bytes(serialized)
+        for file in self._files:  # transformers 4 cannot read the files that transformers 5 saves.
+            shutil.copyfile(file, directory / file.name)
+        if self._custom_template is not None:
+            (directory / CHAT_TEMPLATE).write_text(self._custom_template, encoding="utf-8")
+        return zlib.crc32(serialized)
+
+    def encode(self, example: Example) -> Tokens:
+        """Return an example's tokens, of shape (tokens,). Raises InvalidRecordError."""
+        if isinstance(example, Text):
+            ids = self._encode_document(example.text)
+            return _add_flags(ids, np.ones(len(ids), dtype=bool)) if self.flags_text else np.array(ids, dtype=np.uint32)
+        ids, mask = self._encode_completion(example) if isinstance(example, Completion) else self._encode_chat(example)
+        if not mask[1:].any():
+            raise InvalidRecordError("has no tokens to learn from; check the record and the chat template")
+        return _add_flags(ids, mask)
+
+    def _encode_chat(self, conversation: Conversation) -> tuple[list[int], Mask]:
+        if self.chat is None:
+            raise InvalidRecordError(
+                "is a conversation, but the tokenizer has no chat template; use the tokenizer of an instruction-tuned model,"
+                " or set training.data.chatTemplate or --chat-template"
+            )
+        return self.chat.encode(conversation)
+
+    def _encode_completion(self, example: Completion) -> tuple[list[int], Mask]:
+        if self.chat is not None and self._prompt_format is PromptFormat.CHAT:
+            header = self.chat.answer_header.strip()
+            if not header or header not in example.prompt:  # Otherwise the template has already been applied.
+                messages = [
+                    {"role": "user", "content": example.prompt},
+                    {"role": "assistant", "content": example.completion},
+                ]
+                return self.chat.encode(Conversation(messages, [1], {}))
+        ids = self._encode_document(example.prompt + example.completion)
+        return ids, np.arange(len(ids)) >= count_common_prefix(self._encode_text(example.prompt), ids)
+
+    def _encode_document(self, text: str) -> list[int]:
+        ids = self._encode_text(text)
+        return ids if ids[-1:] == [self.end_token] else [*ids, self.end_token]
+
+    def _encode_text(self, text: str) -> list[int]:
+        """Encode text with the tokenizer's BOS token, unless the text already starts with it."""
+        encoding = self._backend.encode(require_unicode(text))
+        ids: list[int] = encoding.ids
+        is_repeated = len(ids) > 1 and ids[0] == ids[1] and encoding.special_tokens_mask[0]
+        return ids[1:] if is_repeated else ids
+
+
+def list_tokenizer_files(directory: Path) -> list[Path]:
+    return [directory / name for name in TOKENIZER_FILES if (directory / name).is_file()]
+
+
+def _load_from_model(directory: Path, trust_remote_code: bool) -> Any:
+    from transformers import AutoTokenizer  # This import takes seconds, and a bare tokenizer.json does not need it.
+
+    if not list_tokenizer_files(directory):  # transformers would create an empty tokenizer.
+        raise ValueError(f"it has no {TOKENIZER}")
+    tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=trust_remote_code)
+    if not tokenizer.is_fast:
+        raise ValueError(f"it has no {TOKENIZER}; convert it to the format of the tokenizers library")
+    # transformers 5 ignores add_bos_token if there is a tokenizer.json. DeepSeek's models state it nowhere else.
+    settings = directory / TOKENIZER_CONFIG
+    needs_bos = settings.is_file() and json.loads(settings.read_bytes()).get("add_bos_token")
+    if needs_bos and tokenizer.encode("")[:1] != [tokenizer.bos_token_id]:
+        tokenizer.add_bos_token = True
+    return tokenizer
+
+
+def _add_flags(ids: list[int], mask: Mask) -> Tokens:
+    tokens = np.array(ids, dtype=np.uint32)
+    tokens[~mask] |= NO_LOSS
+    tokens[0] |= DOCUMENT_START | NO_LOSS  # The previous document must not predict it.
+    return tokens

@@ -1,0 +1,259 @@
+"""Opens a job's data sources, and first tokenizes those that are raw files.
+
+Rank 0 tokenizes the files and uploads the dataset to the run's store. One rank of every other pod downloads it. The pod's copy
+serves later attempts, and the store's copy serves new pods.
+"""
+
+import hashlib
+import shutil
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
+from pathlib import Path
+
+import msgspec
+import torch.distributed
+from ciuic.errors import ConfigurationError
+from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.rank_env import RankEnv
+from ciuic_store.data_requests import RUN_SCHEME, DataFile, Operation
+from tokenizers import Tokenizer
+
+from ciuic_api.training.spec import RAW_DATA_FIELDS, Training
+from ciuic_trainer.data import remote_files
+from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
+from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
+from ciuic_trainer.pretrained.source import open_tokenizer
+
+from .builder import BuildOptions, build_dataset, write_manifest
+from .encoder import Encoder, list_tokenizer_files
+from .raw_files import RawFile, find_local_files, find_remote_files
+
+PREPARATION_VERSION = 1
+"""Raising this makes jobs tokenize their data again. A run cannot resume if the result differs."""
+REPORT_SECONDS = 30.0
+HASH_BLOCK_BYTES = 16 * 1024**2
+TRANSFER_FILES = 8
+"""This many files are requested from the agent at a time."""
+MIN_SHARED_TOKENS = 0.9
+"""Two tokenizers are the same if this fraction of the tokens has equal IDs. Variants of a model differ in special tokens."""
+_STAMP = ".stamp"
+
+
+class _Stamp(msgspec.Struct, frozen=True):
+    """Marks the pod's copy of a dataset as complete."""
+
+    signature: str
+    """The hash of the settings and of the files' names, sizes and times, which is cheap to compute at every start."""
+    key: str
+    """The name of the dataset in the store. For local files it depends on their content, because times differ between pods."""
+
+
+class JobData:
+    """Holds the datasets of a job. All ranks must construct it together."""
+
+    def __init__(
+        self,
+        training: Training,
+        model_dir: Path | None,
+        env: RankEnv,
+        progress: ProgressWriter,
+        log: Callable[[str], None],
+    ) -> None:
+        """Open all sources. `model_dir` has the pretrained model's tokenizer. Raises ConfigurationError."""
+        self._training = training
+        self._env = env
+        self._progress = progress
+        self._log = log
+        self._tokenizer_dir = model_dir
+        self.locations = training.data.paths()
+        """The location of each source's dataset. For raw data, it is a URL relative to the run."""
+        self.first_directory = self.locations[0]
+        """The directory or S3 prefix from which a rank can read the first dataset's tokenizer."""
+        with progress.within(Phase.DATA):
+            opened = [open_dataset(path, index, env) for index, path in enumerate(self.locations)]
+            if None not in opened:
+                self._reject_unused_settings()
+            elif training.data.tokenizer is not None:
+                self._tokenizer_dir = open_tokenizer(training.data.tokenizer, env, progress)
+            self.sources: tuple[TokenFiles, ...] = tuple(
+                files or self._open_raw(index) for index, files in enumerate(opened)
+            )
+            tokenized = [files for files in opened if files is not None]
+            if tokenized and self._tokenizer_dir is not None and env.rank == 0 and env.restore is None:
+                self._require_same_vocabulary(tokenized[0].name, self._tokenizer_dir / TOKENIZER)
+        require_compatible_sources(self.sources, training.model)
+        # `ciuic-tokenize` may have rendered the conversations with a template that the model lacks.
+        has_own_template = opened[0] is not None and opened[0].manifest.stop_token is not None
+        self.overrides_tokenizer = training.data.overrides_tokenizer() or has_own_template
+        """Whether an export needs the first dataset's tokenizer and chat template instead of the model's."""
+
+    @property
+    def stop_token(self) -> int | None:
+        """Return the ID of the token with which the answers in the data end, if it has conversations."""
+        return next(
+            (files.manifest.stop_token for files in self.sources if files.manifest.stop_token is not None), None
+        )
+
+    def _reject_unused_settings(self) -> None:
+        changed = self._training.data.model_dump(include=set(RAW_DATA_FIELDS), exclude_defaults=True, by_alias=True)
+        if changed:
+            raise ConfigurationError(
+                f"training.data.{next(iter(changed))} applies only to raw data, but {self.locations[0]} is already"
+                " tokenized; remove the field, or pass the setting to `ciuic-tokenize`"
+            )
+
+    def _require_same_vocabulary(self, path: str, model_file: Path) -> None:
+        """Raise ConfigurationError if the dataset at `path` has a tokenizer that is not the one in `model_file`."""
+        if path.startswith(remote_files.S3):
+            request = DataFile(name="", url=f"{path}/{TOKENIZER}", optional=True)
+            (content,) = remote_files.run_requests(self._request_dir(path), [request], FIELD)
+        else:
+            content = Path(path, TOKENIZER).read_bytes() if Path(path, TOKENIZER).is_file() else b""
+        try:
+            used, expected = (Tokenizer.from_buffer(text).get_vocab() for text in (content, model_file.read_bytes()))
+        except (OSError, ValueError):  # Both files are optional.
+            return
+        if len(used.items() & expected.items()) < MIN_SHARED_TOKENS * len(used):
+            name = self._training.data.tokenizer or self._training.model.pretrained
+            raise ConfigurationError(
+                f"{FIELD}: {path} was not tokenized with the tokenizer of {name}; name the raw files instead, or pass the"
+                " model's directory to `ciuic-tokenize --tokenizer`"
+            )
+
+    def _open_raw(self, index: int) -> TokenFiles:
+        env, path = self._env, self.locations[index]
+        directory = env.dataset_dir / str(index)
+        # Without a store, every pod tokenizes for itself, and all start at once.
+        goes_first = env.rank == 0 or not env.has_store
+        for is_my_turn in (goes_first, not goes_first):
+            if is_my_turn and env.local_rank == 0:
+                try:
+                    self._provide_dataset(path, directory)
+                except ConfigurationError as error:
+                    raise ConfigurationError(f"{FIELD}: {error}") from error
+                except OSError as error:
+                    raise ConfigurationError(
+                        f"{FIELD}: {path} cannot be tokenized: {error}; check the file permissions and the pod's free disk"
+                        " space, or run `ciuic-tokenize` in advance"
+                    ) from error
+            torch.distributed.barrier()
+        self.locations[index] = _get_store_url(msgspec.json.decode((directory / _STAMP).read_bytes(), type=_Stamp).key)
+        if index == 0:
+            self.first_directory = str(directory)
+        return LocalFiles(directory, name=path)
+
+    def _provide_dataset(self, path: str, directory: Path) -> None:
+        """Make `directory` hold the dataset for the raw files at `path`."""
+        is_remote = path.startswith(remote_files.S3)
+        files = find_remote_files(path, self._request_dir(path)) if is_remote else find_local_files(path)
+        signature = self._hash(f"{file.name} {file.size_bytes} {file.version}".encode() for file in files)
+        stamp = directory / _STAMP
+        if stamp.exists() and msgspec.json.decode(stamp.read_bytes(), type=_Stamp).signature == signature:
+            self._log(f"data: using the cached tokens of {path}")
+            return
+        key = signature if is_remote else self._hash(map(self._hash_content, files))
+        stamp.unlink(missing_ok=True)
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(parents=True)
+        if self._env.has_store and self._download(key, directory):
+            self._log(f"data: downloaded the cached tokens of {path} from the checkpoint store")
+        else:
+            self._tokenize(files, directory)
+            if self._env.has_store and self._env.rank == 0:
+                self._upload(key, directory)
+        partial_stamp = stamp.with_suffix(".partial")
+        partial_stamp.write_bytes(msgspec.json.encode(_Stamp(signature, key)))
+        partial_stamp.rename(stamp)
+
+    def _tokenize(self, files: Sequence[RawFile], directory: Path) -> None:
+        data, total_bytes = self._training.data, sum(file.size_bytes for file in files)
+        others = f" and {len(files) - 3} more files" if len(files) > 3 else ""
+        self._log(f"data: tokenizing {', '.join(file.name for file in files[:3])}{others} ({total_bytes:,} bytes)")
+        done_bytes, reported_at = 0, time.monotonic()
+
+        def on_read(size_bytes: int) -> None:
+            nonlocal done_bytes, reported_at
+            self._send_heartbeat()
+            done_bytes += size_bytes
+            if time.monotonic() > reported_at + REPORT_SECONDS:
+                reported_at = time.monotonic()
+                self._log(f"data: tokenized {done_bytes / max(1, total_bytes):.0%}")
+
+        encoder = Encoder.load(
+            self._require_tokenizer_dir(),
+            chat_template=data.chat_template,
+            prompt_format=data.prompt_format,
+            trust_remote_code=self._training.model.trust_remote_code,
+        )
+        options = BuildOptions(field=data.text_field, held_out_every=data.held_out_every)
+        write_manifest(directory, build_dataset(files, encoder, directory, options, on_read))
+
+    def _download(self, key: str, directory: Path) -> bool:
+        """Copy a dataset from the store. Return False if the store has no complete copy."""
+        url = _get_store_url(key)
+        names = self._request(DataFile(name="", url=url, operation=Operation.LIST)).decode().splitlines()
+        if MANIFEST not in names:
+            return False
+        for start in range(0, len(names), TRANSFER_FILES):
+            batch = names[start : start + TRANSFER_FILES]
+            contents = self._request_all([DataFile(name="", url=f"{url}/{name}") for name in batch])
+            for name, content in zip(batch, contents, strict=True):
+                (directory / Path(name).name).write_bytes(content)
+        return True
+
+    def _upload(self, key: str, directory: Path) -> None:
+        """Copy a dataset to the store. The manifest goes last, because it marks the copy as complete."""
+        uploads = [
+            DataFile(name="", url=f"{_get_store_url(key)}/{file.name}", operation=Operation.UPLOAD, source=str(file))
+            for file in sorted(directory.iterdir(), key=lambda file: file.name == MANIFEST)
+        ]
+        for start in range(0, len(uploads) - 1, TRANSFER_FILES):
+            self._request_all(uploads[:-1][start : start + TRANSFER_FILES])
+        self._request(uploads[-1])
+
+    def _request(self, file: DataFile) -> bytes:
+        return self._request_all([file])[0]
+
+    def _request_all(self, files: Sequence[DataFile]) -> list[bytes]:
+        self._send_heartbeat()
+        return remote_files.run_requests(self._request_dir(files[0].url), files, "the copy in checkpoint.path")
+
+    def _request_dir(self, url: str) -> Path:
+        return remote_files.require_download_dir(self._env, FIELD, url)
+
+    def _send_heartbeat(self) -> None:
+        """Restart the data timeout. Waiting ranks send none, so a tokenizer that hangs is still reported as a stall."""
+        self._progress.enter(Phase.DATA)
+
+    def _require_tokenizer_dir(self) -> Path:
+        if self._tokenizer_dir is None:
+            raise ConfigurationError(
+                "raw data needs a tokenizer; set training.data.tokenizer or training.model.pretrained, or name a directory"
+                f" with the {MANIFEST} that `ciuic-tokenize` writes"
+            )
+        return self._tokenizer_dir
+
+    @cached_property
+    def _settings_hash(self) -> bytes:
+        settings = self._training.data.model_dump_json(include=set(RAW_DATA_FIELDS) - {"tokenizer"})
+        digest = hashlib.sha256(f"{PREPARATION_VERSION} {settings}".encode())
+        path = self._require_tokenizer_dir()
+        for file in (path, *list_tokenizer_files(path.parent)) if path.is_file() else list_tokenizer_files(path):
+            digest.update(file.read_bytes())
+        return digest.digest()
+
+    def _hash(self, parts: Iterable[bytes]) -> str:
+        return hashlib.sha256(b"\n".join((self._settings_hash, *parts))).hexdigest()[:24]
+
+    def _hash_content(self, file: RawFile) -> bytes:
+        digest = hashlib.sha256(Path(file.name).name.encode())
+        with file.open() as stream:
+            while block := stream.read(HASH_BLOCK_BYTES):
+                digest.update(block)
+                self._send_heartbeat()
+        return digest.digest()
+
+
+def _get_store_url(key: str) -> str:
+    return f"{RUN_SCHEME}datasets/{key}"

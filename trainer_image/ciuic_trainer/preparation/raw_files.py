@@ -1,0 +1,129 @@
+"""Finds the raw data files that a path names, in the pod or in S3, and opens them as binary streams."""
+
+import glob
+import io
+import re
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import IO, Any, NamedTuple
+
+import msgspec
+from ciuic.errors import ConfigurationError
+from ciuic_store.data_requests import DataFile, ObjectRange, ObjectSummary, Operation
+
+from ciuic_trainer.data import remote_files
+
+COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}
+JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
+TOKEN_SUFFIXES = (".bin", ".npy")
+TEXT_SUFFIX, PARQUET_SUFFIX = ".txt", ".parquet"
+DATA_SUFFIXES = (*JSON_SUFFIXES, PARQUET_SUFFIX, TEXT_SUFFIX, *TOKEN_SUFFIXES)
+REMOTE_BLOCK_BYTES = 16 * 1024**2
+_WILDCARD = re.compile(r"[*?\[]")
+
+
+class RawFile(NamedTuple):
+    name: str
+    size_bytes: int
+    version: str
+    """The modification time or ETag, which changes when the content does."""
+    open: Callable[[], IO[bytes]]
+    """Opens the stored bytes as a seekable stream, without decompressing them."""
+
+
+def split_suffixes(name: str) -> tuple[str, str | None]:
+    """Return the suffix that gives a file's format, and the name of its compression codec if it has one."""
+    path = PurePosixPath(name.lower())
+    codec = COMPRESSIONS.get(path.suffix)
+    return (path.with_suffix("") if codec else path).suffix, codec
+
+
+def find_local_files(path: str) -> list[RawFile]:
+    """List a file, the data files below a directory, or the files that match a pattern. Raises ConfigurationError."""
+    try:
+        if Path(path).is_dir():
+            files = [file for file in Path(path).rglob("*") if _is_data_file(str(file.relative_to(path)))]
+        elif _WILDCARD.search(path) and not Path(path).exists():
+            files = [Path(name) for name in glob.glob(path, recursive=True)]  # noqa: PTH207 - the pattern is absolute
+        else:
+            files = [Path(path)]
+        stats = {name: Path(name).stat() for name in sorted(str(file) for file in files if not file.is_dir())}
+    except OSError as error:
+        raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}") from error
+    found = [
+        RawFile(name, stat.st_size, str(stat.st_mtime_ns), partial(_open_local, name)) for name, stat in stats.items()
+    ]
+    return _require_files(path, found)
+
+
+def find_remote_files(url: str, request_dir: Path) -> list[RawFile]:
+    """List an S3 object, the data files below a prefix, or the objects that match a pattern. Raises ConfigurationError."""
+    url = url.rstrip("/")
+    bucket = url.removeprefix(remote_files.S3).partition("/")[0]
+    request = DataFile(name="", url=_WILDCARD.split(url)[0], operation=Operation.DESCRIBE)
+    (listing,) = remote_files.run_requests(request_dir, [request], url)
+    found = []
+    for entry in msgspec.json.decode(listing, type=list[ObjectSummary]):
+        name = f"{remote_files.S3}{bucket}/{entry.key}"
+        matches = name == url or (fnmatchcase(name, url) and ("**" in url or name.count("/") == url.count("/")))
+        if matches or (name.startswith(f"{url}/") and _is_data_file(name.removeprefix(f"{url}/"))):
+            opener = partial(_open_remote, name, entry.size_bytes, request_dir)
+            found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
+    return _require_files(url, found)
+
+
+def _is_data_file(relative_path: str) -> bool:
+    is_hidden = any(part.startswith((".", "_")) for part in relative_path.split("/"))
+    return not is_hidden and split_suffixes(relative_path)[0] in DATA_SUFFIXES
+
+
+def _require_files(path: str, files: list[RawFile]) -> list[RawFile]:
+    if not files:
+        raise ConfigurationError(
+            f"{path} has no manifest.json and no data files ({', '.join(DATA_SUFFIXES)}); check the path"
+        )
+    return files
+
+
+def _open_local(path: str) -> IO[bytes]:
+    return Path(path).open("rb")
+
+
+def _open_remote(url: str, size_bytes: int, request_dir: Path) -> IO[bytes]:
+    return io.BufferedReader(_RemoteStream(url, size_bytes, request_dir), REMOTE_BLOCK_BYTES)
+
+
+class _RemoteStream(io.RawIOBase):
+    """Reads byte ranges of an S3 object through the agent, so that a large file needs no disk space."""
+
+    def __init__(self, url: str, size_bytes: int, request_dir: Path) -> None:
+        self._url = url
+        self._size_bytes = size_bytes
+        self._request_dir = request_dir
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        self._position = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size_bytes}[whence]
+        return self._position
+
+    def readall(self) -> bytes:
+        return b"".join(iter(partial(self.read, REMOTE_BLOCK_BYTES), b""))
+
+    def readinto(self, buffer: Any, /) -> int:
+        end = min(self._position + min(len(buffer), REMOTE_BLOCK_BYTES), self._size_bytes)
+        if end <= self._position:
+            return 0
+        parent, _, name = self._url.rpartition("/")
+        request = DataFile(name="", url=parent, pieces=(ObjectRange(name, self._position, end),))
+        (data,) = remote_files.run_requests(self._request_dir, [request], self._url)
+        buffer[: len(data)] = data
+        self._position = end
+        return len(data)

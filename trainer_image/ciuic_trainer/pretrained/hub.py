@@ -1,0 +1,99 @@
+"""Downloads models from the Hugging Face Hub, or from the mirror in HF_ENDPOINT, into the Hugging Face cache."""
+
+import os
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from ciuic.errors import ConfigurationError
+from huggingface_hub import constants, snapshot_download
+from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError, RevisionNotFoundError
+from tqdm import tqdm
+
+from ciuic_api.wire.agent_config import CACHE_ENV
+from ciuic_trainer.model.weight_files import FIELD
+
+from .model_files import CHAT_TEMPLATES_PATTERN, IGNORED_PATTERNS, PATTERNS
+
+
+def is_model_id(name: str) -> bool:
+    return not name.startswith(("/", "s3://"))
+
+
+def download_model_files(
+    model_id: str, revision: str | None, on_progress: Callable[[], object], field: str = FIELD
+) -> Path:
+    """Download a model's small files and return their directory, whose name is the commit. Raises ConfigurationError.
+
+    No request is sent if `revision` is a commit whose files are in the cache.
+    """
+    directory = _download(model_id, revision, PATTERNS, IGNORED_PATTERNS, on_progress, field)
+    return _download(model_id, directory.name, [CHAT_TEMPLATES_PATTERN, "config.json"], (), on_progress, field)
+
+
+def download_weights(model_id: str, commit: str, names: Sequence[str], on_progress: Callable[[], object]) -> Path:
+    """Download weight files and return their directory. Processes that share a cache download each file only once."""
+    return _download(model_id, commit, names, (), on_progress)
+
+
+def _download(
+    model_id: str,
+    revision: str | None,
+    patterns: Sequence[str],
+    ignored: Sequence[str],
+    on_progress: Callable[[], object],
+    field: str = FIELD,
+) -> Path:
+    lock = threading.Lock()
+
+    class Heartbeat(tqdm):  # type: ignore[misc]
+        """Reports received data as progress, so that a long download does not count as a hang."""
+
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            super().__init__(*arguments, **options | {"disable": True})
+
+        def update(self, n: float | None = 1) -> None:
+            with lock:
+                on_progress()
+
+    endpoint = (os.environ.get("HF_ENDPOINT") or constants.ENDPOINT).rstrip("/")
+    try:
+        return Path(
+            snapshot_download(
+                model_id,
+                revision=revision,
+                endpoint=endpoint,
+                cache_dir=_choose_cache_directory(),
+                allow_patterns=list(patterns),
+                ignore_patterns=list(ignored),
+                tqdm_class=Heartbeat,
+            )
+        )
+    except GatedRepoError as error:
+        raise ConfigurationError(
+            f"{field}: access to {model_id} is restricted; accept its license, and set HF_TOKEN from a Secret in podTemplate"
+        ) from error
+    except RepositoryNotFoundError as error:
+        raise ConfigurationError(
+            f"{field}: {endpoint} has no model {model_id}; correct the name, set HF_TOKEN for a private model, or use an"
+            " absolute path for a directory"
+        ) from error
+    except RevisionNotFoundError as error:
+        raise ConfigurationError(
+            f"training.model.revision: {model_id} has no revision {revision} at {endpoint}; use an existing branch, tag or commit"
+        ) from error
+    except Exception as error:  # The HTTP and Xet clients raise their own error types.
+        cause = " ".join(str(error.__cause__ or error).split())
+        raise ConfigurationError(
+            f"{field}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space, set"
+            " HF_ENDPOINT to a mirror, or copy the model to a volume or S3"
+        ) from error
+
+
+def _choose_cache_directory() -> Path | None:
+    """Return the user's Hugging Face cache, or else a directory in the job's cache volume. None selects the default."""
+    for variable, subdirectory in (("HF_HUB_CACHE", ""), ("HF_HOME", "hub"), (CACHE_ENV, "huggingface/hub")):
+        if directory := os.environ.get(variable):
+            return Path(directory, subdirectory)
+    return None

@@ -1,0 +1,57 @@
+"""Selects the small files of a model repository: its configuration, tokenizer, chat templates, code and license."""
+
+import hashlib
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from ciuic.errors import ConfigurationError
+
+from ciuic_trainer.model.weight_files import CONFIG, FIELD
+
+from .folders import ReadableFolder
+
+PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken", "*.jinja", "*.py", "LICENSE*", "NOTICE*")
+IGNORED_PATTERNS = (
+    *(".*", "*/*", "*_results.json", "trainer_state.json", "*quant*config.json", "*.bin.index.json", "*.h5.index.json"),
+    "adapter_config.json",
+)
+"""These files are hidden, or describe weights or a training run that an export does not contain."""
+CHAT_TEMPLATES_PATTERN = "additional_chat_templates/*.jinja"
+
+
+def is_model_file(name: str) -> bool:
+    """Return whether a relative path is one of a model's small files."""
+    if fnmatchcase(name, CHAT_TEMPLATES_PATTERN):
+        return name.count("/") == 1
+    is_ignored = any(fnmatchcase(name, pattern) for pattern in IGNORED_PATTERNS)
+    return not is_ignored and any(fnmatchcase(name, pattern) for pattern in PATTERNS)
+
+
+def read_model_files(folder: ReadableFolder) -> dict[str, bytes]:
+    """Return the content of a model's small files by relative path."""
+    names = list(filter(is_model_file, folder.list_files()))
+    return dict(zip(names, folder.read(names), strict=True))
+
+
+def copy_model_files(folder: ReadableFolder, directory: Path) -> Path:
+    """Copy a model's small files to `directory` and return it."""
+    for name, content in read_model_files(folder).items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+    return directory
+
+
+def compute_revision(name: str, directory: Path, saved_revision: str | None) -> str:
+    """Return the digest of config.json, which is the revision of a model that is not on the Hub.
+
+    Raises ConfigurationError if the file is missing, or if its digest is not `saved_revision`.
+    """
+    if not (directory / CONFIG).is_file():
+        raise ConfigurationError(f"{FIELD}: {name} has no {CONFIG}; name the directory that contains this file")
+    revision = f"sha256:{hashlib.sha256((directory / CONFIG).read_bytes()).hexdigest()[:16]}"
+    if saved_revision is not None and saved_revision.startswith("sha256:") and saved_revision != revision:
+        raise ConfigurationError(
+            f"{FIELD}: {name}/{CONFIG} has changed since the checkpoint was written ({saved_revision}, now {revision});"
+            " restore the file, or start again with another checkpoint.run"
+        )
+    return revision

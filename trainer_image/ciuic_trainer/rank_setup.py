@@ -1,0 +1,101 @@
+"""Sets up a rank's accelerator, process group, random seeds and thread count.
+
+A vendor's PyTorch plugin is imported only when the job uses that vendor.
+"""
+
+import importlib
+import os
+import random
+from datetime import timedelta
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed
+import torch.utils.deterministic
+from ciuic.engine.device import Device, find_vendor
+from ciuic.errors import ConfigurationError
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.system import cgroup_memory
+from ciuic.system.cgroup_cpu import count_usable_cpus
+
+from ciuic_api.training.memory_estimate import MemoryBudget
+
+COLLECTIVE_TIMEOUT = timedelta(hours=3)
+"""The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90 minutes."""
+
+
+def measure_available_memory(device: Device, env: RankEnv) -> MemoryBudget:
+    """Return the host and device bytes available per rank, as the minimum over all ranks. All ranks must call this."""
+    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    limit = cgroup_memory.read_memory_stats().limit_bytes
+    container = min(physical, limit or physical) - env.memory_tier_bytes
+    host = max(0, container) // env.local_world_size
+    minimum_bytes = torch.tensor(
+        [host, host if device.is_cpu else device.module.mem_get_info()[1]], device=device.torch
+    )
+    torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
+    on_host, on_device = minimum_bytes.tolist()
+    return MemoryBudget(
+        host=on_host, device=None if device.is_cpu else on_device, dense_mask=not device.has_varlen_attention
+    )
+
+
+DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "HCCL_DETERMINISTIC": "true"}
+"""These variables make vendor libraries deterministic. They are read on first use and never override the user's values."""
+
+
+def open_device(env: RankEnv, *, deterministic: bool) -> Device:
+    """Select and configure this rank's device, or raise ConfigurationError. CPUs always use deterministic algorithms."""
+    vendor = find_vendor(env)
+    os.environ["DS_ACCELERATOR"] = vendor.device  # Otherwise DeepSpeed guesses and logs a warning.
+    if vendor.plugin is not None:
+        importlib.import_module(vendor.plugin)
+    if deterministic or vendor.device == "cpu":
+        make_deterministic()
+    module = torch.get_device_module(vendor.device)
+    if not module.is_available():
+        raise ConfigurationError(f"accelerator {env.accelerator!r}: this pod has no {vendor.device} device")
+    torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or max(1, count_usable_cpus() // env.local_world_size)))
+    if vendor.device == "cpu":
+        os.environ.setdefault("LOCAL_SIZE", str(env.local_world_size))  # DeepSpeed would start numactl every step
+        return Device(torch.device("cpu"), module, vendor.backend)
+    module.set_device(env.local_rank)
+    return Device(torch.device(vendor.device, env.local_rank), module, vendor.backend)
+
+
+def make_deterministic() -> None:
+    """Enable bitwise reproducibility. An operation without a deterministic implementation then raises an error."""
+    for name, value in DETERMINISTIC_ENV.items():
+        os.environ.setdefault(name, value)
+    torch.use_deterministic_algorithms(True)
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+    torch.backends.cudnn.benchmark = False
+
+
+def join_process_group(env: RankEnv, device: Device) -> None:
+    """Join the default process group, and set the default timeout for the groups that DeepSpeed creates later."""
+    groups: Any = torch.distributed.distributed_c10d
+    groups.default_pg_timeout = groups.default_pg_nccl_timeout = COLLECTIVE_TIMEOUT
+    torchrun_hosts_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    store = torch.distributed.TCPStore(  # type: ignore[attr-defined]
+        env.master_addr,
+        env.master_port,
+        env.world_size,
+        is_master=env.rank == 0 and not torchrun_hosts_store,
+        timeout=COLLECTIVE_TIMEOUT,
+        master_listen_fd=env.rendezvous_fd,
+    )
+    torch.distributed.init_process_group(
+        device.backend, store=store, rank=env.rank, world_size=env.world_size, timeout=COLLECTIVE_TIMEOUT
+    )
+
+
+def seed_everything(device: Device, seed: int, epoch: int, rank: int) -> None:
+    """Seed all random number generators for an epoch. Data order and weight initialization do not use them."""
+    mixed = int(np.random.SeedSequence((seed, epoch, rank)).generate_state(1)[0])
+    random.seed(mixed)
+    np.random.seed(mixed)
+    torch.manual_seed(mixed)
+    if not device.is_cpu:
+        device.module.manual_seed(mixed)

@@ -1,0 +1,151 @@
+"""Runs one optimizer step on all ranks: a forward and backward pass per micro-batch, then the update."""
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+
+import torch
+import torch.distributed
+from ciuic.engine.adapter import Engine
+from ciuic.engine.device import Device
+from ciuic.ipc.progress import ProgressWriter
+from ciuic.ipc.rank_env import RankEnv
+
+from ciuic_api.training.spec import Training
+from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.data.batch_split import BatchSplit
+from ciuic_trainer.data.dataset import TokenSplit, read_batch
+from ciuic_trainer.data.sampler import SampleOrder
+from ciuic_trainer.metrics.compute_timer import ComputeTimer
+from ciuic_trainer.model.build import compute_loss_sum
+from ciuic_trainer.model.moe_balance import ExpertBalance, ExpertLoad
+from ciuic_trainer.optim.guards import Verdict
+from ciuic_trainer.optim.step_hook import OptimizerStepHook
+
+StepClassifier = Callable[[float, float], Verdict]
+"""Classifies a training step, given its loss and gradient norm."""
+
+
+@dataclass(frozen=True)
+class StepResult:
+    loss: float
+    """The language model loss, averaged over all labels of the step on all ranks."""
+    gradient_norm: float
+    """The global gradient norm before clipping."""
+    verdict: Verdict
+    stop: bool
+    """Whether any rank has received a stop request."""
+    micro_steps: int
+    """The number of micro-steps at the job's full size. A shrunk elastic job runs more."""
+    positions: Sequence[range]
+    """The positions in the sample order of each of this rank's micro-batches."""
+    micro_losses: torch.Tensor
+    """The token-summed loss of each of this rank's micro-batches, of shape (len(positions),)."""
+    bad_gradient: str | None
+    """The first parameter whose gradient was not finite."""
+    load: ExpertLoad | None
+    """The step's MoE expert load, or None if the model has no DeepSeek routers."""
+    data_seconds: float
+    """The time in seconds that this rank waited for training data."""
+
+    @property
+    def applied(self) -> bool:
+        """Whether the optimizer update was applied. If not, all ranks skipped it."""
+        return self.verdict is Verdict.GOOD
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stepper:
+    engine: Engine
+    step_hook: OptimizerStepHook
+    compute_timer: ComputeTimer
+    balance: ExpertBalance
+    samples: TokenSplit
+    rank_batch_sizes: tuple[int, ...]
+    """The micro-batch size of each rank."""
+    training: Training
+    env: RankEnv
+    device: Device
+    progress: ProgressWriter
+    stop_requested: Callable[[], bool]
+
+    def samples_per_step(self, micro_steps: int) -> int:
+        """Return the global batch size for a number of micro-steps at the job's full size."""
+        return sum(self.rank_batch_sizes) * self.env.full_world_size // self.env.world_size * micro_steps
+
+    def tokens_per_step(self, micro_steps: int) -> int:
+        return self.samples_per_step(micro_steps) * self.training.get_sequence_length()
+
+    def split_step(self, micro_steps: int) -> BatchSplit:
+        return BatchSplit(self.samples_per_step(micro_steps), self.rank_batch_sizes)
+
+    def list_positions(self, cursor: int, micro_steps: int) -> list[range]:
+        """Return the positions in the sample order of each of this rank's micro-batches in a step."""
+        split = self.split_step(micro_steps)
+        return [split.get_positions(cursor, micro_step, self.env.rank) for micro_step in range(split.micro_steps)]
+
+    def read_micro_batch(self, order: SampleOrder, cursor: int, positions: range) -> Batch:
+        """Read a micro-batch into host memory. Without positions, it holds the sample at `cursor` but no labels."""
+        samples = read_batch(self.samples, order, positions.start if positions else cursor, len(positions) or 1)
+        batch = Batch.from_samples(samples, flagged=self.samples.flagged)
+        return batch if positions else batch.without_labels()
+
+    def count_labels(self, batches: Sequence[Batch], micro_steps: int) -> int:
+        """Return the number of tokens that count toward a step's loss on all ranks. All ranks must call this."""
+        if not self.samples.flagged:
+            return self.tokens_per_step(micro_steps)
+        count = torch.tensor(sum(batch.count_labels() for batch in batches), device=self.device.torch)
+        torch.distributed.all_reduce(count)
+        return max(1, int(count))
+
+    @torch.no_grad()
+    def recompute_loss(self, order: SampleOrder, cursor: int, micro_steps: int) -> float:
+        """Return the mean loss of an earlier step's samples under the current weights. All ranks must call this."""
+        self.engine.eval()
+        total = torch.zeros((), device=self.device.torch)
+        batches = [self.read_micro_batch(order, cursor, part) for part in self.list_positions(cursor, micro_steps)]
+        for batch in batches:
+            total += compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
+        self.engine.train()
+        torch.distributed.all_reduce(total)
+        return float(total.item()) / self.count_labels(batches, micro_steps)
+
+    def run_step(self, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier) -> StepResult:
+        """Run one optimizer step on the samples starting at `cursor`. The update is skipped if `classify` rejects the step."""
+        start_time = time.perf_counter()
+        positions = self.list_positions(cursor, micro_steps)
+        batches = [self.read_micro_batch(order, cursor, part) for part in positions]
+        data_seconds = time.perf_counter() - start_time
+        labels = self.count_labels(batches, micro_steps)
+        # The balance loss is a sum over all tokens, including those without a label.
+        balance_weight = labels / self.tokens_per_step(micro_steps)
+        micro_losses = torch.zeros(len(batches), device=self.device.torch)
+        for micro_step, batch in enumerate(batches):
+            timing = self.compute_timer.measure() if micro_step == 0 else nullcontext()
+            with self.balance.forward() if positions[micro_step] else nullcontext(), timing:
+                loss = compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
+            # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
+            objective = (loss + balance_weight * self.balance.take_loss()) * (self.env.world_size / labels)
+            self.engine.backward(objective, last=micro_step == len(batches) - 1)
+            micro_losses[micro_step] = loss.detach()
+            self.progress.micro_step(micro_step + 1)
+        sums = torch.stack((micro_losses.sum(), torch.tensor(float(self.stop_requested()), device=self.device.torch)))
+        torch.distributed.all_reduce(sums)
+        mean_loss = float((sums[0] / labels).item())
+        load = self.balance.reduce_load()
+        self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / len(batches)))
+        self.step_hook.step(lambda norm: classify(mean_loss, norm))
+        self.balance.update(applied=self.step_hook.verdict is Verdict.GOOD)
+        return StepResult(
+            loss=mean_loss,
+            gradient_norm=self.step_hook.norm,
+            verdict=self.step_hook.verdict,
+            stop=bool(sums[1].item()),
+            micro_steps=micro_steps,
+            positions=positions,
+            micro_losses=micro_losses,
+            bad_gradient=self.step_hook.bad_gradient,
+            load=load,
+            data_seconds=data_seconds,
+        )

@@ -1,1 +1,0 @@
-"""The object storage client and its credentials."""

@@ -1,1 +1,0 @@
-"""Device setup and error types shared by all parts of the trainer."""

@@ -1,1 +1,0 @@
-"""The typed interface to the DeepSpeed engine, and extensions of the engine."""

@@ -1,0 +1,514 @@
+"""The training loop of one rank: setup, restore and optimizer steps.
+
+Control flow depends only on values that are equal on all ranks: the step, the data cursor, the reduced loss and the stop request.
+Every rank therefore runs the same collectives in the same order.
+"""
+
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+import torch
+import torch.distributed
+from ciuic.engine.zero_partition import full_shape
+from ciuic.errors import ConfigurationError
+from ciuic.ipc.messages import RankWarning, Sender
+from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.rank_env import RankEnv
+from ciuic.snapshots.digest import reduce_digests
+from ciuic.snapshots.snapshot import compute_state_digests
+from ciuic_store.stored_state import RunMetadata
+
+from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.memory_estimate import estimate_memory
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import Skip
+from ciuic_api.wire.messages import WarningReason
+from ciuic_trainer.checkpoints.consistency import require_consistent_ranks
+from ciuic_trainer.checkpoints.manager import CheckpointManager
+from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
+from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
+from ciuic_trainer.data.dataset import Split, TokenSplit
+from ciuic_trainer.data.epochs import count_total_steps, describe_short_run
+from ciuic_trainer.data.packing import describe_overlong_records, describe_packing
+from ciuic_trainer.data.sampler import build_sample_order
+from ciuic_trainer.data.sources import compute_data_digest
+from ciuic_trainer.export.completion import CompletionExport
+from ciuic_trainer.metrics.compute_timer import ComputeTimer
+from ciuic_trainer.metrics.evaluate import Evaluation, is_better
+from ciuic_trainer.metrics.log import Log, format_fp32
+from ciuic_trainer.metrics.mfu import UsageMeter
+from ciuic_trainer.metrics.profiling import Profiler
+from ciuic_trainer.model.linear_precision import compile_fp8, get_effective_precision
+from ciuic_trainer.model.moe_balance import ExpertBalance
+from ciuic_trainer.model.precision import choose_precision
+from ciuic_trainer.optim.dynamic_accumulation import (
+    GpuLoad,
+    LoadMonitor,
+    combine_loads,
+    read_nvml_load,
+    read_prometheus_load,
+    update_accumulation,
+)
+from ciuic_trainer.optim.guards import advance_past_skips, apply_rollbacks, reset_spike_baseline
+from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
+from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
+from ciuic_trainer.optim.step_hook import OptimizerStepHook
+from ciuic_trainer.preparation.job_data import JobData
+from ciuic_trainer.pretrained.architecture import resolve_model
+from ciuic_trainer.pretrained.source import open_pretrained
+from ciuic_trainer.rank_setup import join_process_group, open_device, seed_everything
+
+from .anomaly_monitor import AnomalyMonitor
+from .auto_size import fit_to_memory
+from .device_speed import measure_rank_speeds
+from .engine_builder import build_engine
+from .kernels.selection import enable_kernels
+from .model import document_mask
+from .step import Stepper, StepResult
+
+EXPERTS_EVERY_STEPS = 100
+"""The interval for logging the load of every expert. For DeepSeek-V3, that is 15,000 numbers."""
+BATCH_SHRINK_LIMIT = 8
+"""If the global batch shrinks by more than this factor, earlier losses and norms are no longer a valid baseline."""
+
+
+def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) -> bool:
+    """Train this rank. Return True after the last step, or False if it stopped on request with a final checkpoint."""
+    trainer = Trainer(env, training, stop_requested)
+    trainer.restore()
+    return trainer.run()
+
+
+class Trainer:
+    """Trains the model on one rank. All ranks must construct it and call its methods together."""
+
+    def __init__(self, env: RankEnv, training: Training, stop_requested: Callable[[], bool]) -> None:
+        """Join the process group and set up data, model and checkpointing. Raises ConfigurationError."""
+        self.env = env
+        self.progress = ProgressWriter(env.progress_file, env.attempt)
+        self.sender = Sender(env.messages_socket)
+        self.log = Log(env, os.environ, sys.stdout, training.trackers)
+        self.start_time = time.monotonic()
+        self.state = TrainState()
+
+        self.device = open_device(env, deterministic=training.deterministic)
+        join_process_group(env, self.device)
+        self.model_spec = training.model
+        restored = read_run_metadata(env, env.restore) if env.restore else None
+        training = self._setup_pretrained(training, restored.pretrained_revision if restored else None)
+        model_dir = self.pretrained.directory if self.pretrained else None
+        self.data = JobData(training, model_dir, env, self.progress, self.log.info)
+        self.sources = self.data.sources
+        if training.eval.every_steps and not any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources):
+            self.log.info("data: no records are held out, so the model is not evaluated")
+            training = training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
+        self.training = fit_to_memory(training, self.sources, env, self.device)
+        self._log_memory_estimate()
+        self.export = CompletionExport(self.training, self.pretrained, self.data, env)
+        self.export.check_destination(restored)
+
+        self._setup_data()
+        self._setup_model()
+        self._setup_stepper(stop_requested)
+        self._setup_monitoring()
+        self._setup_checkpoints()
+
+    def restore(self) -> None:
+        """Load the attempt's checkpoint, if it has one, and position the data cursor. Raises RestoreError."""
+        rng_restored = False
+        if self.env.restore is not None:
+            with self.progress.within(Phase.RESTORE):
+                self.state, rng_restored = self.checkpoints.restore(self.env.restore)
+                self.progress.restored(self.state.step)
+        training, version = self.training, self.state.get_data().order_version
+        self.evaluation = Evaluation(
+            self.held_out,
+            training.seed,
+            version,
+            training.eval.batches,
+            training.get_micro_batch_size(),
+            self.env,
+            self.device,
+        )
+        samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
+        apply_spec_changes(self.state, training, self.env.skips, samples_per_step, self.evaluation.samples)
+        self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture, version)
+        self._resolve_steps()
+        if not rng_restored:
+            self._seed_epoch()
+        require_consistent_ranks(self.engine, self.state, self.training, self.device)
+
+    def run(self) -> bool:
+        """Train from the restored state. Return True after the last step, or False after a stop request."""
+        self._log_start()
+        self._warm_up()
+        while self.state.step < self.training.get_steps():
+            self.profiler.before_step(self.state.step + 1)
+            result = self.train_step()
+            complete = self.state.step == self.training.steps
+            if result.stop and not complete:
+                self._stop_early()
+                return False
+            if self._is_evaluation_due(final=complete):
+                self.evaluate()
+            self.profiler.after_step(self.state.step, final=complete)
+            self._save_if_due(final=complete, stopping=result.stop)
+        self._finish()
+        return True
+
+    def train_step(self) -> StepResult:
+        """Run one optimizer step and advance the state. Raises DivergedError if the job must roll back."""
+        state, training = self.state, self.training
+        start_time = time.monotonic()
+        count = self._count_micro_steps()
+        rates = set_learning_rates(self.engine, training, state.step + 1, compute_lr_factor(state, training, count))
+        batch_size = self.stepper.samples_per_step(count)
+        self.order = replace(self.order, excluded_samples=frozenset(state.guard.excluded_samples))
+        state.guard, cursor = advance_past_skips(state.guard, state.consumed_samples, batch_size)
+        result = self.stepper.run_step(self.order, cursor, count, partial(self.anomaly_monitor.classify, state.guard))
+        seconds = time.monotonic() - start_time
+
+        previous_epoch = self.order.epoch(state.consumed_samples)
+        state.step += 1
+        state.get_data().trained_samples += batch_size
+        state.consumed_samples = cursor + batch_size
+        if self.order.epoch(state.consumed_samples) != previous_epoch:
+            self._seed_epoch()
+        if result.applied:
+            self._reduce_lr_on_plateau(result.loss)
+        else:
+            state.skipped_steps += 1
+        if training.accumulation.mode is AccumulationMode.DYNAMIC:
+            self._adjust_accumulation()
+        self._report_step(result, rates, seconds)
+        state.guard = self.anomaly_monitor.after_step(state, self.order, cursor, result)
+        return result
+
+    def evaluate(self) -> None:
+        """Compute the held-out loss, report it and track the best value."""
+        state = self.state
+        with self.progress.within(Phase.EVAL):
+            loss = self.evaluation.loss(self.engine)
+            self.device.empty_cache()
+        state.eval_loss, state.last_eval_step = loss, state.step
+        if is_better(loss, state.best_eval_loss):
+            state.best_eval_loss, state.best_eval_step = loss, state.step
+        self.progress.eval_loss(loss)
+        self.log.record("eval", step=state.step, loss=float(format_fp32(loss)), best_step=state.best_eval_step)
+        self.log.info(f"eval {state.step}/{self.training.steps} | held-out loss {format_fp32(loss)}")
+
+    # --- Setup ---
+
+    def _setup_pretrained(self, training: Training, saved_revision: str | None) -> Training:
+        """Fetch the pretrained model's configuration and tokenizer, and return `training` with the model's sizes."""
+        self.pretrained = None
+        if training.model.pretrained is None:
+            return training
+        with self.progress.within(Phase.DATA):
+            self.pretrained = open_pretrained(training.model, self.env, saved_revision, self.progress)
+        self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
+        return resolve_model(training, self.pretrained)
+
+    def _setup_data(self) -> None:
+        training = self.training
+        index_split = partial(
+            TokenSplit,
+            self.sources,
+            length=training.get_sequence_length(),
+            progress=self.progress,
+            overlong=training.data.overlong_records,
+        )
+        self.samples = index_split(Split.TRAIN)
+        self.held_out = index_split(Split.HELD_OUT, required=training.eval.every_steps > 0)
+        if packings := self.samples.packings:
+            self.log.info(f"data: {describe_packing(packings, training.get_sequence_length())}")
+            warning = describe_overlong_records(packings, training.get_sequence_length())
+            if warning and self.env.rank == 0:
+                self._warn(WarningReason.RECORDS_TOO_LONG, warning)
+
+    def _resolve_steps(self) -> None:
+        """Convert `training.epochs` to steps, and report the total to the agent."""
+        sources = zip(self.samples.sizes, self.training.data.weights(), strict=True)
+        steps = count_total_steps(
+            self.training,
+            epoch_samples=sum(sum(sizes) for sizes, weight in sources if weight),
+            micro_step_samples=self.stepper.samples_per_step(1),
+            completed_steps=self.state.step,
+            trained_samples=self.state.get_data().trained_samples,
+        )
+        self.training = self.training.model_copy(update={"steps": steps})
+        self.progress.set_total_steps(steps)
+        if self.training.epochs is not None:
+            self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
+            if self.env.rank == 0 and (warning := describe_short_run(self.training)):
+                self._warn("WarmupTooLong", warning)
+
+    def _setup_model(self) -> None:
+        model = self.training.model
+        precision = choose_precision(self.training, self.device)
+        # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
+        with self.progress.within(Phase.INIT if model.pretrained is None else Phase.RESTORE):
+            self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
+        module = self.engine.module
+        self.precision = get_effective_precision(precision, module)
+        self.parameter_count = sum(math.prod(full_shape(parameter)) for parameter in module.parameters())
+        if self.parameter_count > model.dimensions().parameters:
+            raise ConfigurationError(
+                f"training.model.parameters is {model.dimensions().parameters}, but the model has more; set it to"
+                f" {self.parameter_count}"
+            )
+        end_token = self.sources[0].manifest.end_token
+        if self.training.document_masking:
+            document_mask.isolate_documents(module, end_token)
+            document_mask.require_isolation(self.engine, model, end_token)
+        else:
+            document_mask.join_documents(module)
+        self.kernels = enable_kernels(self.engine, self.training, self.device, self.precision.dtype)
+
+    def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
+        balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
+        compute_timer = ComputeTimer(self.engine, self.device)
+        speeds = None
+        if self.training.auto_rank_weights:
+            with self.progress.within(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
+                speeds = measure_rank_speeds(self.engine, compute_timer, self.training, self.device)
+        self.stepper = Stepper(
+            engine=self.engine,
+            step_hook=OptimizerStepHook(self.engine, self.device.torch),
+            compute_timer=compute_timer,
+            balance=balance,
+            samples=self.samples,
+            rank_batch_sizes=compute_rank_batch_sizes(self.training, self.env.world_size, speeds),
+            training=self.training,
+            env=self.env,
+            device=self.device,
+            progress=self.progress,
+            stop_requested=stop_requested,
+        )
+
+    def _setup_monitoring(self) -> None:
+        self.anomaly_monitor = AnomalyMonitor(self.stepper, self.sender, self.log)
+        self.usage = UsageMeter(self.training, self.precision.dtype, self.device, self.env.world_size)
+        self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.progress, self.log)
+        self.load_monitor: LoadMonitor | None = None
+        queries, warn = self.training.accumulation.prometheus, partial(self._warn, "LoadUnknown")
+        if queries is not None and self.env.rank == 0:
+            self.load_monitor = LoadMonitor(partial(read_prometheus_load, queries), warn)
+        elif queries is None and self.training.accumulation.mode is AccumulationMode.DYNAMIC:
+            self.load_monitor = LoadMonitor(partial(read_nvml_load, self.device.get_nvml_uuid()), warn)
+
+    def _setup_checkpoints(self) -> None:
+        as_specified = self.training.model_copy(update={"model": self.model_spec})
+        self.metadata = RunMetadata(
+            compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
+            data_digest=compute_data_digest(self.sources),
+            sequence_length=self.training.get_sequence_length(),
+            data_paths=tuple(self.data.locations),
+            overrides_tokenizer=self.data.overrides_tokenizer,
+            stop_token=self.data.stop_token,
+            pretrained_revision=self.pretrained.revision if self.pretrained else None,
+            export_claim=self.export.claim,
+        )
+        self.checkpoints = CheckpointManager(
+            self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.progress, self.log
+        )
+
+    # --- Loop ---
+
+    def _warm_up(self) -> None:
+        """Enter the compile phase, whose timeout covers the first use of kernels, caches and connections."""
+        self.device.empty_cache()
+        self.progress.enter(Phase.COMPILE)
+        # This evaluates at step 0, and catches up on an evaluation that a stop request skipped.
+        if self._is_evaluation_due(final=False) and self.state.last_eval_step != self.state.step:
+            self.evaluation.loss(self.engine, batches=1)
+            self.evaluate()
+        if self.precision.fp8 and self.device.benefits_from_compile:
+            problem = compile_fp8(self.engine.module, self.device.torch)
+            if problem:
+                self.log.info(problem)
+
+    def _is_evaluation_due(self, *, final: bool) -> bool:
+        interval = self.training.eval.every_steps
+        return interval > 0 and (final or self.state.step % interval == 0)
+
+    def _save_if_due(self, *, final: bool, stopping: bool) -> None:
+        if self.checkpoints.is_due(self.state.step, final=final):
+            with self.progress.within(Phase.CHECKPOINT):
+                self.checkpoints.save(self.state, final=final, stopping=stopping)
+
+    def _stop_early(self) -> None:
+        """Handle a stop request. The checkpoint comes first, because the grace period is short."""
+        self._save_if_due(final=True, stopping=True)
+        self.profiler.after_step(self.state.step, final=True)
+        self.log.record("end", step=self.state.step, reason="stopped")
+        self.log.info(f"stopped on request after step {self.state.step}")
+        self.progress.enter(Phase.EXIT)
+
+    def _finish(self) -> None:
+        state = self.state
+        self.export.run(self.engine, state.step, self.device, self.progress, self.log)
+        self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
+        evaluation = f", held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
+        self.log.info(f"complete: {state.step} steps{evaluation if state.eval_loss is not None else ''}")
+        self.progress.enter(Phase.EXIT)
+
+    def _seed_epoch(self) -> None:
+        seed_everything(self.device, self.training.seed, self.order.epoch(self.state.consumed_samples), self.env.rank)
+
+    def _count_micro_steps(self) -> int:
+        """Return the number of micro-steps in the next optimizer step."""
+        training = self.training
+        return compute_micro_steps(
+            training.get_micro_steps(), training.accumulation, self.state.step, self.state.dynamic_accumulation.factor
+        )
+
+    def _reduce_lr_on_plateau(self, loss: float) -> None:
+        state = self.state
+        previous_factor = state.reduce_on_plateau.factor
+        state.reduce_on_plateau = observe_loss(
+            self.training.learning_rate.reduce_on_plateau, state.reduce_on_plateau, loss
+        )
+        factor = state.reduce_on_plateau.factor
+        if factor != previous_factor:
+            self.log.record("lr-reduced", step=state.step, factor=factor)
+            self.log.info(f"step {state.step}: the loss has plateaued; the learning rate factor is now {factor:.3g}")
+
+    def _exchange_load(self) -> GpuLoad | None:
+        """Return the job's GPU load, which is equal on all ranks, or None unless rank 0 has a new reading."""
+        readers = 1 if self.training.accumulation.prometheus else self.env.world_size
+        values = torch.zeros(readers, 2, device=self.device.torch)
+        if self.load_monitor is not None:
+            reading = self.load_monitor.take() if self.env.rank == 0 else self.load_monitor.latest
+            values[self.env.rank] = torch.tensor(reading or (math.nan, math.nan))
+        torch.distributed.all_reduce(values)
+        return combine_loads([GpuLoad(*row) for row in values.tolist()])
+
+    def _adjust_accumulation(self) -> None:
+        state, load = self.state, self._exchange_load()
+        if load is None:
+            return
+        previous_factor = state.dynamic_accumulation.factor
+        state.dynamic_accumulation = update_accumulation(state.dynamic_accumulation, load)
+        if state.dynamic_accumulation.factor != previous_factor:
+            count = self._count_micro_steps()
+            self.log.record("accumulation", step=state.step, micro_steps=count, **load._asdict())
+            self.log.info(
+                f"step {state.step}: gradient accumulation is now {count} micro-steps (GPU utilization"
+                f" {load.utilization_percent:.0f}%, free GPU memory {load.free_memory_percent:.0f}%)"
+            )
+
+    # --- Reporting ---
+
+    def _warn(self, reason: str, message: str) -> None:
+        self.sender.send(RankWarning(self.env.rank, reason, message))
+        self.log.record("warning", reason=reason, message=message)
+        self.log.info(message)
+
+    def _log_memory_estimate(self) -> None:
+        training = self.training
+        memory = estimate_memory(
+            training, self.env.world_size, cpu=self.device.is_cpu, dense_mask=not self.device.has_varlen_attention
+        )
+        self.log.info(
+            f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()} and"
+            f" sequence length {training.get_sequence_length()}"
+        )
+
+    def _log_start(self) -> None:
+        env, step = self.env, self.state.step
+        self.log.record(
+            "start",
+            step=step,
+            steps=self.training.steps,
+            restored=str(env.restore) if env.restore else None,
+            world_size=env.world_size,
+            parameters=self.parameter_count,
+            precision=self.precision.name,
+            peak_flops=self.usage.peak_flops,
+            experts=self.engine.model_config._experts_implementation,
+            kernels=self.kernels.enabled,
+            data=self.metadata.data_digest,
+            data_order=self.state.get_data().order_version,
+            rank_batch_sizes=self.stepper.rank_batch_sizes,
+            parameters_digest=f"{reduce_digests(compute_state_digests(self.engine), self.device.torch)['parameters']:016x}",
+            seconds=round(time.monotonic() - self.start_time, 3),
+        )
+        origin = f"continues after step {step} ({env.restore})" if env.restore else "starts at step 0"
+        ranks = f"{env.world_size} {self.device.torch.type} ranks"
+        self.log.info(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
+        profile = self.training.profile
+        if profile is not None and profile.from_step <= step:
+            self.log.info(
+                f"profiling is skipped: training.profile.fromStep is {profile.from_step}, but step {step} is already complete"
+            )
+        for message in self.precision.warnings:
+            self._warn(WarningReason.PRECISION_UNAVAILABLE, message)
+        for message in self.kernels.warnings:
+            self._warn("KernelUnavailable", message)
+        for note in self.training.deepspeed_config().notes:
+            self.log.info(f"DeepSpeed configuration: {note}")
+
+    def _report_step(self, result: StepResult, rates: LearningRates, seconds: float) -> None:
+        step, count = self.state.step, result.micro_steps
+        tokens_per_second = self.stepper.tokens_per_step(count) / seconds
+        self.progress.set_optimizer_metrics(rates.highest, result.gradient_norm)
+        self.progress.step(
+            step, loss=result.loss, tokens_per_second=tokens_per_second, skipped_steps=self.state.skipped_steps
+        )
+        self.progress.enter(Phase.STEP)
+        expert_load = result.load._asdict() if result.load is not None else {}
+        self.log.record(
+            "step",
+            step=step,
+            loss=float(format_fp32(result.loss)),
+            learning_rate=rates.highest,
+            learning_rate_lowest=rates.lowest,
+            micro_steps=count,
+            positions=[(part.start, part.stop) for part in result.positions],
+            gradient_norm=result.gradient_norm,
+            applied=result.applied,
+            tokens_per_second=round(tokens_per_second, 1),
+            milliseconds=round(seconds * 1000, 3),
+            data_milliseconds=round(result.data_seconds * 1000, 3),
+            **self.usage.measure_step(tokens_per_second),
+            **expert_load,
+        )
+        skipped = "" if result.applied else f" | SKIPPED: {result.verdict}"
+        self.log.info(
+            f"step {step}/{self.training.steps} | loss {format_fp32(result.loss)} | lr {rates} |"
+            f" grad norm {result.gradient_norm:.4f} | {tokens_per_second:,.0f} tokens/s | {seconds * 1000:.0f} ms{skipped}"
+        )
+        if self.env.rank == 0 and step % EXPERTS_EVERY_STEPS == 1:
+            for router, tokens in self.stepper.balance.token_counts().items():
+                self.log.record("experts", step=step, router=router, tokens=tokens)
+
+
+def apply_spec_changes(
+    state: TrainState, training: Training, skips: Sequence[Skip], samples_per_step: int, held_out_samples: int
+) -> None:
+    """Update restored state for spec edits and rollbacks that happened after the checkpoint was written."""
+    mixture = state.mixture.with_weights(training.data.weights(), state.consumed_samples)
+    is_far_noisier = samples_per_step * BATCH_SHRINK_LIMIT < state.samples_per_step
+    if mixture != state.mixture or is_far_noisier:
+        state.mixture, state.guard = mixture, reset_spike_baseline(state.guard)
+        state.reduce_on_plateau = reset_loss_history(state.reduce_on_plateau)
+    state.samples_per_step = samples_per_step
+    if state.eval_samples not in (0, held_out_samples):  # Losses on different samples are not comparable.
+        state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
+    state.eval_samples = held_out_samples
+    state.guard = apply_rollbacks(state.guard, skips, state.step)
+    if training.learning_rate.reduce_on_plateau is None:
+        state.reduce_on_plateau = PlateauState()
+
+
+def compute_lr_factor(state: TrainState, training: Training, count: int) -> float:
+    """Return the combined factor on the scheduled learning rate for a step of `count` micro-steps."""
+    by_accumulation = compute_rate_factor(training.get_micro_steps(), training.accumulation, count)
+    return state.guard.lr_factor * state.reduce_on_plateau.factor * by_accumulation
