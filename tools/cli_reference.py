@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import typer.main
+
 from ciuic_cli.__main__ import app
 from ciuic_cli.completion import list_choices
 

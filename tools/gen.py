@@ -25,8 +25,6 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from ciuic_cli.views.lr_plot import render_image
-from ciuic_cli.views.lr_series import Chart, build_chart
 
 from ciuic_api.codegen.crd import custom_resource_definition, record_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
@@ -35,6 +33,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
+from ciuic_cli.views.lr_plot import render_image
+from ciuic_cli.views.lr_series import Chart, build_chart
 from ciuic_operator.alerts.locale_zh import CHINESE
 from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard

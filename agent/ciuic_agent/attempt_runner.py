@@ -6,8 +6,6 @@ from concurrent.futures import Executor
 from pathlib import Path
 
 from ciuic.ipc import messages
-from ciuic_store.backends.factory import open_store
-
 from ciuic_agent.data.cache import ShardCache
 from ciuic_agent.data.prefetcher import Prefetcher
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
@@ -18,6 +16,7 @@ from ciuic_agent.util.attempt_marker import AttemptMarker
 from ciuic_agent.util.threads import Wakeup
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_api.wire.messages import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
+from ciuic_store.backends.factory import open_store
 
 from . import supervisor
 from .bootstrap import AgentSetup

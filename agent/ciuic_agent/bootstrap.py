@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from ciuic_store.redaction import register_environment
 
 from ciuic_agent.prefork.fork_client import ForkServer
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire import agent_config
+from ciuic_store.redaction import register_environment
 
 from .ranks import processes
 from .util import log, site_packages

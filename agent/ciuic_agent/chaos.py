@@ -7,7 +7,6 @@ from pathlib import Path
 
 from ciuic.ipc import fault_injection
 from ciuic.protocol.chaos import Chaos
-
 from ciuic_api.wire import agent_config
 
 

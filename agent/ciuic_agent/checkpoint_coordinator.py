@@ -8,11 +8,6 @@ from concurrent.futures import Executor
 
 from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, JOB_UID_ENV, RESUME_ENV
 from ciuic.ipc.progress import Progress, Source
-from ciuic_store.backends.base import StoreRejectedError
-from ciuic_store.backends.factory import open_store
-from ciuic_store.redaction import redact
-from ciuic_store.repository import CheckpointRepository
-
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_agent.checkpoints.upload_context import UploadContext
@@ -33,6 +28,10 @@ from ciuic_api.wire.messages import (
     Tier,
     UploadState,
 )
+from ciuic_store.backends.base import StoreRejectedError
+from ciuic_store.backends.factory import open_store
+from ciuic_store.redaction import redact
+from ciuic_store.repository import CheckpointRepository
 
 from .checkpoints import pod_tier
 from .peers import tls

@@ -11,9 +11,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import IO
 
-from ciuic_store.backends.base import Store
-
 from ciuic_agent.util.threads import Worker
+from ciuic_store.backends.base import Store
 
 logger = logging.getLogger(__name__)
 

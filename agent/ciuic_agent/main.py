@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ciuic_store.redaction import redact_bytes
-
 from ciuic_api.wire import agent_config
+from ciuic_store.redaction import redact_bytes
 
 from .bootstrap import AgentSetup
 from .operator_client import OperatorClient

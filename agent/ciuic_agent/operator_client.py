@@ -14,7 +14,6 @@ from pathlib import Path
 
 import aiohttp
 import msgspec
-from ciuic_store.redaction import redact_report
 
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import (
@@ -29,6 +28,7 @@ from ciuic_api.wire.messages import (
     decode_directive,
     encode,
 )
+from ciuic_store.redaction import redact_report
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from ciuic.ipc import messages
-
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.ranks.reporting import StartupStage
 from ciuic_agent.util.attempt_marker import AttemptMarker

@@ -4,7 +4,6 @@ import zlib
 from functools import lru_cache
 
 from ciuic.snapshots.memory_tier import ShardCorrupt
-
 from ciuic_store.backends.memory_reader import MemoryReader, RangeReader
 
 from .manifest import BLOCK_BYTES

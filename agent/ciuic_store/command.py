@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from ciuic.protocol.units import format_bytes
-from ciuic.snapshots.shard_format import ShardFormatError
 from msgspec.structs import replace
 
+from ciuic.protocol.units import format_bytes
+from ciuic.snapshots.shard_format import ShardFormatError
 from ciuic_api.wire.lineage import Attempt
 from ciuic_store.archive import read_index
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError

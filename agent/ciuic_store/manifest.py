@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import msgspec
-from ciuic.snapshots.shard_format import ShardFormatError, parse_header
 
+from ciuic.snapshots.shard_format import ShardFormatError, parse_header
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 
 from .stored_state import convert_strictly

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from ciuic.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
 from ciuic.snapshots.shard_format import ShardFormatError, ShardHeader, parse_header
-
 from ciuic_store.backends.base import Store
 
 from .manifest import DamagedCheckpointError, Manifest

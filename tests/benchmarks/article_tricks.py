@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+
 from ciuic_agent.ranks.processes import PR_SET_THP_DISABLE, prctl
 from ciuic_store.backends.s3 import S3Store
-
 from tests.benchmarks import corpus, ranks
 from tests.support import benchmark_report
 from tests.support.processes.ranks import fork_server, job

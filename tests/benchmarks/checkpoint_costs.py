@@ -22,6 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import boto3
+from rich.progress import Progress
+
 from ciuic.snapshots.memory_tier import MemoryTier, Reservation
 from ciuic_agent.checkpoints import pod_tier
 from ciuic_agent.peers import tls
@@ -29,15 +31,13 @@ from ciuic_agent.peers.client import read_shard
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
-from rich.progress import Progress
-
-from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive, Listener
 from tests.benchmarks import corpus
 from tests.benchmarks.ranks import WORLD, training, wait
 from tests.support import benchmark_report

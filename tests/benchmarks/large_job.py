@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from ciuic_agent.operator_client import OperatorClient
 from kubernetes import client, config, watch
 from rich.progress import Progress
 from urllib3.exceptions import ProtocolError
 
+from ciuic_agent.operator_client import OperatorClient
 from ciuic_api import names
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive, Metrics, Report

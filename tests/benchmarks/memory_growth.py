@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
-from ciuic_agent.ranks import processes
 from rich.progress import Progress
 
+from ciuic_agent.ranks import processes
 from tests.benchmarks import corpus
 from tests.benchmarks.ranks import WORLD, training, wait
 from tests.support import benchmark_report

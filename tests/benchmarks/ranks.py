@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc.progress import ProgressReader
-
 from tests.support.processes.ranks import Attempt
 
 WORLD = 2

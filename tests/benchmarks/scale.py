@@ -24,8 +24,8 @@ from unittest.mock import Mock
 
 import msgspec
 import uvloop
-from ciuic_agent.operator_client import compute_report_interval
 
+from ciuic_agent.operator_client import compute_report_interval
 from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages

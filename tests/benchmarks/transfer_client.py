@@ -23,7 +23,6 @@ from ciuic_agent.peers.client import read_shard
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
-
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config

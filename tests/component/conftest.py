@@ -3,8 +3,8 @@
 import threading
 
 import pytest
-from ciuic_agent.util.threads import Worker
 
+from ciuic_agent.util.threads import Worker
 from tests.support.waiting import GUARD_SECONDS
 
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import typer.main
 import yaml
-from ciuic_cli.__main__ import app
 
 from ciuic_api.spec.job import JobSpec
+from ciuic_cli.__main__ import app
 from tests.support import ROOT
 from tests.support.documentation import SAMPLES, TEXTS, complete_spec
 

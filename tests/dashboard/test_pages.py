@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from ciuic_cli.dashboard.server import Dashboard, start_server
 from playwright.sync_api import Page, expect
 
+from ciuic_cli.dashboard.server import Dashboard, start_server
 from tests.support.fakes.sample_cluster import MARKUP, STRAGGLER, SUSPECT, SampleCluster
 
 pytestmark = pytest.mark.suite("dashboard")

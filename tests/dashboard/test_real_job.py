@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from ciuic_cli.client import kube
-from ciuic_cli.client.records import read_history
 from playwright.sync_api import Page, expect
 
+from ciuic_cli.client import kube
+from ciuic_cli.client.records import read_history
 from tests.e2e import conftest as e2e
 from tests.support import ROOT
 from tests.support.cluster import jobs

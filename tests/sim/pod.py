@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from ciuic.protocol.phases import Phase
 from ciuic_agent import supervisor
 from ciuic_agent.supervisor import Facts, SupervisorState
-from msgspec.structs import replace
-
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import CheckpointId, Skip, find_fork_steps
 from ciuic_api.wire.messages import (

@@ -4,11 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import cast
 
-from ciuic_store.backends.base import Store as ObjectStore
-from ciuic_store.claims import ClaimLog
-
 from ciuic_api.wire.lineage import Attempt, CheckpointId, trace_lineage
 from ciuic_api.wire.messages import Owner, RunState, StoreState
+from ciuic_store.backends.base import Store as ObjectStore
+from ciuic_store.claims import ClaimLog
 from tests.support.fakes.plain_store import PlainStore
 
 

@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 import pytest
-from ciuic_agent import supervisor
-from ciuic_agent.supervisor import Adopt, Effect, Facts, SupervisorState
 from msgspec.structs import replace as changed
 
+from ciuic_agent import supervisor
+from ciuic_agent.supervisor import Adopt, Effect, Facts, SupervisorState
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import CheckpointId

@@ -9,11 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ciuic_store.manifest import merge_attempts
-from ciuic_store.retention import find_expired
-
 from ciuic_api.wire.lineage import Attempt, CheckpointId, find_fork_steps
 from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, Directive, RetentionPolicy
+from ciuic_store.manifest import merge_attempts
+from ciuic_store.retention import find_expired
 
 if TYPE_CHECKING:
     from tests.sim.pod import SimulatedPod

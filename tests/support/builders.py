@@ -5,7 +5,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink, ObservedCheckpoint, State
 from ciuic_api.wire.agent_config import AgentConfig

@@ -5,9 +5,9 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+
 from ciuic.snapshots.resharding import PARTITIONED
 from ciuic.snapshots.shard_format import ShardIdentity, TensorSpec, build_layout
-
 from ciuic_api.wire.lineage import CheckpointId
 
 Array = npt.NDArray[np.float32]

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+
 from ciuic import progress
 from ciuic.ipc import flight_recorder
 from ciuic.ipc.progress import Phase, ProgressReader, create
 from ciuic.ipc.rank_env import ATTEMPT, PROGRESS_FILE
 from ciuic.system import ptrace
 from ciuic_agent.ranks.reporting import MetricsTracker, read_rank_states
-
 from ciuic_api.wire.messages import decode_report, encode
 from tests.support.builders import quiesced_report
 from tests.support.waiting import until

@@ -4,9 +4,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from ciuic_cli.commands.diagnostics import render_rdma_ports
 
 from ciuic_api.wire.preflight import Preflight
+from ciuic_cli.commands.diagnostics import render_rdma_ports
 from tests.vm import machine
 from tests.vm.guest import kernel  # The import also compiles the modules, which would be slow in the guest.
 

@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pydantic
+
 from ciuic.errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
 from ciuic.ipc import fault_injection, flight_recorder, progress, rank_env
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
 from ciuic.ipc.rank_env import RankEnv, RankEnvError
 from ciuic.system import ptrace
-
 from ciuic_api.spec.elastic import find_partition_error
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.deepspeed_config import DeepSpeed

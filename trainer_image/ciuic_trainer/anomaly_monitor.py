@@ -5,9 +5,9 @@ All ranks see the same loss, gradient norm and verdict, so they all run the same
 
 import torch
 import torch.distributed
+
 from ciuic.errors import DivergedError, TrainerError
 from ciuic.ipc.messages import RankWarning, Sender
-
 from ciuic_api.wire.messages import Rollback, WarningReason
 from ciuic_trainer.checkpoints.state import TrainState
 from ciuic_trainer.data.sampler import SampleOrder

@@ -7,7 +7,6 @@ from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.memory_tier import BUFFERS
-
 from ciuic_api.training.memory_estimate import find_memory_error, resolve_auto_sizes
 from ciuic_api.training.spec import Training
 from ciuic_trainer.checkpoints.state import read_run_metadata

@@ -9,9 +9,9 @@ import statistics
 
 import torch
 import torch.distributed
+
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
-
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.metrics.compute_timer import ComputeTimer

@@ -11,6 +11,7 @@ from typing import Any
 
 import deepspeed
 import torch
+
 from ciuic.engine.adapter import (
     Engine,
     TensorFunction,
@@ -22,7 +23,6 @@ from ciuic.engine.adapter import (
 )
 from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
-
 from ciuic_api.training.deepspeed_config import OffloadDevice
 from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS
 from ciuic_api.training.spec import Training

@@ -13,12 +13,12 @@ import numpy as np
 import torch
 import torch.distributed
 import torch.utils.deterministic
+
 from ciuic.engine.device import Device, find_vendor
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
-
 from ciuic_api.training.memory_estimate import MemoryBudget
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 import torch
 import torch.distributed
+
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
-
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.data.batch_split import BatchSplit

@@ -14,6 +14,7 @@ from functools import partial
 
 import torch
 import torch.distributed
+
 from ciuic.engine.zero_partition import full_shape
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.messages import RankWarning, Sender
@@ -21,14 +22,13 @@ from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.digest import reduce_digests
 from ciuic.snapshots.snapshot import compute_state_digests
-from ciuic_store.stored_state import RunMetadata
-
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
+from ciuic_store.stored_state import RunMetadata
 from ciuic_trainer.checkpoints.consistency import require_consistent_ranks
 from ciuic_trainer.checkpoints.manager import CheckpointManager
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata

@@ -9,12 +9,11 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from ciuic.snapshots.memory_tier import MemoryTierError
-from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
-from ciuic_store.manifest import DamagedCheckpointError
-
 from ciuic_agent.util.threads import run_in_thread
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
+from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.manifest import DamagedCheckpointError
 
 from . import pod_tier
 

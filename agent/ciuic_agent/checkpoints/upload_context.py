@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
-
 from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import RetentionPolicy
 

@@ -10,6 +10,9 @@ from contextlib import closing
 from pathlib import Path
 
 import msgspec
+
+from ciuic_agent.util.threads import Worker
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store import data_requests
 from ciuic_store.backends.base import (
     PART_BYTES,
@@ -23,9 +26,6 @@ from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.data_requests import RUN_SCHEME, DataFile, DownloadProblem, ObjectSummary, Operation
 from ciuic_store.manifest import DamagedCheckpointError
-
-from ciuic_agent.util.threads import Worker
-from ciuic_api.wire.agent_config import StoreConfig
 
 from .cache import CacheFullError, ShardCache
 

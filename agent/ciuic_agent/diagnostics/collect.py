@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import flight_recorder
-from ciuic.system import cgroup_memory
 from msgspec.structs import asdict
 
+from ciuic.ipc import flight_recorder
+from ciuic.system import cgroup_memory
 from ciuic_agent.diagnostics.collectives import read_dump, select_for_report
 from ciuic_agent.ranks.group import RankInfo
 from ciuic_agent.ranks.processes import list_descendants

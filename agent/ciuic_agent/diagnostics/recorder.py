@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ciuic_store.backends.base import StoreError
-from ciuic_store.redaction import redact_document
-from ciuic_store.repository import CheckpointRepository
 from msgspec.structs import replace
 
 from ciuic_agent.ranks.group import RankInfo
 from ciuic_agent.rdma.ports import describe_ports
 from ciuic_api.wire.messages import Diagnostics, Stack
+from ciuic_store.backends.base import StoreError
+from ciuic_store.redaction import redact_document
+from ciuic_store.repository import CheckpointRepository
 
 from . import collect
 

@@ -8,11 +8,11 @@ import time
 from contextlib import suppress
 
 import msgspec
+
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import Part
 from ciuic_store.backends.base import StoreError
 from ciuic_store.repository import CheckpointRepository
-
-from ciuic_api.wire.lineage import CheckpointId
 
 MIN_POLL_SECONDS = 0.5
 MAX_REQUESTS_PER_SECOND = 20

@@ -5,15 +5,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ciuic_store import layouts
-from ciuic_store.archive import ArchiveReader, FileChangedError, Part
-from ciuic_store.backends.memory_reader import TransferCanceledError
-from ciuic_store.manifest import ShardRecord
 from msgspec.structs import replace
 
 from ciuic_agent.checkpoints.upload_context import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_api.wire.lineage import CheckpointId, trace_lineage
+from ciuic_store import layouts
+from ciuic_store.archive import ArchiveReader, FileChangedError, Part
+from ciuic_store.backends.memory_reader import TransferCanceledError
+from ciuic_store.manifest import ShardRecord
 
 from .watcher import DirectoryWatcher
 

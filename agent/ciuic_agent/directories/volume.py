@@ -23,13 +23,13 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX, find_state_dir
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store import layouts
 from ciuic_store.archive import Part
 from ciuic_store.layouts import FileVersion
-
-from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
 
 from . import ownership
 

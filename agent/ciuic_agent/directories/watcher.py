@@ -8,15 +8,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ciuic.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, SAVES_LAST_FILE, TrainerInfo, read_trainer_info
-from ciuic_store import layouts
-from ciuic_store.archive import Part
-from ciuic_store.repository import CheckpointRepository
 from msgspec.structs import replace
 
+from ciuic.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, SAVES_LAST_FILE, TrainerInfo, read_trainer_info
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
+from ciuic_store import layouts
+from ciuic_store.archive import Part
+from ciuic_store.repository import CheckpointRepository
 
 from .announcements import Announcement, Announcer
 from .restore import is_allowed_root, prepare_directory

@@ -7,14 +7,13 @@ from collections.abc import Callable, Generator
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 
+from ciuic_agent.checkpoints.pod_tier import PeerShard
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.memory_reader import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.shard_reader import ShardStream
-
-from ciuic_agent.checkpoints.pod_tier import PeerShard
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Listener
 
 PATH = "/v1/peer"
 AUTH_SCHEME = "Bearer"

@@ -16,11 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import msgspec
-from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
-from ciuic_store.backends.base import StoreUnreachableError
-from ciuic_store.backends.memory_reader import TransferCanceledError
-from ciuic_store.manifest import DamagedCheckpointError
 
+from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
 from ciuic_agent.checkpoints import pod_tier
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.util.threads import run_concurrently, run_in_thread
@@ -28,6 +25,9 @@ from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
+from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.backends.memory_reader import TransferCanceledError
+from ciuic_store.manifest import DamagedCheckpointError
 
 from .client import AUTH_SCHEME, read_shard
 

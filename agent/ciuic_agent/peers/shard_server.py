@@ -11,7 +11,6 @@ from socketserver import ThreadingTCPServer
 from typing import Any
 
 from ciuic.snapshots.memory_tier import SnapshotNotFoundError
-
 from ciuic_api.wire.lineage import CheckpointId
 
 from .client import CHECKSUM_HEADER, CHUNK_BYTES, PATH, PERSIST_HEADER, TIMEOUT_SECONDS

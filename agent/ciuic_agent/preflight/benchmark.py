@@ -7,10 +7,10 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
-from ciuic_store.redaction import redact
 
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import BenchmarkRequest, BenchmarkResult, Rate
+from ciuic_store.redaction import redact
 
 from .software import find_rank_python
 

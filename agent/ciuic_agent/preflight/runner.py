@@ -5,9 +5,9 @@ import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor
 
-from ciuic.protocol.accelerators import parse_vendor
 from msgspec.structs import replace
 
+from ciuic.protocol.accelerators import parse_vendor
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.util.threads import run_in_thread
 from ciuic_api.wire.agent_config import AgentConfig

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
+
 from ciuic.prefork.fork_server import MAX_MESSAGE_BYTES, ForkReply, ForkRequest
 from ciuic.prefork.script_imports import Preload, find_preload
 

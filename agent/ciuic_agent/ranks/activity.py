@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ciuic.ipc.progress import Activity
 from msgspec.structs import replace
 
+from ciuic.ipc.progress import Activity
 from ciuic_agent.ranks.tcp_traffic import Traffic, read_traffic
 from ciuic_api.wire.messages import RankState
 

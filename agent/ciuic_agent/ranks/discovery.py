@@ -6,9 +6,9 @@ from itertools import takewhile
 from pathlib import Path
 
 import psutil
+
 from ciuic.ipc import launchers, workers
 from ciuic.ipc.workers import Stage, Worker
-
 from ciuic_api.launchers import find_launcher
 from ciuic_api.wire.messages import Launch
 

@@ -7,7 +7,6 @@ from itertools import pairwise
 
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX
 from ciuic.system.cgroup_memory import OomKill
-
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, AgentFailure, FailureKind
 
 SEARCHED_LINES = 20

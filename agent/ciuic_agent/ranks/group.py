@@ -9,12 +9,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from ciuic.ipc import fault_injection, messages, workers
 from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.system import cgroup_memory
-from ciuic_store.redaction import redact
-from msgspec.structs import replace
-
 from ciuic_agent.prefork import fork_client
 from ciuic_agent.prefork.fork_client import ForkServer
 from ciuic_agent.rdma.transport import TransportDetector, has_open_device
@@ -28,6 +27,7 @@ from ciuic_api.wire.messages import (
     RankWarning,
     Rollback,
 )
+from ciuic_store.redaction import redact
 
 from .activity import ActivityTracker
 from .discovery import WorkerDiscovery

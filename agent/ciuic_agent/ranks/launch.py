@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+
 from ciuic.ipc import fault_injection, flight_recorder, progress, workers
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
@@ -21,7 +22,6 @@ from ciuic.prefork.script_imports import Preload
 from ciuic.protocol.accelerators import parse_vendor
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.system.cgroup_cpu import count_usable_cpus
-
 from ciuic_agent.prefork.fork_client import SINGLE_THREAD_ENV, ForkServer, plan_preload
 from ciuic_agent.prefork.interpreter import build_python_path, find_trainer_python
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV

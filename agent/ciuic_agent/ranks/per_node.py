@@ -13,10 +13,9 @@ from contextlib import suppress
 
 from ciuic.ipc import launchers
 from ciuic.ipc.workers import Worker
-from ciuic_store.redaction import redact
-
 from ciuic_agent.prefork.fork_client import ForkServer
 from ciuic_api.launchers import SHELLS
+from ciuic_store.redaction import redact
 
 from .discovery import WorkerDiscovery
 from .launch import RankSpec

@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Mapping, Sequence
 
 from ciuic.ipc.progress import Phase
-
 from ciuic_api.wire.messages import PhaseTime
 
 PhaseDurations = Mapping[Phase, tuple[int, tuple[float, ...]]]

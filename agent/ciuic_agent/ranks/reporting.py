@@ -5,10 +5,10 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ciuic.ipc.progress import Phase, Progress, ProgressReader, Source
-from ciuic.system.cgroup_memory import OomKill
 from msgspec.structs import replace
 
+from ciuic.ipc.progress import Phase, Progress, ProgressReader, Source
+from ciuic.system.cgroup_memory import OomKill
 from ciuic_api.wire.messages import LOADING_PHASES, STOPPED_EXIT_CODE, AgentFailure, Loss, Metrics, RankState
 
 from . import exit_cause

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 import psutil
-from ciuic import probes
 
+from ciuic import probes
 from ciuic_agent.prefork.interpreter import find_trainer_python, is_python
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Finding, Preflight, Severity

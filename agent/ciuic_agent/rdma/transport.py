@@ -6,7 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from ciuic.protocol.accelerators import TRANSPORT_BACKENDS, parse_vendor
-
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Transport, TransportUse
 from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight

@@ -3,6 +3,7 @@
 from typing import get_args
 
 import msgspec
+
 from ciuic.ipc.messages import RankMessage
 
 _TYPES: dict[str, type[RankMessage]] = {kind.__name__: kind for kind in get_args(RankMessage)}

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Iterator
 
 from ciuic.protocol.accelerators import VENDORS
-
 from ciuic_api.plurals import format_count
 from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
 

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from typing import Annotated
 
 import typer
-from ciuic.protocol.chaos import Chaos
 from rich.text import Text
 
+from ciuic.protocol.chaos import Chaos
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHAOS, LABEL_INCARNATION, LABEL_SLOT
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Annotated
 
 import typer
-from ciuic.protocol.records import CheckpointId
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api import names
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH

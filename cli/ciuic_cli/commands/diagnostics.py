@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from ciuic.protocol.units import format_bytes
 from rich.console import Group
 from rich.padding import Padding
 from rich.text import Text
 
+from ciuic.protocol.units import format_bytes
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from ciuic.protocol.accelerators import VENDORS
-
 from ciuic_api.names import CONTAINER, RESERVED_ENV
 from ciuic_api.spec.pod.validation import find_template_errors
 from ciuic_api.spec.scheduling import (

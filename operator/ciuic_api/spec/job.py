@@ -3,9 +3,9 @@
 import enum
 from typing import Annotated, Any
 
-from ciuic.protocol.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from pydantic import ConfigDict, Field
 
+from ciuic.protocol.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from ciuic_api.capabilities import Capabilities, derive_capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher
 from ciuic_api.schema import Schema, bounded, cel, rules

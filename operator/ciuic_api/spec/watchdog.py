@@ -3,9 +3,9 @@
 import enum
 from typing import Annotated, Any
 
-from ciuic.protocol.phases import Phase
 from pydantic import ConfigDict, Field
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.schema import Schema, bounded, cel, rules
 
 from .log_rules import MAX_LOG_RULES, LogRule

@@ -3,10 +3,10 @@
 import enum
 from typing import Annotated, Any
 
-from ciuic.protocol.phases import Phase
 from pydantic import Field, GetJsonSchemaHandler, model_validator
 from pydantic.alias_generators import to_camel
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import MAX_RESTART_REQUEST_CHARACTERS
 from ciuic_api.schema import Schema, Truncated

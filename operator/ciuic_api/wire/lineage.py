@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import msgspec
+
 from ciuic.protocol.records import CheckpointId as CheckpointId
 from ciuic.protocol.records import Skip as Skip
 

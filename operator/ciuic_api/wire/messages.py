@@ -8,6 +8,7 @@ import enum
 from typing import Annotated, Literal
 
 import msgspec
+
 from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
 from ciuic.protocol.records import RestoreFailure as RestoreFailure

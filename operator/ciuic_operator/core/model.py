@@ -8,7 +8,6 @@ from operator import attrgetter
 from typing import Any
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason

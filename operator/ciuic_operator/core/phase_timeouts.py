@@ -8,7 +8,6 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Timeouts
 from ciuic_api.status.job import PhaseDuration

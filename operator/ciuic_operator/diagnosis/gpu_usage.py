@@ -8,7 +8,6 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.wire.messages import GpuUsage, Report, Throttle
 
 from .hang_attribution import Suspect

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.wire.messages import RankState, Stack
 from ciuic_operator.core.model import World
 from ciuic_operator.core.phase_timeouts import MIN_SCRIPT_TIMEOUT_SECONDS

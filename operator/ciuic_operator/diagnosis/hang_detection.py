@@ -4,7 +4,6 @@ import math
 from dataclasses import dataclass
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.wire.messages import AgentState, RankState
 from ciuic_operator.core.model import World
 from ciuic_operator.core.phase_timeouts import MIN_SCRIPT_TIMEOUT_SECONDS, find_silence_timeout

@@ -19,9 +19,9 @@ from datetime import UTC, datetime
 from math import ceil
 from typing import Any
 
-from ciuic.protocol.chaos import Chaos
 from rich.progress import Progress
 
+from ciuic.protocol.chaos import Chaos
 from ciuic_api.conditions import WARNINGS, ConditionKind
 from ciuic_api.status.goodput import STAGES
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED

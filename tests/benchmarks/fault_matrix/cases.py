@@ -9,7 +9,6 @@ from signal import Signals
 from typing import Any, NamedTuple
 
 from ciuic.protocol.chaos import Chaos
-
 from ciuic_api.conditions import ConditionKind
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR

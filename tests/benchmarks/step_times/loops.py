@@ -16,9 +16,9 @@ from typing import Any
 import deepspeed
 import torch
 from accelerate import Accelerator, DeepSpeedPlugin, InitProcessGroupKwargs, PartialState
-from ciuic.engine.device import Device
 from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
+from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
 from ciuic_trainer.__main__ import main as train
 from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ciuic_store.repository import CheckpointRepository
 
+from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, RANK_SCRIPT, AgentProcess

@@ -4,13 +4,13 @@ import json
 from pathlib import Path
 
 import pytest
+
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import ArchiveReader, Part
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.command import main
 from ciuic_store.layouts import Layout, list_files
 from ciuic_store.repository import CheckpointRepository
-
-from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, owner, put_data, read, save
 from tests.support.processes.s3_server import S3Server

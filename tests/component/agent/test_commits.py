@@ -1,11 +1,11 @@
 """Tests of atomic checkpoint commits and exclusive run ownership on a real S3 server."""
 
 import pytest
+
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import StoreUnreachableError, WriteConflictError
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
-
-from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, file, new_run, owner, put, save, scan_run
 from tests.support.processes.s3_server import S3Server

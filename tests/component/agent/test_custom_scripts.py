@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from ciuic.snapshots.shard_format import parse_shard
 
+from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, Report
 from tests.component.agent.conftest import NewAgent

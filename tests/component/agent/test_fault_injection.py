@@ -6,9 +6,9 @@ import sys
 from functools import partial
 
 import pytest
+
 from ciuic.protocol.chaos import Chaos
 from ciuic_agent.diagnostics import stacks
-
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Report
 from ciuic_operator.diagnosis import hang_attribution

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.processes import start_rank
-
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config
 from tests.support.waiting import eventually

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from ciuic.ipc.progress import Phase
 
+from ciuic.ipc.progress import Phase
 from ciuic_api.wire.messages import Report
 from ciuic_operator.core.phase_timeouts import update_phase_durations
 from ciuic_operator.diagnosis import hang_attribution

@@ -5,10 +5,10 @@ import sqlite3
 from pathlib import Path
 
 import pytest
+
 from ciuic_agent import log_upload
 from ciuic_agent.log_upload import LogUploader
 from ciuic_store.backends.s3 import S3Store
-
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer

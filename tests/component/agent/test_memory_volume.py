@@ -11,9 +11,9 @@ from typing import Any
 
 import psutil
 import pytest
+
 from ciuic.snapshots.memory_tier import GROWTH_BYTES, HEADER_BYTES, MemoryTier, MemoryTierFull, SnapshotNotFoundError
 from ciuic_agent.checkpoints import pod_tier
-
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.volumes import small_volume
 

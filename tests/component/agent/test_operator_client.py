@@ -4,9 +4,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
+
 from ciuic_agent import operator_client
 from ciuic_agent.operator_client import OperatorClient
-
 from ciuic_api.wire.messages import Directive, PeerHealth, RankState, Report
 from tests.support.builders import agent_config, quiesced_report, training_report
 from tests.support.fakes.agent_server import FakeAgentServer

@@ -10,13 +10,13 @@ from tempfile import TemporaryDirectory
 
 import pytest
 from botocore.stub import Stubber
+
 from ciuic_agent.data.cache import CacheFullError, ShardCache
 from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_store import data_requests
 from ciuic_store.data_requests import DataFile
 from ciuic_store.manifest import DamagedCheckpointError
-
-from ciuic_api.wire.agent_config import STORE_KEYS
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start
 from tests.support.fakes.agent_server import FakeAgentServer

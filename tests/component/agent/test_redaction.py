@@ -4,7 +4,6 @@ import sys
 
 from ciuic_agent.ranks.exit_cause import LINE_CHARACTERS
 from ciuic_agent.ranks.log_watch import QUOTED_CHARACTERS
-
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX
 from ciuic_api.wire.messages import LogPattern
 from tests.component.agent.conftest import NewAgent

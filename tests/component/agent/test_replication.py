@@ -9,17 +9,17 @@ from typing import Any
 
 import msgspec
 import pytest
+
 from ciuic_agent.peers import tls
 from ciuic_agent.peers.client import read_shard
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_store.backends.base import StoreUnreachableError
-
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer, Report
 from ciuic_operator.planner.checkpoints.selection import Verdict, select_tier
+from ciuic_store.backends.base import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config

@@ -6,13 +6,13 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 import pytest
+
 from ciuic.snapshots.shard_format import ShardIdentity, build_layout
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
-
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import RetentionPolicy
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, PREFIX, WORLD, file, new_run, put, put_data, save, scan_run
 from tests.support.processes.s3_server import S3Server

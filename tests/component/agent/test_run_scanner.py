@@ -5,13 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
+
 from ciuic_agent.checkpoints import run_scanner
 from ciuic_agent.checkpoints.run_scanner import RunNotOwnedError, RunScanner
-from ciuic_store.backends.s3 import S3Store
-from ciuic_store.repository import CheckpointRepository
-
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, StoreState
+from ciuic_store.backends.s3 import S3Store
+from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import JOB_UID, attempt_link
 from tests.support.processes.runs import FIRST, config, file, new_run, owner, save, scan_run
 from tests.support.processes.s3_server import S3Server

@@ -14,18 +14,18 @@ from typing import Any
 import pytest
 from botocore.awsrequest import AWSResponse
 from botocore.httpsession import URLLib3Session
+from urllib3 import HTTPResponse
+from urllib3.exceptions import SSLError
+
 from ciuic_agent.checkpoints.run_scanner import RunScanner
+from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_store.backends.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store
 from ciuic_store.manifest import ShardRecord, compute_checksums
 from ciuic_store.repository import CheckpointRepository
-from urllib3 import HTTPResponse
-from urllib3.exceptions import SSLError
-
-from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Directive, StoreState
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, WORLD, config, content, put
 from tests.support.processes.s3_server import S3Server

@@ -18,17 +18,17 @@ from typing import Any, cast
 
 import msgspec
 import pytest
+
 from ciuic_agent.checkpoints.run_scanner import RunScanner
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Owner, RetentionPolicy
 from ciuic_store.backends.base import PART_BYTES, Store, call_with_retries
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.claims import AmbiguousOwnerError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import list_current_checkpoints
-
-from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Owner, RetentionPolicy
 from tests.support.builders import agent_config
 from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
 from tests.support.processes.agents import attempt_link

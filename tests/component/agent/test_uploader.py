@@ -10,11 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.upload_context import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.util.threads import Worker
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.base import (
     PART_ATTEMPTS,
     PART_BACKOFF_SECONDS,
@@ -26,9 +29,6 @@ from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import ShardRecord, compute_checksums
 from ciuic_store.repository import CheckpointRepository
-
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.wire.messages import RetentionPolicy
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import save
 from tests.support.processes.s3_server import S3Server

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 
 import aiohttp
 import pytest
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.wire import messages
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metrics, RankState, Report

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 from aiohttp import web
-from ciuic_cli.client.kube import MAX_CONCURRENCY, Cluster
 from kubernetes import client
 
+from ciuic_cli.client.kube import MAX_CONCURRENCY, Cluster
 from tests.support.kube_objects import job_body
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import GUARD_SECONDS

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ciuic.snapshots.memory_tier import MemoryTier
 
+from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.operator.test_handoff import get_committed_step, restart_after_lease_loss
 from tests.component.operator.test_training_rules import applied

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.snapshots.memory_tier import MemoryTier
-
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.component.operator.test_long_training import RANK, newest, supervise_operator

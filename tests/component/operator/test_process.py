@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from ciuic_cli.client import kube
-from ciuic_cli.client.records import read_failures, read_history, read_ranks
 
 from ciuic_api.names import LABEL_LEADER, token_audience
 from ciuic_api.wire.messages import AgentState
+from ciuic_cli.client import kube
+from ciuic_cli.client.records import read_failures, read_history, read_ranks
 from tests.support.fakes.chat_server import Reply, chat_server
 from tests.support.processes import crashing_operator
 from tests.support.processes.api_server import ApiServer

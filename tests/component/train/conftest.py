@@ -6,8 +6,8 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 import pytest
-from ciuic_store.backends import s3 as store
 
+from ciuic_store.backends import s3 as store
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support.processes.ranks import fork_server
 from tests.support.processes.s3_server import S3Server

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from ciuic.ipc.messages import Sender
 from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier
 from ciuic.snapshots.shard_format import parse_shard
-
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
 
@@ -29,6 +29,7 @@ class Rank:
     def __init__(self, directory: Path) -> None:
         import torch
         import torch.distributed
+
         from ciuic.snapshots.async_writer import SnapshotWriter
         from ciuic.snapshots.snapshot import Snapshot
 

@@ -16,9 +16,9 @@ TIER_BYTES = GIB // 2
 def host_bytes(directory: Path, limit_bytes: int | None) -> int:
     """Return the host memory available to one of two ranks."""
     import torch
+
     from ciuic.engine.device import Device
     from ciuic.system import cgroup_memory
-
     from ciuic_trainer.rank_setup import measure_available_memory
 
     def read_fake_stats() -> cgroup_memory.MemoryStats:

@@ -10,7 +10,6 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 from ciuic.ipc.progress import ProgressReader
-
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO
 from ciuic_trainer.metrics.compute_timer import WINDOW_STEPS
 from tests.support.processes.ranks import Attempt, job

@@ -5,9 +5,9 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 import pytest
+
 from ciuic_agent.data.cache import ShardCache
 from ciuic_agent.data.prefetcher import Prefetcher
-
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import Split, read_manifest
 from tests.component.train.test_training import training

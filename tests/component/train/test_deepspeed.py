@@ -261,10 +261,10 @@ def test_every_key_of_the_installed_deepspeed_is_known(context: ForkServerContex
 def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
     """Return the settings of the loss scaler that DeepSpeed builds from an fp16 configuration."""
     import torch
-    from ciuic.engine.device import Device
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
     from deepspeed.runtime.precision_config import DeepSpeedFP16Config
 
+    from ciuic.engine.device import Device
     from ciuic_trainer.engine_builder import build_deepspeed_config
 
     fields = Training.model_validate(
@@ -296,8 +296,9 @@ def test_loss_scale_settings_are_applied(context: ForkServerContext) -> None:
 def scales_after_a_change() -> list[float]:
     """Return the loss scale after resuming, for every pair of dynamic fp16, bf16 and static fp16."""
     import torch
-    from ciuic.engine.adapter import get_scaler_state, set_scaler_state
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
+
+    from ciuic.engine.adapter import get_scaler_state, set_scaler_state
 
     def scalers(power: int) -> list[Any]:
         config = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}

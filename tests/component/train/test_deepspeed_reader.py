@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from ciuic_store.errors import ExportError
 
+from ciuic_store.errors import ExportError
 from ciuic_trainer.commands.deepspeed_reader import DeepSpeedCheckpoint
 
 MODEL, OPTIMIZER = "mp_rank_00_model_states.pt", "zero_pp_rank_{}_mp_rank_00_optim_states.pt"

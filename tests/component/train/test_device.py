@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, serialize_vendor
-
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from tests.support.processes.ranks import call, single_rank_env
@@ -66,8 +66,8 @@ def test_fastest_working_expert_implementation_is_chosen(context: ForkServerCont
 def choose_for_device(kind: str, capability: tuple[int, int], precision: str) -> tuple[str, str]:
     """Return the precision and warnings for a fake device."""
     import torch
-    from ciuic.engine.device import Device
 
+    from ciuic.engine.device import Device
     from ciuic_trainer.model.precision import choose_precision
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
@@ -123,8 +123,8 @@ def test_fp8_without_large_layers_falls_back_with_a_warning(context: ForkServerC
 def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     """Request fp16 on a CPU without it. Return the precision, whether loss scaling is enabled, and the warnings."""
     import torch
-    from ciuic.engine.device import Device
 
+    from ciuic.engine.device import Device
     from ciuic_trainer.engine_builder import build_deepspeed_config
     from ciuic_trainer.model.precision import choose_precision
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ciuic.ipc.progress import Phase, ProgressReader
 
+from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training

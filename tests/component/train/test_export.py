@@ -11,18 +11,18 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from ciuic.errors import ConfigurationError
-from ciuic.snapshots.shard_format import parse_shard
-from ciuic_store.manifest import Manifest
-from ciuic_store.stored_state import RunMetadata
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from ciuic.errors import ConfigurationError
+from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.manifest import Manifest
+from ciuic_store.stored_state import RunMetadata
 from ciuic_trainer.commands.consolidate import list_weights
 from ciuic_trainer.commands.export import read_model
 from ciuic_trainer.data.dataset import read_manifest

@@ -11,7 +11,6 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 from ciuic.ipc.progress import ProgressReader
-
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE
 from tests.support.processes.ranks import Job, job

@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
-from ciuic_agent.data.prefetcher import Prefetcher
-from ciuic_store import command as checkpoints
 from tokenizers import Tokenizer
 
+from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic_agent.data.prefetcher import Prefetcher
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store import command as checkpoints
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.train.test_pretrained import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
@@ -174,8 +174,8 @@ def open_data(directory: Path, data: dict[str, Any], model: Path | None = None) 
     from dataclasses import replace
 
     import torch.distributed
-    from ciuic.errors import ConfigurationError
 
+    from ciuic.errors import ConfigurationError
     from ciuic_trainer.preparation.job_data import JobData
 
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
+
 from ciuic.snapshots.script_state import build_train_section
 from ciuic_agent.checkpoints import pod_tier
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
-
-from ciuic_api.training.compatibility import build_compatibility_key
 from tests.component.train.test_training import install_shards
 from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
 from tests.support.processes.ranks import call, job

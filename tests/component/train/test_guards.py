@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from ciuic.ipc import messages
 from ciuic.ipc.progress import ProgressReader
 from ciuic_agent.util.rank_messages import decode_rank_message
-
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Rollback
 from ciuic_trainer.commands.tokenize import Options, tokenize

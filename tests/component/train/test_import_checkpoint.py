@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from ciuic.snapshots.shard_format import parse_shard
 from ciuic_agent.checkpoints import pod_tier
-from ciuic_store.backends.s3 import S3Store
-from ciuic_store.repository import CheckpointRepository
-
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.s3 import S3Store
+from ciuic_store.repository import CheckpointRepository
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
@@ -77,6 +77,7 @@ def train_with_deepspeed(directory: Path, settings: dict[str, Any]) -> None:
 def find_mismatches(directory: Path, shards: list[bytes]) -> list[str]:
     """Return the tensors that differ between the shards and `whole.pt`. This must run in a process with torch."""
     import torch
+
     from ciuic.snapshots.layout import iter_partitions
 
     full_tensors = torch.load(directory / "whole.pt")

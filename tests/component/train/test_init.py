@@ -28,6 +28,7 @@ def inject_init_faults() -> None:
 
     def initialize_and_corrupt(model: Any, seed: int, *, fresh: bool) -> None:
         import torch.distributed
+
         from ciuic.errors import TrainerError
 
         for name, corrupt, _ in FAULTS:

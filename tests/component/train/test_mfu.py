@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from ciuic.engine.device import Device
 
+from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
 from ciuic_trainer.metrics.mfu import UsageMeter, tokens_per_second_at_peak
 from tests.component.train.test_deepspeed import SHORT_RUN

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic_agent.data.prefetcher import Prefetcher
-
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
 from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS

@@ -10,19 +10,19 @@ from typing import Any
 
 import pytest
 import torch
-from ciuic.errors import ConfigurationError
-from ciuic_agent.data.prefetcher import Prefetcher
-from ciuic_store.backends.factory import open_store, parse_url
-from ciuic_store.backends.memory_reader import MemoryReader
-from ciuic_store.manifest import ShardRecord
-from ciuic_store.repository import CheckpointRepository
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+from ciuic.errors import ConfigurationError
+from ciuic_agent.data.prefetcher import Prefetcher
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_store.backends.factory import open_store, parse_url
+from ciuic_store.backends.memory_reader import MemoryReader
+from ciuic_store.manifest import ShardRecord
+from ciuic_store.repository import CheckpointRepository
 from ciuic_trainer.commands import export
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.hf_names import FileTensor

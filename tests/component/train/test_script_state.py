@@ -16,6 +16,7 @@ from tests.support.processes.ranks import call, single_rank_env
 def collect_validation_errors() -> list[str]:
     """Return the validation errors for a state that holds an integer and for one that holds a NumPy array."""
     import numpy as np
+
     from ciuic.checkpoint import _require_loadable
     from ciuic.errors import TrainerError
 
@@ -40,6 +41,7 @@ def test_unloadable_state_is_rejected(context: ForkServerContext) -> None:
 def measure_moment_bytes() -> tuple[int, int]:
     """Return the estimated and actual size of the Adam moments in bytes."""
     import torch
+
     from ciuic.checkpoint import _estimate_moment_bytes
 
     frozen, trained = torch.nn.Linear(64, 64).requires_grad_(False), torch.nn.Linear(64, 8)
@@ -60,6 +62,7 @@ def test_moment_estimate_ignores_frozen_parameters(context: ForkServerContext) -
 
 def save_without_an_agent() -> int:
     import torch
+
     from ciuic import checkpoint
 
     model = torch.nn.Linear(2, 2)
@@ -74,6 +77,7 @@ def test_checkpointing_is_disabled_without_an_agent(context: ForkServerContext) 
 
 def save_without_a_group(directory: Path) -> int:
     import torch
+
     from ciuic import checkpoint
 
     os.environ |= single_rank_env(directory).to_environ()
@@ -91,6 +95,7 @@ def collect_learning_rates(directory: Path) -> list[float]:
     """Return the learning rate after a checkpoint, without and with a restart. Only the engine is passed to the API."""
     import deepspeed
     import torch
+
     from ciuic import checkpoint
 
     env = single_rank_env(directory)

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from ciuic.ipc import messages
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.snapshots.shard_format import parse_shard
-
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.learning_rate import compute_learning_rate, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 import torch
-from ciuic.errors import ConfigurationError
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoConfig, AutoModelForCausalLM, models
 from transformers.models.auto.configuration_auto import model_type_to_module_name
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model, Preset
 from ciuic_trainer.model.build import build_transformers_config
 

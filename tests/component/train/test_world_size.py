@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+import ciuic_api.wire.lineage
 from ciuic_agent.checkpoints import pod_tier
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import ShardRecord, compute_checksums
 from ciuic_store.repository import CheckpointRepository
-
-import ciuic_api.wire.lineage
-from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.processes.s3_server import S3Server
 from tests.support.workloads.injections import inject_at_steps

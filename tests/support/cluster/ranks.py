@@ -13,7 +13,6 @@ from pathlib import Path
 from signal import Signals
 
 from ciuic.ipc.progress import Progress, ProgressReader
-
 from localcluster import cgroups
 from tests.support.waiting import GUARD_SECONDS, until
 

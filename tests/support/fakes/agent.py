@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import aiohttp
 import msgspec
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api import names
 from ciuic_api.wire import agent_config, messages
 from ciuic_api.wire.agent_config import AgentConfig

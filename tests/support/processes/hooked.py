@@ -7,7 +7,6 @@ import textwrap
 from pathlib import Path
 
 from ciuic.ipc import flight_recorder, progress, rank_env, workers
-
 from tests.support.waiting import GUARD_SECONDS
 
 

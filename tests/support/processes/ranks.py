@@ -22,7 +22,6 @@ from ciuic.ipc import progress
 from ciuic.ipc.progress import Progress, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
-
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.metrics.log import JSON_LOG_DIR

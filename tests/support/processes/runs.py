@@ -3,14 +3,13 @@
 from pathlib import Path
 
 from ciuic_agent.checkpoints.run_scanner import RunScanner
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Directive, Owner, RunState
 from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import ShardRecord, compute_checksums, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
-
-from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive, Owner, RunState
 from tests.support.builders import agent_config
 from tests.support.processes.agents import JOB_UID, attempt_link
 from tests.support.processes.s3_server import S3Server

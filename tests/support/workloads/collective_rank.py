@@ -11,8 +11,9 @@ from typing import Any
 
 import torch
 import torch.distributed
-from ciuic.ipc.progress import Phase, ProgressWriter
 from torch.utils.data import DataLoader, Dataset
+
+from ciuic.ipc.progress import Phase, ProgressWriter
 
 HANG_STEP = 25
 HUNG_RANK = 1

@@ -10,6 +10,7 @@ import sys
 import time
 
 import torch.distributed as dist
+
 from ciuic import checkpoint, progress
 
 

@@ -206,7 +206,6 @@ def diverge() -> None:
     """Request a rollback that skips the next 16 samples, then exit."""
     from ciuic.ipc.messages import RankWarning, RollbackRequested, Sender
     from ciuic.ipc.rank_env import RankEnv
-
     from ciuic_api.wire.lineage import Skip
     from ciuic_api.wire.messages import Rollback
 
@@ -223,7 +222,6 @@ def report_corruption() -> None:
     """Report a restore failure for a checkpoint that the agent has verified."""
     from ciuic.ipc.messages import RestoreFailed, Sender
     from ciuic.ipc.rank_env import RankEnv
-
     from ciuic_api.wire.lineage import CheckpointId
     from ciuic_api.wire.messages import RestoreFailure
 
@@ -246,7 +244,6 @@ def log_and_wait(trigger: str) -> None:
     """Write a checkpoint that cannot be committed, then log a last line and fail when the trigger appears."""
     from ciuic.ipc.rank_env import RankEnv
     from ciuic.snapshots.memory_tier import MemoryTier
-
     from ciuic_api.wire.lineage import CheckpointId
 
     env = RankEnv.from_environ(os.environ)

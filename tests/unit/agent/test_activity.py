@@ -4,11 +4,11 @@ import os
 import socket
 
 import pytest
+
 from ciuic.ipc.progress import Activity, Progress, Source
 from ciuic_agent.ranks import activity
 from ciuic_agent.ranks.activity import ActivityTracker, ProcessSample
 from ciuic_agent.ranks.reporting import MetricsTracker, add_step_origin
-
 from ciuic_api.wire.messages import RankState
 
 

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 import pytest
-from ciuic_store.backends.base import Store, StoreRejectedError
-from ciuic_store.claims import ClaimLog
 
 from ciuic_api.wire.messages import Owner
+from ciuic_store.backends.base import Store, StoreRejectedError
+from ciuic_store.claims import ClaimLog
 from tests.support.fakes.plain_store import PlainStore
 
 

@@ -10,15 +10,15 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+
 from ciuic.hook import trainer_resume
 from ciuic.ipc import workers
 from ciuic.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, JOB_UID_ENV, RESUME_ENV, read_trainer_info
 from ciuic_agent.directories.volume import Volume
 from ciuic_agent.directories.watcher import DirectoryWatcher, WatchedAttempt
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store import layouts
 from ciuic_store.archive import ArchiveReader, FileChangedError, Part
-
-from ciuic_api.wire.lineage import CheckpointId
 from tests.support.checkpoint_files import (
     read_tree,
     save_deepspeed,

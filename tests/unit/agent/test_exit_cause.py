@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
+
 from ciuic.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
 from ciuic_agent.ranks.exit_cause import describe_failure
-
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, FailureKind
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"

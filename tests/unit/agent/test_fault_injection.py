@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
+
 from ciuic.ipc import fault_injection
 from ciuic.protocol.chaos import Chaos
 from ciuic.system import cgroup_memory

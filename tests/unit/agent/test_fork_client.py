@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from ciuic.prefork.script_imports import find_preload
 from ciuic_agent.prefork.fork_client import Program, parse_command, plan_preload
 

@@ -5,11 +5,11 @@ import socket
 from pathlib import Path
 
 import pytest
+
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.ranks.launch import Launcher
-
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config

@@ -6,11 +6,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+
 from ciuic.hook import launcher_support
 from ciuic.ipc.launchers import Topology
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.variables import expand_command
-
 from ciuic_api.wire.agent_config import decode, encode
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config

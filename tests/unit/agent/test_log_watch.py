@@ -1,8 +1,8 @@
 """Tests of log rule matching, with a fake clock."""
 
 import pytest
-from ciuic_agent.ranks.log_watch import QUOTED_CHARACTERS, LogWatcher
 
+from ciuic_agent.ranks.log_watch import QUOTED_CHARACTERS, LogWatcher
 from ciuic_api.wire.messages import FailureKind, LogObservation, LogPattern
 
 FATAL = LogPattern(name="fatal", pattern=r"CUDA error: \w+")

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+
 from ciuic.ipc import phase_durations, progress
 from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
 from ciuic_agent.ranks.phase_times import percentile, summarize_phase_times

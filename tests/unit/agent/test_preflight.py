@@ -4,12 +4,12 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from ciuic_agent.preflight import checks
 from ciuic_agent.preflight.network import resolve_interfaces
 from ciuic_agent.preflight.probes import run_probe, start_probe_server
 from ciuic_agent.preflight.software import check_software
 from ciuic_agent.ranks.launch import Launcher
-
 from ciuic_api.wire.preflight import Finding, Interface, PreflightMode, ProbeTarget, Severity, apply_mode
 from tests.support import c_library
 from tests.support.builders import agent_config

@@ -1,6 +1,7 @@
 """The agent ignores invalid datagrams from the processes in its pod."""
 
 import pytest
+
 from ciuic_agent.util.rank_messages import decode_rank_message
 
 

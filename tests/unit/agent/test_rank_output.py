@@ -5,7 +5,6 @@ import threading
 from functools import partial
 
 from ciuic_agent.ranks.output import RankOutput, render_line
-
 from tests.support.waiting import eventually
 
 

@@ -6,11 +6,11 @@ from ipaddress import IPv6Address
 from pathlib import Path
 
 import pytest
+
 from ciuic_agent.rdma.check import read_nccl_settings
 from ciuic_agent.rdma.ports import Gid, Port
 from ciuic_agent.rdma.selection import Inventory, matches_hca, select_ports
 from ciuic_agent.rdma.transport import TransportDetector
-
 from ciuic_api.wire.messages import Transport
 
 IB = Port(device="mlx5_1", number=1, state="ACTIVE", link_layer="InfiniBand", gigabits_per_second=400)

@@ -7,14 +7,14 @@ from pathlib import Path
 import msgspec.inspect
 import pytest
 from botocore.stub import Stubber
+
 from ciuic_agent import main
 from ciuic_agent.ranks.output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
+from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
+from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreState
 from ciuic_store import redaction
 from ciuic_store.backends import base, credentials, s3
 from ciuic_store.redaction import redact, redact_bytes, redact_report, register_secret
-
-from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
-from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreState
 
 
 @pytest.fixture(autouse=True)

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.health.resource_pressure import Headroom, Volume, compute_headroom, update_warnings
 

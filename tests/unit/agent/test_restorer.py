@@ -6,11 +6,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+
 from ciuic_agent.checkpoints import restorer
 from ciuic_agent.checkpoints.restorer import Restorer
-from ciuic_store.backends.base import StoreUnreachableError
-
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.base import StoreUnreachableError
 from tests.support.waiting import eventually
 
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+
 from ciuic_agent import supervisor
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses
 from ciuic_agent.supervisor import (
@@ -16,7 +17,6 @@ from ciuic_agent.supervisor import (
     Kill,
     SupervisorState,
 )
-
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 
 NEXT = Directive(attempt=2, run=False, slot=0)

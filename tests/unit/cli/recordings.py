@@ -6,9 +6,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from ciuic_cli.client.job_summary import JobSummary, summarize_job
-
 from ciuic_api.status.job import group_fields
+from ciuic_cli.client.job_summary import JobSummary, summarize_job
 
 DIRECTORY = Path(__file__).parent / "recorded"
 NAMES = sorted(file.stem for file in DIRECTORY.glob("*.json"))

@@ -1,9 +1,9 @@
 """The `checkpoints` subcommands run in a temporary pod that has the job's store and no accelerators."""
 
 import pytest
-from ciuic_cli.client.store_pod import build_store_pod
 
 from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB_UID
+from ciuic_cli.client.store_pod import build_store_pod
 from tests.unit.cli.test_commands import PODS, TINY, FakeApi, run
 
 TRAINER = {

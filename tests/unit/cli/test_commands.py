@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 import urllib3
+from kubernetes import client, stream
+from typer.testing import CliRunner
+
 from ciuic_cli import __main__ as main
 from ciuic_cli.client.job_summary import summarize_job
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
-from kubernetes import client, stream
-from typer.testing import CliRunner
-
 from tests.support import ROOT
 from tests.unit.cli.recordings import load_recording, update_status
 

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import typer.main
 import yaml
+from typer.testing import CliRunner
+
+from ciuic_api.records import RECORD_PLURAL, Part, PodRow, RankRow, RankTable, build_record
 from ciuic_cli.__main__ import app
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.completion import complete
-from typer.testing import CliRunner
-
-from ciuic_api.records import RECORD_PLURAL, Part, PodRow, RankRow, RankTable, build_record
 from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
 
 GIB = 2**30

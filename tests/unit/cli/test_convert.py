@@ -4,13 +4,13 @@ import json
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
+
+from ciuic_api.spec.loader import load_documents
 from ciuic_cli.__main__ import app
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.migration.job import convert_job
 from ciuic_cli.migration.source import Json
-from typer.testing import CliRunner
-
-from ciuic_api.spec.loader import load_documents
 
 GPUS = {"limits": {"nvidia.com/gpu": "8"}}
 

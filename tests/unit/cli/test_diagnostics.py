@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
+
 from ciuic_cli.commands.diagnostics import (
     explain_missing,
     format_ranges,
@@ -15,7 +16,6 @@ from ciuic_cli.commands.diagnostics import (
 )
 from ciuic_cli.common.console import create_console
 from ciuic_cli.common.errors import CliError
-
 from tests.unit.cli.recordings import load_recording
 
 FAILURE = {

@@ -3,13 +3,13 @@
 from unittest.mock import Mock
 
 import pytest
-from ciuic_cli.__main__ import app
-from ciuic_cli.client import kube
-from ciuic_cli.common.errors import ApiRejectedError
 from typer.testing import CliRunner
 
 from ciuic_api.status.job import State
 from ciuic_api.wire.preflight import Preflight, Variable
+from ciuic_cli.__main__ import app
+from ciuic_cli.client import kube
+from ciuic_cli.common.errors import ApiRejectedError
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, quiesced_report, status, world
 

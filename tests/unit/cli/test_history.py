@@ -4,10 +4,10 @@ import copy
 from typing import Any
 
 import pytest
-from ciuic_cli.common.console import create_console
-from ciuic_cli.views.history import format_ettr, format_totals, render_history
 
 from ciuic_api.status.job import RECENT_FAILURES
+from ciuic_cli.common.console import create_console
+from ciuic_cli.views.history import format_ettr, format_totals, render_history
 from tests.unit.cli.recordings import NAMES, load_recording, load_summary, update_status
 from tests.unit.cli.test_status import render
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 import yaml
+
 from ciuic_cli.client.kube import connect
 from ciuic_cli.common.errors import CliError
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.commands.logs import follow_lines, parse_selection, wait_for_pod_status
 from ciuic_cli.commands.logs import read_existing_lines as read_existing_lines
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
-
 from tests.unit.cli.recordings import load_summary
 
 LOG = {

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 import yaml
-from ciuic_cli import __main__ as main
-from ciuic_cli.common.errors import CliError
-from ciuic_cli.views.lr_plot import render_image, render_terminal
-from ciuic_cli.views.lr_series import build_chart
 from matplotlib.colors import to_rgba
 from matplotlib.image import imread
 from typer.testing import CliRunner
 
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
+from ciuic_cli import __main__ as main
+from ciuic_cli.common.errors import CliError
+from ciuic_cli.views.lr_plot import render_image, render_terminal
+from ciuic_cli.views.lr_series import build_chart
 from tests.support import ROOT
 
 EXAMPLE = ROOT / "deploy/examples/deepseekjob.yaml"

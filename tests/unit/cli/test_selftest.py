@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
+
+from ciuic_api.names import LABEL_SLOT
 from ciuic_cli.__main__ import app
 from ciuic_cli.client import kube
 from ciuic_cli.commands.submit import validate_job
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.selftest.job import Json, build_job
-from typer.testing import CliRunner
-
-from ciuic_api.names import LABEL_SLOT
 
 
 class FakeCluster:

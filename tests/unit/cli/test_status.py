@@ -3,10 +3,10 @@
 from datetime import timedelta
 
 import pytest
+
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.common.console import create_console
 from ciuic_cli.views.status import MAX_PODS, format_duration, format_job_line, render_job, render_job_list
-
 from tests.unit.cli.recordings import NAMES, NOW, load_recording, load_summary
 
 

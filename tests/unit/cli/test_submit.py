@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 import yaml
-from ciuic_cli.commands.submit import describe_memory, explain_rejection, parse_submission, resolve_training
-from ciuic_cli.common.errors import ApiRejectedError, CliError
 
 from ciuic_api.spec.loader import load_documents
+from ciuic_cli.commands.submit import describe_memory, explain_rejection, parse_submission, resolve_training
+from ciuic_cli.common.errors import ApiRejectedError, CliError
 from tests.support import ROOT
 
 JOB: dict[str, Any] = {

@@ -6,8 +6,8 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar
 
 import pytest
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api import records
 from ciuic_api.records import Failures, History, Part, RankTable, Sample
 from ciuic_api.status.job import Failure, JobStatus, State

@@ -9,16 +9,16 @@ from unittest.mock import Mock
 
 import aiohttp
 import pytest
-from ciuic_cli.client import records
-from ciuic_cli.common.errors import CliError
-from ciuic_cli.dashboard.incidents import Outcome
-from ciuic_cli.dashboard.rank_grid import Health
-from ciuic_cli.dashboard.server import STATIC, Dashboard, start_server
 from yarl import URL
 
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Throttle, Tier
+from ciuic_cli.client import records
+from ciuic_cli.common.errors import CliError
+from ciuic_cli.dashboard.incidents import Outcome
+from ciuic_cli.dashboard.rank_grid import Health
+from ciuic_cli.dashboard.server import STATIC, Dashboard, start_server
 from tests.support.fakes.sample_cluster import MARKUP, POD_SECRET, STRAGGLER, SUSPECT, SampleCluster
 
 JOB = "/api/jobs/research/moe-236b"

@@ -5,8 +5,8 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
 from ciuic_api.status.job import FailureRecord, LineageLink
 from ciuic_api.wire.messages import RankState, Report, Tier

@@ -4,9 +4,9 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as replace_struct
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import ExcludedNode, ExclusionReason, PhaseDuration

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import Diagnostics, GpuUsage, RankState, Stack, Throttle
 from ciuic_operator.core.model import Plan

@@ -12,8 +12,6 @@ from datetime import timedelta
 from typing import Any
 
 import msgspec
-from ciuic_cli.commands import submit
-from ciuic_cli.common.errors import CliError
 from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
 
@@ -22,6 +20,8 @@ from ciuic_api.codegen.crd import model_schema
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
+from ciuic_cli.commands import submit
+from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
 from ciuic_operator.agent_server.server import extract_triggers
 from ciuic_operator.alerts.formats import FORMATS

@@ -4,8 +4,8 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 import pytest
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import ReplaceStragglers, Watchdog

@@ -1,8 +1,8 @@
 """Tests that a learned step timeout shrinks after a slow period, but not below a known save or evaluation."""
 
 import pytest
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.wire.messages import PhaseTime
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, status, training_report, world

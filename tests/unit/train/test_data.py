@@ -8,11 +8,11 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from tokenizers import Tokenizer
+
 from ciuic.errors import ConfigurationError
 from ciuic.ipc import progress
 from ciuic.ipc.progress import Phase, ProgressWriter
-from tokenizers import Tokenizer
-
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data import sources
 from ciuic_trainer.data.dataset import (

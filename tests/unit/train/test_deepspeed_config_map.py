@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ciuic.errors import ConfigurationError
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.deepspeed_config import Precision
 from ciuic_api.training.spec import Training
 from ciuic_trainer.__main__ import read_training

@@ -4,9 +4,9 @@ import itertools
 
 import numpy as np
 import pytest
+
 from ciuic.snapshots.resharding import PARTITIONED, build_header, plan_reshard
 from ciuic.snapshots.shard_format import Shard, ShardHeader, ShardIdentity, parse_header, parse_shard
-
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.shards import BIAS, PADDING, shard
 

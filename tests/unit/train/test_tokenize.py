@@ -9,10 +9,10 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet
 import pytest
-from ciuic.errors import ConfigurationError
 from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer, models, processors
 
+from ciuic.errors import ConfigurationError
 from ciuic_trainer.commands.tokenize import Options, main, tokenize
 from ciuic_trainer.data.dataset import DOCUMENT_START, MANIFEST, NO_LOSS, TOKEN_MASK, TOKENIZER, Manifest, Split
 from ciuic_trainer.preparation import builder, readers

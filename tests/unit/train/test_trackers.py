@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ciuic.errors import ConfigurationError
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.metrics import rotating_file
 from ciuic_trainer.metrics.log import Log

@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+
 from ciuic.probes import verbs_probe
 from ciuic.system import cgroup_memory
 from ciuic_agent.health.resource_pressure import compute_headroom, update_warnings
 from ciuic_agent.rdma import check, ports, transport
-
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Preflight
 from ciuic_operator import huge_pages

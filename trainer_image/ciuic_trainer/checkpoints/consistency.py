@@ -11,11 +11,11 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import torch
 import torch.distributed
+
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.errors import RankMismatchError
 from ciuic.snapshots.snapshot import get_persistent_buffers
-
 from ciuic_api.training.spec import Training
 
 from .state import TrainState

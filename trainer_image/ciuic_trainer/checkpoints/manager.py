@@ -11,10 +11,9 @@ from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.async_writer import SnapshotWriter
 from ciuic.snapshots.snapshot import is_state_finite
-from ciuic_store.stored_state import RunMetadata
-
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.stored_state import RunMetadata
 from ciuic_trainer.metrics.evaluate import is_better
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import build_rollback

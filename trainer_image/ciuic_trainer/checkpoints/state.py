@@ -1,6 +1,7 @@
 """The built-in trainer's loop state and run metadata, which a checkpoint shard stores next to the engine's state."""
 
 import msgspec
+
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.errors import RestoreError
@@ -8,10 +9,9 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.snapshots.shard_format import Shard, parse_shard
 from ciuic.snapshots.snapshot import Snapshot, capture_engine, restore_engine
-from ciuic_store.stored_state import RunMetadata, Stored, convert_strictly
-
 from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.stored_state import RunMetadata, Stored, convert_strictly
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import LATEST_ORDER, OrderVersion
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from functools import partial
 
 import torch
+
 from ciuic.snapshots.layout import iter_partitions
 from ciuic.snapshots.resharding import BUFFER_PREFIX
 from ciuic.snapshots.shard_format import Shard
-
 from ciuic_trainer.export.weights import Weight
 
 

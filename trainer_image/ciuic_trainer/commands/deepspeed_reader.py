@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+
 from ciuic.snapshots.layout import Layout, iter_partitions
 from ciuic.snapshots.resharding import BUFFER_PREFIX, PARTITIONED
 from ciuic_store.errors import ExportError

@@ -4,12 +4,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+from tqdm import tqdm
+
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.stored_state import RunMetadata, convert_strictly
-from tqdm import tqdm
 
 
 def read_run_metadata(run: CheckpointRepository, manifest: Manifest) -> RunMetadata:

@@ -16,8 +16,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tqdm import tqdm
+
 from ciuic.errors import ConfigurationError
 from ciuic.snapshots.shard_format import Shard, ShardFormatError, parse_shard
+from ciuic_api.training.compatibility import parse_key
+from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_store.backends.base import StoreError
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import Manifest
@@ -28,10 +32,6 @@ from ciuic_store.run_options import (
     open_run,
     select_checkpoint,
 )
-from tqdm import tqdm
-
-from ciuic_api.training.compatibility import parse_key
-from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.description import Description, describe_model
 from ciuic_trainer.export.writer import write_model

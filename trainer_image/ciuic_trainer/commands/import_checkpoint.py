@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import pydantic
 import torch
+
 from ciuic.engine.adapter import get_scaler_state
 from ciuic.errors import TrainerError
 from ciuic.snapshots.digest import Segment, compute_digest
@@ -22,6 +23,12 @@ from ciuic.snapshots.layout import Layout, iter_partitions
 from ciuic.snapshots.resharding import PARTITIONED
 from ciuic.snapshots.shard_format import ShardIdentity, build_layout
 from ciuic.snapshots.snapshot import Snapshot
+from ciuic_api import KIND
+from ciuic_api.schema import without_nulls
+from ciuic_api.spec.loader import load_documents
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_store.backends.base import StoreError
 from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.errors import ExportError
@@ -29,13 +36,6 @@ from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import add_run_options, open_run
 from ciuic_store.stored_state import RunMetadata
-
-from ciuic_api import KIND
-from ciuic_api.schema import without_nulls
-from ciuic_api.spec.loader import load_documents
-from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_trainer.checkpoints.state import TrainState
 from ciuic_trainer.data.dataset import read_manifest
 from ciuic_trainer.model.build import build_model, build_transformers_config

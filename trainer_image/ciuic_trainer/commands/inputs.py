@@ -4,11 +4,10 @@ import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
+from ciuic_api.training.model import Model
 from ciuic_store.backends.factory import open_store
 from ciuic_store.data_requests import RUN_SCHEME
 from ciuic_store.run_options import locate_url
-
-from ciuic_api.training.model import Model
 from ciuic_trainer.pretrained import hub
 from ciuic_trainer.pretrained.folders import LocalFolder, ReadableFolder
 from ciuic_trainer.pretrained.model_files import compute_revision, copy_model_files

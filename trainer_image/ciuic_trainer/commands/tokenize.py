@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ciuic.errors import ConfigurationError
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from tqdm import tqdm
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.data.dataset import MANIFEST, Manifest, Split
 from ciuic_trainer.preparation.builder import BuildOptions, build_dataset, read_examples, write_manifest

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ciuic.errors import ConfigurationError
-
 from ciuic_api.training.memory_estimate import split_samples
 from ciuic_api.training.spec import Training
 

@@ -17,9 +17,9 @@ from typing import NamedTuple, Protocol
 import msgspec
 import numpy as np
 import numpy.typing as npt
+
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import Phase, ProgressWriter
-
 from ciuic_api.training.spec import OverlongRecords
 
 from .packing import RECORD_DTYPE, PackedShard, pack_shard

@@ -5,11 +5,12 @@ import uuid
 from collections.abc import Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_store import data_requests
 from ciuic_store.data_requests import DataFile
-from msgspec.structs import replace
 
 S3 = "s3://"
 _POLL_SECONDS = 0.05

@@ -7,12 +7,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
+
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_api.training.model import Model
 from ciuic_store import data_requests
 from ciuic_store.data_requests import DataFile
-
-from ciuic_api.training.model import Model
 
 from . import remote_files
 from .dataset import DTYPE, MANIFEST, Manifest, Shard, Split, TokenFiles, Tokens, parse_manifest, read_manifest

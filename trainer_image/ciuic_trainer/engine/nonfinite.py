@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 import torch.distributed
+
 from ciuic.engine.adapter import Engine, local_partition
 
 _NONE = 2**31 - 1

@@ -9,9 +9,9 @@ import os
 import tempfile
 
 import torch
+
 from ciuic.errors import ConfigurationError
 from ciuic.protocol.units import format_bytes
-
 from ciuic_api.training.deepspeed_config import ZERO
 
 

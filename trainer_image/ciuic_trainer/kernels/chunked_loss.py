@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from ciuic.engine.adapter import Engine, TensorFunction
 from torch.nn.functional import cross_entropy
+
+from ciuic.engine.adapter import Engine, TensorFunction
 
 from .checks import UnavailableError, require_close
 

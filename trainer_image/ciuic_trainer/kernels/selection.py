@@ -3,10 +3,10 @@
 from typing import NamedTuple
 
 import torch
+
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.protocol.units import format_bytes
-
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.deepspeed_config import OffloadDevice
 from ciuic_api.training.spec import Training

@@ -8,9 +8,10 @@ import re
 from typing import Any, NamedTuple
 
 import torch
-from ciuic.engine.adapter import Engine
 from torch.nn.functional import pad, scaled_dot_product_attention
 from transformers import AttentionInterface
+
+from ciuic.engine.adapter import Engine
 
 from .checks import UnavailableError, describe_failure, require_close
 

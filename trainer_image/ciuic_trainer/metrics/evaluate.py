@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import torch
 import torch.distributed
+
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.ipc.rank_env import RankEnv
-
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.data.batch_split import BatchSplit
 from ciuic_trainer.data.dataset import TokenSplit, read_batch

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ciuic.ipc.rank_env import RankEnv
-
 from ciuic_api.training.spec import TrackerKind
 
 from .rotating_file import RotatingFile

@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 
 import torch
-from ciuic.engine.device import Device
 
+from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
 
 STATM_PATH = Path("/proc/self/statm")

@@ -6,12 +6,12 @@ Only rank 0 is profiled. The agent uploads the trace next to the checkpoints. A 
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from torch.profiler import profile
+
 from ciuic.engine.device import Device
 from ciuic.ipc.messages import ProfileWritten, Sender
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
-from torch.profiler import profile
-
 from ciuic_api.training.spec import Profile
 
 from .log import Log

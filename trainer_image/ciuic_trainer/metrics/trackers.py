@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from ciuic.errors import ConfigurationError
-
 from ciuic_api.training.spec import TrackerKind
 
 from .tensorboard import EventFile

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from ciuic.errors import ConfigurationError
 from transformers import AutoConfig, AutoModelForCausalLM
 from transformers.modeling_layers import GradientCheckpointingLayer
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
@@ -16,6 +15,7 @@ from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Preset, ScoringFunc
 from ciuic_trainer.data.batch import Batch

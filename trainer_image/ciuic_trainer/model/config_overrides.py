@@ -7,8 +7,9 @@ from copy import deepcopy
 from typing import Any
 
 import torch
-from ciuic.errors import ConfigurationError
 from transformers import AutoModelForCausalLM, PreTrainedConfig
+
+from ciuic.errors import ConfigurationError
 
 _ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
 _ROPE_MAPPINGS = ("rope_scaling", "rope_parameters")

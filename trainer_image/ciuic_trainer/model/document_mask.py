@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 import torch.distributed
-from ciuic.engine.adapter import Engine
-from ciuic.errors import ConfigurationError
 from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
+from ciuic.engine.adapter import Engine
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model
 
 PROBE_TOKENS = 4

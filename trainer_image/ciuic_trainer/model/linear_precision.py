@@ -9,10 +9,10 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
-from ciuic.errors import ConfigurationError
 from torch.nn.functional import linear as multiply
 from transformers.modeling_layers import GradientCheckpointingLayer
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.linear_precision import LinearPrecision
 
 from .precision import PrecisionChoice

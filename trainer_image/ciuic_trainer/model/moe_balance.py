@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed
-from ciuic.errors import ConfigurationError
 from torch.nn.functional import normalize
 from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2TopkRouter
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkRouter
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import Training
 
 DEVICE_LOSS_WEIGHT, COMMUNICATION_LOSS_WEIGHT = 0.05 / 0.003, 0.02 / 0.003

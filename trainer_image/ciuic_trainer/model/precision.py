@@ -3,8 +3,8 @@
 from typing import NamedTuple
 
 import torch
-from ciuic.engine.device import Device
 
+from ciuic.engine.device import Device
 from ciuic_api.training.deepspeed_config import Precision
 from ciuic_api.training.spec import Training
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
+
 from ciuic.engine.adapter import local_partition
 from ciuic.engine.zero_partition import full_shape, partition_range
 from ciuic.errors import ConfigurationError

@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from ciuic.errors import ConfigurationError
 from transformers import AutoConfig, AutoModelForCausalLM
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, Model
 

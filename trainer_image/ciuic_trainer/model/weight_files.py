@@ -12,7 +12,6 @@ from typing import Any, Protocol
 from ciuic.errors import ConfigurationError
 from ciuic_store import data_requests
 from ciuic_store.data_requests import DataFile, ObjectRange
-
 from ciuic_trainer.data import remote_files
 
 FIELD = "training.model.pretrained"

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ciuic.engine.adapter import Engine, gathered_shape
-
 from ciuic_api.training.learning_rate import LayerGroup, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 

@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable
 
 import torch
-from ciuic.engine.adapter import Engine
 
+from ciuic.engine.adapter import Engine
 from ciuic_trainer.engine.nonfinite import find_nonfinite_gradient
 
 from .guards import Verdict

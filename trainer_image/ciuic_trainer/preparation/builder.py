@@ -11,9 +11,9 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+
 from ciuic.errors import ConfigurationError
 from ciuic.system.cgroup_cpu import count_usable_cpus
-
 from ciuic_trainer.data.dataset import (
     DTYPE,
     FLAGGED_FORMAT,

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
-from ciuic.errors import ConfigurationError
 from tokenizers import Tokenizer
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.data.dataset import (
     CHAT_TEMPLATE,

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import msgspec
 import torch.distributed
+from tokenizers import Tokenizer
+
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_store.data_requests import RUN_SCHEME, DataFile, Operation
-from tokenizers import Tokenizer
-
 from ciuic_api.training.spec import RAW_DATA_FIELDS, Training
+from ciuic_store.data_requests import RUN_SCHEME, DataFile, Operation
 from ciuic_trainer.data import remote_files
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
 from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources

@@ -10,9 +10,9 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple
 
 import msgspec
+
 from ciuic.errors import ConfigurationError
 from ciuic_store.data_requests import DataFile, ObjectRange, ObjectSummary, Operation
-
 from ciuic_trainer.data import remote_files
 
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}

@@ -11,8 +11,8 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 import pyarrow
 import pyarrow.parquet
-from ciuic.errors import ConfigurationError
 
+from ciuic.errors import ConfigurationError
 from ciuic_trainer.data.dataset import Tokens
 
 from .raw_files import JSON_SUFFIXES, PARQUET_SUFFIX, TEXT_SUFFIX, RawFile, split_suffixes

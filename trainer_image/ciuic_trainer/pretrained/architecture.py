@@ -4,9 +4,9 @@ from copy import deepcopy
 from typing import Any
 
 import torch
-from ciuic.errors import ConfigurationError
 from transformers import AutoModelForCausalLM
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
 from ciuic_trainer.model.pretrained_config import load_pretrained_config

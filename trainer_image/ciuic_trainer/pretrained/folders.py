@@ -7,7 +7,6 @@ from typing import Protocol
 
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_store.data_requests import DataFile, Operation
-
 from ciuic_trainer.data import remote_files
 
 

@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from ciuic.errors import ConfigurationError
 from huggingface_hub import constants, snapshot_download
 from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError, RevisionNotFoundError
 from tqdm import tqdm
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_trainer.model.weight_files import FIELD
 

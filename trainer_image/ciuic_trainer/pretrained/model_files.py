@@ -5,7 +5,6 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from ciuic.errors import ConfigurationError
-
 from ciuic_trainer.model.weight_files import CONFIG, FIELD
 
 from .folders import ReadableFolder

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch.distributed
+
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
-
 from ciuic_api.training.model import Model
 from ciuic_trainer.data import remote_files
 from ciuic_trainer.model.pretrained import BlockSize

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from ciuic.protocol.accelerators import TRANSPORT_BACKENDS
-
 from ciuic_api.schema import without_nulls
 
 from .settings import Rdma, RdmaMode

@@ -5,7 +5,6 @@ immediately would lose the steps since the previous checkpoint.
 """
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector

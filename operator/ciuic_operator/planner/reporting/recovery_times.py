@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 from ciuic.protocol.phases import Phase
-
 from ciuic_api.reasons import Reason
 from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, FailureRecord, JobStatus, State

@@ -5,9 +5,9 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.remediation import REMEDIATIONS

@@ -4,11 +4,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import parse_vendor
 from ciuic_agent.preflight.network import resolve_interfaces
 from ciuic_agent.ranks.launch import Launcher
-
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Interface

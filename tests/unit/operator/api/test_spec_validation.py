@@ -5,10 +5,10 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from ciuic_cli.commands import submit
-from ciuic_cli.common.errors import CliError
 
 from ciuic_api.reasons import Reason
+from ciuic_cli.commands import submit
+from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
 from ciuic_operator.controller.parse_job import PLACEHOLDER, parse
 from ciuic_operator.core.model import CreatePod

@@ -5,8 +5,8 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus

@@ -5,8 +5,8 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from ciuic_agent.ranks.exit_cause import classify_error
 
+from ciuic_agent.ranks.exit_cause import classify_error
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason

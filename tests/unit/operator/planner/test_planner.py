@@ -6,8 +6,8 @@ from types import FrameType
 from typing import Any
 
 import pytest
-from ciuic.protocol.phases import Phase
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_operator import planner

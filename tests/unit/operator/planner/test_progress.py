@@ -3,9 +3,9 @@
 import math
 
 import pytest
-from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import SlowRank, State
 from ciuic_api.wire.messages import Metrics, RankState

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from ciuic.protocol.phases import Phase
 from msgspec.structs import replace as changed
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, FailureRecord, Quarantined, RestartCounts
 from ciuic_api.wire.messages import FailureKind, LogObservation, PeerHealth, Report, Tier
