@@ -7,8 +7,8 @@ Messages are also one window apart. That allows 12 per minute, below the limit o
 from collections import Counter
 from dataclasses import dataclass, replace
 
+from ciuic_api.backoff import backoff_seconds
 from ciuic_api.spec.alerts import AlertKind
-from ciuic_operator.core.backoff import backoff_seconds
 
 from .model import Alert
 

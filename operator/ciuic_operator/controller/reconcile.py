@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
+from ciuic_api.backoff import backoff_seconds
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.core.backoff import backoff_seconds
 from ciuic_operator.core.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.kube.events import EventRecorder

@@ -15,7 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from ciuic_operator.core.backoff import backoff_seconds
+from ciuic_api.backoff import backoff_seconds
 from ciuic_operator.core.errors import Forbidden, Gone, KubeError, Unavailable, WatchTimeout
 
 from .client import ALL_NAMESPACES, Page

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from ciuic_api.backoff import backoff_seconds
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, State
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.core.backoff import backoff_seconds
 from ciuic_operator.core.model import DeletePod, Job, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
 from ciuic_operator.core.status import has_started_before, parse_time, seconds_since, timestamp, update_status

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 
+from ciuic_api.backoff import backoff_seconds
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, BackoffCause, CorrelatedFailure, JobStatus, RestartBackoff, State
-from ciuic_operator.core.backoff import backoff_seconds
 from ciuic_operator.core.model import Job, NamespaceHealth, Plan, World
 from ciuic_operator.core.plan_builders import make_plan
 from ciuic_operator.core.status import has_made_progress, parse_time, seconds_since, timestamp, update_status
