@@ -1,0 +1,72 @@
+"""Restores the committed runs in golden/directory-checkpoint-v1, which every release must be able to restore.
+
+Never regenerate or edit those files. Two pods with one rank each wrote both runs:
+
+- `trainer` has the layout of the Hugging Face Trainer with ZeRO-3, from pod-local directories. Attempt 2 resumed from step
+  10 and saved step 20, which names step 10 as the best checkpoint.
+- `lightning` is from a shared directory. The script saved `last.ckpt` at step 10 and a named checkpoint at step 20.
+"""
+
+import shutil
+import sys
+import tarfile
+from pathlib import Path
+
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.agent.conftest import NewAgent
+from tests.support.checkpoint_files import read_tree
+from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.processes.agents import JOB_UID, attempt_link, quiesce_directive, start_directive
+
+GOLDEN = Path(__file__).parents[2] / "golden" / "directory-checkpoint-v1"
+SCRIPT = "import os, time; print(f\"training from {os.environ['CIUIC_RESUME_FROM']};\"); time.sleep(600)"
+
+
+def read_saved_files(run: str, *checkpoints: str) -> dict[str, bytes]:
+    """Read the stored archives with the standard library, so that the expectation does not depend on the code under test."""
+    files = {}
+    for checkpoint in checkpoints:
+        for shard in GOLDEN.glob(f"{run}/steps/{checkpoint}.*/rank-?????"):
+            with tarfile.open(shard) as archive:
+                files |= {name: file.read() for name in archive.getnames()[1:] if (file := archive.extractfile(name))}
+    assert files
+    return files
+
+
+async def resume_in_new_job(
+    server: FakeAgentServer, new_agent: NewAgent, base: Path, run: str, expected: CheckpointId, entry: str
+) -> dict[str, bytes]:
+    """Take over a run in slot 0 of a new job, and return the files that the script finds when it starts."""
+    shutil.copytree(GOLDEN / run, base / "store" / run)
+    agent = new_agent(
+        job_uid="another-job",
+        nodes=2,
+        command=(sys.executable, "-c", SCRIPT),
+        store=StoreConfig(bucket="shared", prefix=run, directory=str(base / "store")),
+        checkpoint_directory=str(base / "output"),
+    )
+    await server.send_directive(0, quiesce_directive(3, take_over=JOB_UID))
+    report = await server.wait_for_report(0, "the scan", lambda r: bool(r.preflight and r.run and r.run.manifests))
+    assert report.run is not None and report.run.manifests[0] == expected and not report.run.refused
+    lineage = (*report.run.attempts, attempt_link(3, expected.attempt, expected))
+    await server.send_directive(0, start_directive(3, report.rendezvous, restore=expected, lineage=lineage))
+    await agent.wait_for_log(f"training from {base / 'output' / entry};")
+    return read_tree(base / "output")
+
+
+async def test_trainer_checkpoint_restores_with_the_best_one(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
+    found = await resume_in_new_job(agent_server, new_agent, tmp_path, "trainer", CheckpointId(20, 2), "checkpoint-20")
+    saved = read_saved_files("trainer", "10.a1", "20.a2")
+    assert found == {name: data for name, data in saved.items() if "rank_1_mp_rank_00_optim" not in name}
+
+
+async def test_lightning_checkpoint_also_becomes_the_last_one(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
+    name = "epoch=1-step=20.ckpt"
+    found = await resume_in_new_job(agent_server, new_agent, tmp_path, "lightning", CheckpointId(20, 1), name)
+    saved = read_saved_files("lightning", "20.a1")[name]
+    assert found == {name: saved, "last.ckpt": saved}
