@@ -1,58 +1,31 @@
 """Fixtures for end-to-end tests: command-line tools, the installed chart and namespaces."""
 
-import json
 import os
-import shutil
 import subprocess
 import sys
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import CHART, ROOT
 from tests.support.cluster import cleanup, jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.cleanup import fresh_namespace
-from tests.support.cluster.commands import Command, localcluster
-from tests.support.cluster.jobs import CACHE, TrainingJob
+from tests.support.cluster.commands import Command, bind_command
+from tests.support.cluster.jobs import TrainingJob
 from tests.support.cluster.pod_events import record_pod_transitions
 from tests.support.processes.api_client import reader
-from tests.support.processes.api_server import ESTABLISHED, run_command
+from tests.support.processes.api_server import ESTABLISHED, binary
 from tests.support.recorded_traces import PodTransitions
 
-CHART = ROOT / "charts/deepseekjob"
 RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"
 VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest"
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
-
-
-def _binary(name: str) -> str:
-    cached = CACHE / "bin/current" / name
-    result = str(cached) if cached.exists() else shutil.which(name)
-    if result is None:
-        pytest.fail(f"{name} was not found. Run `make test` to install it with the local cluster.")
-    return result
-
-
-def _command(binary: str, kubeconfig: Path) -> Command:
-    environment = os.environ | {"KUBECONFIG": str(kubeconfig)}
-
-    def run(
-        *args: str, stdin: str | dict[str, Any] | None = None, check: bool = True
-    ) -> subprocess.CompletedProcess[str]:
-        text = json.dumps(stdin) if isinstance(stdin, dict) else stdin
-        result = run_command([binary, *args], input=text, env=environment)
-        if check and result.returncode != 0:
-            pytest.fail(f"{Path(binary).name} {' '.join(args)} failed:\n{result.stdout}{result.stderr}")
-        return result
-
-    return run
 
 
 @pytest.fixture(scope="session")
@@ -65,12 +38,12 @@ def kubeconfig() -> Path:
 
 @pytest.fixture(scope="session")
 def kubectl(kubeconfig: Path) -> Command:
-    return _command(_binary("kubectl"), kubeconfig)
+    return bind_command(binary("kubectl"), kubeconfig)
 
 
 @pytest.fixture(scope="session")
 def helm(kubeconfig: Path) -> Command:
-    return _command(_binary("helm"), kubeconfig)
+    return bind_command(binary("helm"), kubeconfig)
 
 
 @pytest.fixture(scope="session")
@@ -86,7 +59,7 @@ def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPa
     def run(
         *args: str, stdin: str | dict[str, Any] | None = None, check: bool = True
     ) -> subprocess.CompletedProcess[str]:
-        command = [_binary("kubectl"), "deepseek", *args]
+        command = [binary("kubectl"), "deepseek", *args]
         result = subprocess.run(command, capture_output=True, text=True, env=os.environ | environment)
         if check and result.returncode != 0:
             pytest.fail(f"kubectl deepseek {' '.join(args)} failed:\n{result.stdout}{result.stderr}")
@@ -149,23 +122,6 @@ class Operator:
         else:
             self.wait()
 
-    @contextmanager
-    def crash_at(self, point: str, field: str, value: int) -> Iterator[None]:
-        """Run the operator through `crashing_operator.py` for the duration of the context."""
-        source = (ROOT / "tests/support/processes/crashing_operator.py").read_text()
-        self._set_command(["python", "-c", source, point, field, str(value)])
-        try:
-            yield
-        finally:
-            self._set_command([])
-
-    def _set_command(self, command: list[str]) -> None:
-        patch = [{"op": "add", "path": "/spec/template/spec/containers/0/command", "value": command}]
-        self.kubectl(
-            "patch", f"deployment/{RELEASE}", *self.namespace_arguments, "--type=json", "-p", json.dumps(patch)
-        )
-        self.wait()
-
     def logs(self, *arguments: str) -> str:
         return self.kubectl("logs", f"deployment/{RELEASE}", *self.namespace_arguments, *arguments, check=False).stdout
 
@@ -184,21 +140,6 @@ def operator(chart: None, kubectl: Command, s3: S3) -> Operator:
     reader(jobs.kubeconfig())  # Load the client now, or a short job could finish before the first poll.
     running.wait()
     return running
-
-
-@pytest.fixture
-def store_down() -> Iterator[Callable[[], None]]:
-    """Yield a function that toggles the S3 server off and on. The server is restarted after the test."""
-    stopped = False
-
-    def toggle() -> None:
-        nonlocal stopped
-        localcluster("start" if stopped else "stop", "s3")
-        stopped = not stopped
-
-    yield toggle
-    if stopped:
-        toggle()
 
 
 class Apply(Protocol):

@@ -1,4 +1,4 @@
-"""Test that a job keeps training while the chart is upgraded, duplicated or reinstalled."""
+"""Test that a job keeps training while the chart is upgraded, reinstalled or moved."""
 
 import json
 from collections.abc import Iterator
@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from localcluster.layout import BRIDGE_IP
-from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
+from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
+from tests.support import CHART
 from tests.support.cluster.cleanup import make_namespace
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, counting_forever, script, wait_until
@@ -35,6 +36,7 @@ def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
 
 
+@pytest.mark.suite("default")
 def test_upgrade_keeps_jobs_running_and_adds_receivers(
     job: TrainingJob, helm: Command, kubectl: Command, operator: Operator
 ) -> None:
@@ -63,32 +65,6 @@ def test_upgrade_keeps_jobs_running_and_adds_receivers(
         assert "RankKilled" in chat.requests[0].body["markdown"]["content"]
     helm("upgrade", RELEASE, *chart, "--set-json", "alerts.receivers=[]")
     operator.wait()
-
-
-@pytest.fixture
-def second_release(helm: Command, kubectl: Command) -> Iterator[str]:
-    name = "deepseekjob-second"
-    switches = "crds.install=false,policies.install=false,webhook.enabled=false"
-    settings = ("--set", f"{VALUES},{switches}")
-    make_namespace(kubectl, name)
-    helm("install", name, str(CHART), "-n", name, *settings)
-    yield name
-    helm("uninstall", name, "-n", name)
-    kubectl("delete", "namespace", name, "--wait=false")
-
-
-def test_a_second_release_is_refused_by_the_lease(
-    job: TrainingJob, second_release: str, kubectl: Command, operator: Operator
-) -> None:
-    uids = job.uids()
-
-    def read_logs() -> str:
-        where = ("-n", second_release, "-l", f"app.kubernetes.io/instance={second_release}", "--tail=50")
-        return kubectl("logs", *where, check=False).stdout
-
-    holder = f"{RELEASE_NAMESPACE}/{RELEASE}"
-    wait_until("it names the holder", lambda: holder in read_logs(), read_logs)
-    assert_untouched(job, uids)
 
 
 def test_reinstall_keeps_jobs_running(job: TrainingJob, helm: Command, kubectl: Command, operator: Operator) -> None:

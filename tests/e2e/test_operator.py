@@ -1,6 +1,5 @@
 """Test recovery from operator crashes, disconnected agents and leftover processes."""
 
-import json
 import time
 from contextlib import suppress
 
@@ -16,45 +15,6 @@ pytestmark = pytest.mark.suite("pods")
 
 OUTAGE_SECONDS = 600
 ENDLESS = "import time, os\nprint('started', os.environ['RANK'], flush=True)\ntime.sleep(3600)"
-
-
-def list_scheduled_pods(job: TrainingJob) -> list[str]:
-    """Names of every rank pod that was ever scheduled."""
-    events = json.loads(job.kubectl("get", "events", "-n", job.namespace, "-o", "json").stdout)["items"]
-    scheduled = [event for event in events if event["reason"] == "Scheduled"]
-    return [(event.get("regarding") or event["involvedObject"])["name"] for event in scheduled]
-
-
-@pytest.mark.parametrize("point", ["after-persist", pytest.param("after-act", marks=pytest.mark.suite("soak"))])
-def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply, operator: Operator) -> None:
-    """The restarted operator continues with the persisted attempt number."""
-    job = apply(script("loop", ENDLESS))
-    job.wait_state("Running")
-    before = job.uids()
-    with operator.crash_at(point, "attempt", 2):
-        job.signal_ranks(1)
-        job.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running")
-        count = ("-o", "jsonpath={.items[*].status.containerStatuses[0].restartCount}")
-        wait_until(
-            "the kubelet says that the hook ended the operator",
-            lambda: any(
-                map(int, operator.kubectl("get", "pods", *operator.namespace_arguments, *count).stdout.split())
-            ),
-        )
-    status = job.status()
-    assert status["attempt"] == 2 and status["restarts"]["total"] == 1 and job.uids() == before
-    logs = job.log()
-    assert logs.count("started 0") == 2, "once per attempt"
-
-
-@pytest.mark.parametrize("point", [pytest.param("after-persist", marks=pytest.mark.suite("soak")), "after-act"])
-def test_operator_crash_does_not_create_pods_twice(point: str, apply: Apply, operator: Operator) -> None:
-    with operator.crash_at(point, "next_incarnation", 2):
-        job = apply(script("loop", ENDLESS))
-        job.wait_state("Running")
-    names = list_scheduled_pods(job)
-    assert len(names) == len(set(names)) and len(job.pods()) == 2
-    assert job.status()["attempt"] == 1
 
 
 def test_disconnected_agent_causes_no_restart_after_operator_restart(apply: Apply, operator: Operator) -> None:
@@ -117,19 +77,6 @@ def kill_operator_pod(operator: Operator, pod: str) -> None:
                 if process.environ().get("CIUIC_POD_UID") == uid:
                     process.suspend()
     operator.kubectl("delete", pod, *operator.namespace_arguments, "--grace-period=0", "--force")
-
-
-def test_rank_failure_during_operator_outage_is_recovered(apply: Apply, operator: Operator) -> None:
-    job = apply(script("loop", ENDLESS))
-    job.wait_state("Running")
-    before = job.uids()
-    operator.scale(0)
-    try:
-        job.signal_ranks(0)
-    finally:
-        operator.scale(1)
-    status = job.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running")
-    assert status["restarts"]["total"] == 1 and job.uids() == before
 
 
 @pytest.mark.suite("soak")

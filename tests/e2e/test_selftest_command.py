@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, VALUES, Operator
+from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Operator
+from tests.support import CHART
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 

@@ -4,16 +4,18 @@ import math
 
 import pytest
 
+from ciuic_api.wire.agent_config import MEMORY_TIER_PATH
 from tests.e2e.conftest import Apply, Operator
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import STEPS, Reference, Run, TrainingJob, counting, restarts, tiny, wait_until
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
-pytestmark = pytest.mark.usefixtures("restricted")
+pytestmark = [pytest.mark.suite("pods"), pytest.mark.usefixtures("restricted")]
 VOCABULARY = 1024
 
 
+@pytest.mark.suite("default")
 def test_loss_decreases(uninterrupted: Reference) -> None:
     run, status, _ = uninterrupted
     losses = run.by_step()
@@ -41,6 +43,48 @@ def pause_after_training_event(job: TrainingJob, step: int, slot: int = 0, attem
     job.wait(f"attempt {attempt} trains", lambda status: expected.items() <= status.items())
     wait_until("the Training event", lambda: [reason for reason, _ in job.events()].count("Training") >= attempt)
     return at
+
+
+def detect_hang(job: TrainingJob, next_attempt: int) -> None:
+    """Shorten the timeouts until the operator has restarted a paused job."""
+    timeouts = dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds", "evalSeconds"), 5)
+    job.patch({"watchdog": {"timeouts": timeouts}})
+    job.wait(f"attempt {next_attempt}", lambda status: status.get("attempt") == next_attempt)
+    job.patch({"watchdog": None})  # A slow machine could otherwise trigger a second hang.
+
+
+@pytest.mark.suite("default")
+def test_losses_are_identical_after_a_killed_rank_a_hang_and_a_lost_pod(
+    uninterrupted: Reference, apply: Apply, run_name: str, s3: S3
+) -> None:
+    """One job takes all faults, because starting its pods costs more than training."""
+    job = apply(tiny("tiny", run_name))
+    pause_after_training_event(job, 13)
+    job.wait_committed(10)
+    before = job.uids()
+    for slot in (0, 1):
+        job.execute(slot, "sh", "-c", f"truncate --size=0 {MEMORY_TIER_PATH}/rank-*/buffer-*")
+    job.signal_ranks(1, "SIGKILL")
+
+    pause_after_training_event(job, 16, slot=1, attempt=2)
+    assert any(reason == "Restoring" and "from the store" in note for reason, note in job.events()), job.events()
+    detect_hang(job, next_attempt=3)
+
+    pause_after_training_event(job, 23, attempt=3)
+    job.wait_committed(20)
+    assert job.uids() == before, "healthy pods stay"
+    job.delete_pod(1, grace_seconds=0)
+
+    status = job.wait_state("Complete")
+    killed, hung, lost = status["failureHistory"]
+    assert (killed["reason"], killed["rank"], killed["restored"]["step"]) == ("RankKilled", 1, 10), killed
+    assert (hung["reason"], hung["rank"]) == ("Hang", 1), hung
+    assert lost["slot"] == 1 and lost["restored"]["step"] >= 20, lost
+    assert status["restarts"] == restarts(software=2, disruption=1)
+    after = job.uids()
+    assert after[0] == before[0] and after[1] != before[1]
+    assert_same_losses(job, uninterrupted.run)
+    assert s3.manifests(run_name)[-1] == (STEPS, 4)
 
 
 def test_killed_rank_resumes_from_memory(
@@ -84,22 +128,6 @@ def test_a_deleted_pod_is_replaced(
     assert_same_losses(job, uninterrupted.run)
 
 
-def test_job_resumes_from_s3_after_losing_all_pods(
-    uninterrupted: Reference, apply: Apply, run_name: str, s3: S3
-) -> None:
-    job = apply(tiny("tiny", run_name))
-    job.pause_ranks(12)
-    job.wait_committed(10)
-    for slot in (0, 1):
-        job.delete_pod(slot, grace_seconds=0)
-    status = job.wait_state("Complete")
-    assert status["attempt"] >= 2
-    assert any(reason == "Restoring" and "from the store" in note for reason, note in job.events()), job.events()
-    assert_same_losses(job, uninterrupted.run)
-    kept = [step for step, _ in s3.manifests(run_name)]
-    assert kept[-1] == STEPS and len(kept) <= 4, "checkpoint.keep.last, and what an attempt was restored from"
-
-
 def test_hung_rank_is_identified_and_restarted(
     uninterrupted: Reference,
     apply: Apply,
@@ -112,11 +140,7 @@ def test_hung_rank_is_identified_and_restarted(
     job = apply(tiny("tiny", run_name))
     at = pause_after_training_event(job, 12, slot=1)
     before = job.uids()
-    job.patch(
-        {"watchdog": {"timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds", "evalSeconds"), 5)}}
-    )
-    job.wait("attempt 2", lambda status: status.get("attempt") == 2)
-    job.patch({"watchdog": None})  # A slow machine could otherwise trigger a second hang.
+    detect_hang(job, next_attempt=2)
     pause_after_training_event(job, at + 2, attempt=2)
     job.resume_ranks()
     status = job.wait_state("Complete")
@@ -148,7 +172,6 @@ def test_operator_restarts_do_not_affect_training(
     assert_same_losses(job, uninterrupted.run)
 
 
-@pytest.mark.suite("pods")
 def test_suspend_and_resume(
     apply: Apply, deepseek: Command, namespace: str, run_name: str, s3: S3, pod_transitions: PodTransitions
 ) -> None:

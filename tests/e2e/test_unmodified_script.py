@@ -74,11 +74,37 @@ def parse_results(log: str) -> set[str]:
     return set(re.findall(r"rank \d (?:step \d+ samples \[.*?\]|weights \w+)", log))
 
 
+@pytest.fixture
+def script(kubectl: Command, namespace: str) -> None:
+    kubectl("create", "configmap", "train", "-n", namespace, f"--from-file=train.py={WORKLOADS / 'hf_deepspeed.py'}")
+
+
+def read_finished_log(job: TrainingJob) -> str:
+    for slot in (0, 1):
+        wait_for_line(job, slot, r"rank \d weights (\w+)")
+    return "\n".join(job.saved_logs.values())
+
+
+@pytest.mark.usefixtures("script")
+def test_trainer_under_torchrun_resumes_from_s3_after_losing_a_pod(apply: Apply, run_name: str, s3: S3) -> None:
+    job = apply(build_job(run_name, "step-6"))
+    wait_until_blocked(job, "step-6", 4)
+    job.delete_pod(0)
+
+    status = job.wait_state("Complete")
+    assert status["launchMode"] == "PerNode" and status["restarts"] == jobs.restarts(disruption=1)
+    assert s3.manifests(run_name)[-1][0] == 20
+    batches = re.findall(r"rank 1 step (\d+) samples (\[.*?\])", read_finished_log(job))
+    assert [int(step) for step, _ in batches] == [*range(1, 7), *range(5, 21)]
+    assert len(set(batches)) == 20, "the repeated steps get the same samples"
+
+
+@pytest.mark.suite("pods")
+@pytest.mark.usefixtures("script")
 @pytest.mark.timeout(1800)
 def test_trainer_under_torchrun_matches_an_uninterrupted_run_after_four_faults(
     apply: Apply, kubectl: Command, namespace: str, run_name: str, s3: S3
 ) -> None:
-    kubectl("create", "configmap", "train", "-n", namespace, f"--from-file=train.py={WORKLOADS / 'hf_deepspeed.py'}")
     kubectl("apply", "-n", namespace, "-f", "-", stdin=build_reference_pod())
     job = apply(build_job(run_name, "step-6", "step-10", "step-14", "save-16", "step-18"))
 
@@ -107,9 +133,7 @@ def test_trainer_under_torchrun_matches_an_uninterrupted_run_after_four_faults(
     assert [failure["restored"]["step"] for failure in failures] == [4, 8, 12, 16]
     assert s3.manifests(run_name)[-1][0] == 20
 
-    for slot in (0, 1):
-        wait_for_line(job, slot, r"rank \d weights (\w+)")
-    log = "\n".join(job.saved_logs.values())
+    log = read_finished_log(job)
     steps = [int(step) for step in re.findall(r"rank 1 step (\d+) samples", log)]
     assert steps == [*range(1, 7), *range(5, 11), *range(9, 17), *range(13, 19), *range(17, 21)]
     reference = read_reference_log(kubectl, namespace)

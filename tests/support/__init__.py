@@ -4,5 +4,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 """The root directory of the repository."""
+CHART = ROOT / "charts/deepseekjob"
 FAKES = ROOT / "tests/support/fakes"
 WORKLOADS = ROOT / "tests/support/workloads"

@@ -1,25 +1,25 @@
 """Test that the API server rejects invalid jobs with a message that names the field and the remedy.
 
-Only the checkpoint label needs the operator. Most cases are dry runs, and created jobs are suspended.
+The tests share a private API server with the chart. The operator serves only its webhook and manages none of their jobs.
 """
 
 import copy
 import json
 import subprocess
+import sys
+import uuid
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
-from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, Operator
-from tests.support import ROOT
-from tests.support.cluster.cleanup import fresh_namespace
-from tests.support.cluster.commands import Command
+from tests.support.cluster.commands import Command, bind_command
 from tests.support.cluster.jobs import wait_until
-
-pytestmark = pytest.mark.usefixtures("policies_active")
+from tests.support.processes import api_server
+from tests.support.processes.api_server import ApiServer, free_ports
+from tests.support.processes.installation import run_helm, run_installed_operator, wait_for_admission
 
 Json = dict[str, Any]
 LABEL = "ciuic.io/checkpoint-path"
@@ -223,9 +223,32 @@ ACCEPTED: dict[str, Json] = {
 
 
 @pytest.fixture(scope="module")
-def policies_active(operator: Operator, kubectl: Command) -> None:
-    """The API server reads new policies within some seconds of their creation."""
-    _wait_for_policies(kubectl)
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
+    directory = tmp_path_factory.mktemp("admission")
+    with api_server.running(directory, install_crd=False) as started:
+        run_helm(started, "install", "--create-namespace", f"--set=webhook.port={free_ports(1)[0]}")
+        wait_for_admission(started)
+        with run_installed_operator(started, directory, CIUIC_WATCH_NAMESPACES="kube-public"):
+            yield started
+
+
+@pytest.fixture(scope="module")
+def kubectl(server: ApiServer) -> Command:
+    command = bind_command(server.kubectl_path, server.kubeconfig)
+    _wait_for_policies(command)
+    return command
+
+
+@pytest.fixture
+def deepseek(server: ApiServer) -> Command:
+    return partial(bind_command(sys.executable, server.kubeconfig), "-m", "ciuic_cli")
+
+
+@pytest.fixture
+def namespace(kubectl: Command) -> str:
+    name = f"test-{uuid.uuid4().hex[:8]}"
+    kubectl("create", "namespace", name)
+    return name
 
 
 def _wait_for_policies(kubectl: Command) -> None:
@@ -240,7 +263,7 @@ def _wait_for_policies(kubectl: Command) -> None:
 
 
 def _dry_run(kubectl: Command, namespace: str, body: Json) -> subprocess.CompletedProcess[str]:
-    return kubectl("-n", namespace, "apply", "--dry-run=server", "-f", "-", stdin=body, check=False)
+    return kubectl("-n", namespace, "create", "--dry-run=server", "-f", "-", stdin=body, check=False)
 
 
 @pytest.mark.parametrize("case", REFUSED)
@@ -313,14 +336,11 @@ MUTABLE = {
 
 
 @pytest.fixture(scope="module")
-def existing(policies_active: None, kubectl: Command) -> Iterator[str]:
-    """Yield a namespace that contains one suspended job."""
-    name = fresh_namespace(kubectl)
-    kubectl("-n", name, "create", "-f", "-", stdin=FULL)
-    # After this, no status update can conflict with the test's edit.
-    kubectl("-n", name, "wait", "dsj/bad-input", "--for=jsonpath={.status.state}=Suspended", "--timeout=600s")
-    yield name
-    kubectl("delete", "namespace", name, "--wait=false")
+def existing(kubectl: Command) -> str:
+    """Return a namespace that contains one job."""
+    kubectl("create", "namespace", "existing")
+    kubectl("-n", "existing", "create", "-f", "-", stdin=FULL)
+    return "existing"
 
 
 def _edit(kubectl: Command, namespace: str, *changes: tuple[str, Any]) -> subprocess.CompletedProcess[str]:
@@ -374,33 +394,21 @@ def test_mutable_field_can_be_edited(kubectl: Command, existing: str, dotted: st
     assert result.returncode == 0, result.stderr
 
 
-@pytest.fixture(scope="class")
-def operator_stopped(operator: Operator, kubectl: Command) -> Iterator[None]:
-    """Stop the operator so that tests can set a job's state. Later tests need its webhook again."""
-    operator.scale(0)
-    yield
-    operator.scale(1)
-    _wait_for_policies(kubectl)
-
-
-class TestWithoutOperator:
-    @pytest.mark.parametrize("dotted", REPLACES_PODS)
-    def test_field_can_be_edited_until_the_job_completes(
-        self, kubectl: Command, namespace: str, operator_stopped: None, dotted: str
-    ) -> None:
-        kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
-        _set_state(kubectl, namespace, "Complete")
-        refused = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
-        assert refused.returncode != 0
-        assert f"{_group(dotted)} cannot be changed after the job has completed" in refused.stderr
-        _set_state(kubectl, namespace, "Running")
-        allowed = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
-        assert allowed.returncode == 0, allowed.stderr
-
-
 def _set_state(kubectl: Command, namespace: str, state: str) -> None:
     patch = json.dumps({"status": {"state": state}})
     kubectl("-n", namespace, "patch", "dsj", "bad-input", "--subresource=status", "--type=merge", "-p", patch)
+
+
+@pytest.mark.parametrize("dotted", REPLACES_PODS)
+def test_field_can_be_edited_until_the_job_completes(kubectl: Command, namespace: str, dotted: str) -> None:
+    kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
+    _set_state(kubectl, namespace, "Complete")
+    refused = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
+    assert refused.returncode != 0
+    assert f"{_group(dotted)} cannot be changed after the job has completed" in refused.stderr
+    _set_state(kubectl, namespace, "Running")
+    allowed = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
+    assert allowed.returncode == 0, allowed.stderr
 
 
 def test_annotation_cannot_change_checkpoint_path(kubectl: Command, namespace: str) -> None:
@@ -411,23 +419,6 @@ def test_annotation_cannot_change_checkpoint_path(kubectl: Command, namespace: s
         'the checkpoint path is "s3://ckpt/tests" and cannot be changed to "s3://ckpt/elsewhere";'
         " delete the job and apply it again"
     ) in changed.stderr
-
-
-@pytest.mark.parametrize("how", [(), ("--server-side",)], ids=["client-side", "server-side"])
-def test_checkpoint_label_example_can_be_applied_twice(kubectl: Command, namespace: str, how: tuple[str, ...]) -> None:
-    """The example sets the checkpoint path as a label, as the article does."""
-    file = ROOT / "deploy/examples/checkpoint-label.yaml"
-    body = yaml.safe_load(file.read_text())
-    name = body["metadata"]["name"]
-    for _ in range(2):
-        kubectl("-n", namespace, "apply", *how, "-f", str(file))
-        live = json.loads(kubectl("-n", namespace, "get", "dsj", name, "-o", "json").stdout)
-        assert live["spec"]["checkpoint"]["path"] == body["metadata"]["labels"][LABEL]
-        assert LABEL not in live["metadata"]["labels"]
-    body["metadata"]["labels"][LABEL] = "s3://my-bucket/other"
-    moved = kubectl("-n", namespace, "apply", *how, "-f", "-", stdin=body, check=False)
-    assert moved.returncode != 0
-    assert 'ciuic.io/checkpoint-path is "s3://my-bucket/other" but spec.checkpoint.path is' in moved.stderr
 
 
 def test_a_job_from_before_the_policies_can_be_deleted(kubectl: Command, namespace: str) -> None:
@@ -452,13 +443,15 @@ def test_a_job_from_before_the_policies_can_be_deleted(kubectl: Command, namespa
 
 
 @pytest.fixture
-def without_webhook(kubectl: Command, helm: Command) -> Iterator[None]:
-    """Delete the webhook configuration, and let Helm restore it after the test."""
-    kubectl("delete", "mutatingwebhookconfiguration/deepseekjob-checkpoint-label")
+def without_webhook(kubectl: Command) -> Iterator[None]:
+    """Delete the webhook configuration, and restore it after the test."""
+    webhook = "mutatingwebhookconfiguration/deepseekjob-checkpoint-label"
+    saved = json.loads(kubectl("get", webhook, "-o", "json").stdout)
+    kubectl("delete", webhook)
     body = with_metadata(labeled("s3://ckpt/tests"), namespace="default")
     wait_until("the label is refused", lambda: _dry_run(kubectl, "default", body).returncode != 0)
     yield
-    helm("upgrade", RELEASE, str(CHART), "-n", RELEASE_NAMESPACE, "--reuse-values")
+    kubectl("create", "-f", "-", stdin=saved | {"metadata": {"name": saved["metadata"]["name"]}})
     _wait_for_policies(kubectl)
 
 

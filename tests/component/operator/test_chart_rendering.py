@@ -8,13 +8,14 @@ import pytest
 import yaml
 
 from ciuic_api.names import LABEL_LEADER
-from tests.e2e.conftest import CHART, _binary
+from tests.support import CHART
+from tests.support.processes.api_server import binary
 
 RECEIVER = {"name": "oncall", "type": "slack", "secretName": "robot"}
 
 
 def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([_binary("helm"), *arguments], capture_output=True, text=True)
+    return subprocess.run([binary("helm"), *arguments], capture_output=True, text=True)
 
 
 def render(*settings: str, release: str = "deepseekjob", capabilities: str = "v1/Pod") -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""The chart and every example apply on each supported Kubernetes version, and install.yaml on the oldest.
+"""The chart, install.yaml and every example apply on the oldest supported Kubernetes version. Other tests use a newer one.
 
 Each test starts a real API server. The operator runs as a local process with the service account and the environment of the
 installed Deployment. Set DEEPSEEKJOB_KUBERNETES to test a single version, for example `newest`.
@@ -6,9 +6,7 @@ installed Deployment. Set DEEPSEEKJOB_KUBERNETES to test a single version, for e
 
 import json
 import os
-import subprocess
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,20 +18,25 @@ from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME
 from tests.support import ROOT
 from tests.support.documentation import SAMPLES, complete_spec
 from tests.support.processes import api_server
-from tests.support.processes.api_server import ESTABLISHED, ApiServer, free_ports
+from tests.support.processes.api_server import ApiServer, free_ports
+from tests.support.processes.installation import (
+    EXAMPLES,
+    LABEL_EXAMPLE,
+    run_helm,
+    run_installed_operator,
+    wait_for_admission,
+)
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
+from tests.support.processes.operator_process import RELEASE_NAMESPACE
 from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.suite("default", "newest")
 
-EXAMPLES = ROOT / "deploy/examples"
-LABEL_EXAMPLE = EXAMPLES / "checkpoint-label.yaml"
 WEBHOOK = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"
 VERSIONS = (os.environ.get("DEEPSEEKJOB_KUBERNETES") or "1.31 1.34").split()
 
 
-@pytest.fixture(params=VERSIONS)
+@pytest.fixture
 def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ApiServer]:
     with api_server.running(tmp_path, request.param, install_crd=False) as started:
         version = json.loads(started.kubectl("get", "--raw", "/version"))
@@ -41,7 +44,8 @@ def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ApiServer
         yield started
 
 
-async def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
+@pytest.mark.parametrize("server", VERSIONS[:1], indirect=True)
+def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
     run_helm(server, "install", "--create-namespace", f"--set=webhook.port={free_ports(1)[0]}")
     wait_for_admission(server)
 
@@ -51,7 +55,7 @@ async def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> No
     assert (result.returncode, result.stderr) == (0, "")
     assert_documented_jobs_are_accepted(server)
 
-    async with run_installed_operator(server, tmp_path):
+    with run_installed_operator(server, tmp_path):
         for namespace, commands in {
             "create": ["create", "apply"],
             "client-side": ["apply", "apply"],
@@ -69,14 +73,14 @@ async def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("server", VERSIONS[:1], indirect=True)
-async def test_install_yaml_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
+def test_install_yaml_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
     # The local cluster's kubelet may be using the default webhook port.
     manifest = tmp_path / "install.yaml"
     manifest.write_text((ROOT / "deploy/install.yaml").read_text().replace("10250", str(free_ports(1)[0])))
     server.kubectl("apply", "-f", str(manifest))
     wait_for_admission(server)
 
-    async with run_installed_operator(server, tmp_path):
+    with run_installed_operator(server, tmp_path):
         server.kubectl("apply", "--server-side", "-f", str(EXAMPLES))
         ca_bundle = read_ca_bundle(server)
 
@@ -113,7 +117,7 @@ async def test_operator_works_with_access_to_watched_namespaces_only(server: Api
     unwatched = ("create", "--dry-run=server", "-n", "kube-public", "-f", str(EXAMPLES / "tiny.yaml"))
     until(lambda: "does not watch namespace kube-public" in server.run(*unwatched).stderr)
 
-    async with run_installed_operator(server, tmp_path):
+    with run_installed_operator(server, tmp_path):
         job = LiveJob(server, "team")
         job.apply(image="custom:1")
         refused = await job.wait_for_status("the pods are refused", reason="PodConfigError")
@@ -144,39 +148,5 @@ def assert_label_moves_to_spec(server: ApiServer, namespace: str, commands: list
     assert f'{LABEL} is "s3://my-bucket/other" but spec.checkpoint.path is' in changed.stderr
 
 
-def run_helm(server: ApiServer, verb: str, *options: str) -> None:
-    command = [server.helm_path, verb, "deepseekjob", str(ROOT / "charts/deepseekjob"), *options]
-    result = api_server.run_command([*command, "-n", RELEASE_NAMESPACE, "--kubeconfig", str(server.kubeconfig)])
-    assert result.returncode == 0, result.stderr
-
-
-def dry_run_label_example(server: ApiServer) -> subprocess.CompletedProcess[str]:
-    return server.run("create", "--dry-run=server", "-f", str(LABEL_EXAMPLE))
-
-
-def wait_for_admission(server: ApiServer) -> None:
-    """Wait until the API server has loaded the CRD, the webhook configuration and the validating policy."""
-    until(lambda: "Established" in server.run(*ESTABLISHED).stdout)
-    until(lambda: "failed calling webhook" in dry_run_label_example(server).stderr)
-    job = yaml.safe_load(LABEL_EXAMPLE.read_text())
-    del job["metadata"]["labels"]
-    until(lambda: "deepseekjob-metadata" in server.run("create", "--dry-run=server", "-f", "-", stdin=job).stderr)
-
-
 def read_ca_bundle(server: ApiServer) -> str:
     return str(server.get(WEBHOOK)["webhooks"][0]["clientConfig"]["caBundle"])
-
-
-@asynccontextmanager
-async def run_installed_operator(server: ApiServer, directory: Path) -> AsyncIterator[None]:
-    """Run the operator as the Deployment configures it, and wait until the API server trusts its webhook."""
-    pod = server.get("deployment/deepseekjob", "-n", RELEASE_NAMESPACE)["spec"]["template"]["spec"]
-    environment = {entry["name"]: entry["value"] for entry in pod["containers"][0]["env"] if "value" in entry}
-    del environment["CIUIC_AGENT_SERVER_PORT"], environment["CIUIC_METRICS_PORT"]
-    kubeconfig = write_account_kubeconfig(server, pod["serviceAccountName"])
-    with operator_process(kubeconfig, directory / "operator") as operator:
-        await operator.start(**environment)
-        until(lambda: "failed calling webhook" not in dry_run_label_example(server).stderr)
-        yield
-        assert await operator.stop() == 0
-        assert operator.logged_errors() == []

@@ -16,9 +16,9 @@ import pytest
 
 from localcluster import binaries, go_build
 from localcluster.layout import Layout
-from tests.component.operator.test_installation import run_helm, run_installed_operator, wait_for_admission
 from tests.support.processes import api_server
 from tests.support.processes.api_server import ApiServer
+from tests.support.processes.installation import run_helm, run_installed_operator, wait_for_admission
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.networks import CURRENT, enter_new_namespace, run
 from tests.support.processes.operator_process import RELEASE_NAMESPACE
@@ -102,7 +102,7 @@ async def test_policies_block_foreign_pods(tmp_path: Path) -> None:
         )
         wait_for_admission(api)
         job, network = LiveJob(api, "default"), PodNetwork(api, cleanup)
-        async with run_installed_operator(api, tmp_path):
+        with run_installed_operator(api, tmp_path):
             job.apply(image="custom:1")
             await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         for name in job.pods():

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from tests.support import WORKLOADS
 from tests.support.cluster.ranks import Ranks
 from tests.support.processes.api_client import ApiReader, reader
-from tests.support.waiting import GUARD_SECONDS
+from tests.support.waiting import GUARD_SECONDS, compute_pause_seconds
 from tools.python_environment import cache_directory
 
 T = TypeVar("T")
@@ -65,15 +65,16 @@ class Timeout(AssertionError):
 def wait_until(
     description: str, poll: Callable[[], T | None], describe: Callable[[], str] = str, seconds: float = GUARD_SECONDS
 ) -> T:
-    """Poll a condition four times per second and return its first truthy value."""
+    """Poll a condition up to four times per second and return its first truthy value."""
     deadline = time.monotonic() + seconds
     while True:
+        started = time.monotonic()
         result = poll()
         if result:
             return result
         if time.monotonic() > deadline:
             raise Timeout(f"Timed out after {seconds:.0f} s waiting for: {description}\n{describe()}")
-        time.sleep(0.25)
+        time.sleep(compute_pause_seconds(started, 0.25))
 
 
 @dataclass

@@ -17,6 +17,8 @@ from localcluster import cgroups
 from tests.support.waiting import GUARD_SECONDS, until
 
 TICK_SECONDS = 0.005
+SLOW_TICK_SECONDS, NEAR_STEPS = 0.1, 4
+"""A poll takes milliseconds, so ranks are polled slowly until they are this close to the awaited step."""
 WORK_DIR = "/tmp/ciuic"
 """The agent and its ranks exchange files in this directory."""
 
@@ -53,12 +55,14 @@ class Ranks:
         """Wait until a rank completes `step` in `attempt` or later, optionally signal it, and return its step."""
         deadline = time.monotonic() + GUARD_SECONDS
         while time.monotonic() < deadline:
+            is_near = False
             for pid, progress in self._progress():
+                is_near |= progress.attempt >= attempt and progress.step >= step - NEAR_STEPS
                 if progress.attempt >= attempt and progress.step >= step:
                     if signal is not None:
                         os.kill(pid, Signals[signal])
                     return progress.step
-            time.sleep(poll_seconds)
+            time.sleep(poll_seconds if is_near else SLOW_TICK_SECONDS)
         raise AssertionError(
             f"step {step} of attempt {attempt} was not reached: {[*self._progress()]}\n{self.describe()}"
         )

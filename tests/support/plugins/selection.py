@@ -17,8 +17,8 @@ from xdist.scheduler import LoadScopeScheduling
 
 from tests.suites import DEFAULT, SUITES, describe_suites
 
-GROUPS = ("tests/e2e/", "tests/component/train/", "tests/component/operator/")
-"""Each of these directories is one group. They share the cluster, a fork server and an API server, respectively.
+GROUPS = ("tests/e2e/", "tests/component/train/")
+"""Each of these directories is one group. The first shares the cluster, and the second a fork server with PyTorch.
 
 They take longest, so they start first. Every other module is a group of its own.
 """
@@ -64,6 +64,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     wanted = config.getoption("suite")
     config.hook.pytest_deselected(items=[item for item in items if wanted not in list_suites(item)])
     items[:] = [item for item in items if wanted in list_suites(item)]
+    items.sort(key=lambda item: not item.nodeid.startswith(GROUPS))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

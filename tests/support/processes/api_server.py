@@ -100,6 +100,7 @@ def running(
         "--endpoint-reconciler-type=none", *flags,
     ]  # fmt: skip
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+    environment["GOGC"] = "400"  # Trades memory for CPU time, which is scarcer.
     with (directory / "etcd.log").open("wb") as etcd_log, (directory / "apiserver.log").open("wb") as server_log:
         processes = [start(etcd, etcd_log, environment)]
         try:

@@ -4,7 +4,7 @@ Usage: crashing_operator.py POINT FIELD VALUE
 
 The process exits when a plan raises the status field FIELD to at least VALUE. POINT is `after-persist` (the status is
 written but no action has run) or `after-act` (all actions have run). The field must never decrease, so that a restarted
-process does not crash again. This file also runs in the operator image, so it cannot import other test modules.
+process does not crash again.
 """
 
 import os

@@ -112,7 +112,7 @@ class OperatorProcess:
 
     async def start(self, **environment: str) -> None:
         self.launch(**environment)
-        await eventually("the operator is ready", self._ready)
+        await eventually("the operator is ready", self.is_ready)
 
     def has_ended(self) -> bool:
         return self.process is not None and self.process.poll() is not None
@@ -149,7 +149,7 @@ class OperatorProcess:
         except (urllib.error.URLError, ConnectionError) as error:
             return 0, str(error)
 
-    def _ready(self) -> bool:
+    def is_ready(self) -> bool:
         assert self.process is not None and self.process.poll() is None, f"the operator has ended:\n{self.log[-3000:]}"
         return self.fetch("/readyz")[0] == 200
 
