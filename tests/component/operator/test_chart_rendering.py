@@ -22,7 +22,7 @@ def render(*settings: str, release: str = "deepseekjob", capabilities: str = "v1
     values = [word for setting in settings for word in ("--set", setting)]
     result = helm("template", release, str(CHART), "-n", "here", "--api-versions", capabilities, *values)
     assert result.returncode == 0, result.stderr
-    return [document for document in yaml.safe_load_all(result.stdout) if document]
+    return [document for document in yaml.load_all(result.stdout, yaml.CSafeLoader) if document]
 
 
 def kinds(documents: list[dict[str, Any]]) -> set[str]:
