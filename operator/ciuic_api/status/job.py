@@ -16,6 +16,7 @@ from ciuic_api.wire.messages import FailureKind, Tier, Transport
 
 from .goodput import Goodput, Stages
 from .preflight import PreflightStatus
+from .waits import Stop, Wait
 
 MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED, MAX_SKIPS = 16, 8, 8, 8
 MAX_EXCLUDED_NODES, MAX_TERMINATING_NODES = 8, 24
@@ -360,23 +361,6 @@ class CheckpointStatus(Schema):
     """Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none."""
 
 
-class Drain(Schema):
-    """The pod termination for which all ranks of a custom script are stopping. The pod may be gone before they exit."""
-
-    since: str
-    """When the drain began, in RFC 3339 format."""
-    reason: str
-    """The reason that is recorded for the restart, such as PodEvicted."""
-    message: Annotated[str, Truncated(MESSAGE_MAX)]
-    """A human-readable explanation of the termination."""
-    slot: int
-    """The index of the terminating pod."""
-    node: str | None = None
-    """The node of the terminating pod."""
-    incarnation: int
-    """The serial number of the terminating pod."""
-
-
 class DrainDeadline(Schema):
     """The time that the last drain was given. It is kept to explain lost steps after the pod is gone."""
 
@@ -420,10 +404,7 @@ class InternalState(Schema):
     lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
     """The most recent attempts that led to the current one. Older ones are recorded in S3."""
     rollback: PendingRollback | None = None
-    drain: Drain | None = None
     drain_deadline: DrainDeadline | None = None
-    growing_since: str | None = None
-    """When the ranks of an elastic job were asked to stop so that it can grow, in RFC 3339 format."""
     unused_attempts: int = 0
     """The number of attempts just before the current one that were superseded by a change of size before they started."""
     next_incarnation: int = 0
@@ -484,6 +465,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """A machine-readable reason for the state. See docs/reasons.md."""
     message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
     """A human-readable explanation of the state."""
+    wait: Wait | None = None
+    stop: Stop | None = None
     attempt: int = 0
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
     launch_mode: LaunchMode | None = None

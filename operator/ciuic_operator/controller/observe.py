@@ -142,7 +142,7 @@ class Observer:
             free_nodes=self._free_nodes(world),
             waiting_jobs=self._list_waiting_jobs() if parsed.job.status.capacity_wait is not None else (),
             owner_alive=await self._owner_alive(world),
-            foreign_pods=await self._foreign_pods(parsed.job),
+            foreign_pods=await self._foreign_pods(parsed.job, world.now),
             startup_warnings=await self._fetch_startup_warnings(world),
         )
         if holder := self._run_grants.request(world):
@@ -217,7 +217,7 @@ class Observer:
             entry.pod for entry in self._pods.by_index("job", (owner.namespace, owner.name)) if entry.owner == owner.uid
         ]
         # A deleted job's pods may still save its last checkpoint.
-        terminating = any(not self._is_defunct(pod) for pod in pods)
+        terminating = any(not self._is_defunct(pod, world.now) for pod in pods)
         alive = terminating or any(key.uid == owner.uid for key in keys)
         self._owners[world.job.uid] = _OwnerLookup(owner.uid, alive, self._clock())
         return alive
@@ -243,7 +243,7 @@ class Observer:
         self._warning_cache[job.uid] = warnings, self._clock()
         return warnings
 
-    async def _foreign_pods(self, job: Job) -> tuple[str, ...]:
+    async def _foreign_pods(self, job: Job, now: datetime) -> tuple[str, ...]:
         """Return the names of pods with another owner that carry this job's name label or use a pod name that it needs."""
         others = [r.pod for r in self._pods.by_index("job", (job.namespace, job.name)) if r.owner != job.uid]
         foreign = {pod.name for pod in others if not self._is_defunct(pod)}
@@ -253,15 +253,15 @@ class Observer:
             except NotFound:
                 self._creation_errors.clear_name_conflict(job.uid, name)
                 continue
-            if pod.owner == job.uid or self._is_defunct(pod.pod):
+            if pod.owner == job.uid or self._is_defunct(pod.pod, now):
                 self._creation_errors.clear_name_conflict(job.uid, name)
             else:
                 foreign.add(name)
         return tuple(sorted(foreign))
 
-    def _is_defunct(self, pod: Pod) -> bool:
-        """Return whether a pod has finished or is stuck terminating on a lost node, so that a job need not wait for it."""
-        if pod.phase in ("Succeeded", "Failed"):
+    def _is_defunct(self, pod: Pod, now: datetime) -> bool:
+        """Return whether a pod has finished, is stuck or is terminating on a lost node, so that a job need not wait for it."""
+        if pod.phase in ("Succeeded", "Failed") or pod.is_stuck(now):
             return True
         nodes = [record.node for record in self._nodes.by_index("name", pod.node)] if pod.node is not None else []
         return pod.deleting and pod.node is not None and all(node.unreachable for node in nodes)

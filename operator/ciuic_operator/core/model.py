@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property
 from operator import attrgetter
 from typing import Any
@@ -15,6 +15,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.scheduling import QueueRequest, Scheduler, is_externally_scheduled
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, Revision
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
 from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 
@@ -25,6 +26,8 @@ MAX_REPORT_AGE_SECONDS = 5.0
 """An agent's report is stale after this many seconds and no longer proves that its pod is healthy."""
 RECONNECT_SECONDS = 15.0
 """After the operator starts, agents have this many seconds to reconnect before missing heartbeats count."""
+STUCK_POD_SECONDS = 60.0
+"""A pod that still exists this long after its grace period is stuck. The kubelet has sent SIGKILL by then, if it can."""
 DEFAULT_WATCHDOG = Watchdog()
 
 
@@ -142,6 +145,8 @@ class Pod:
     deleting: bool = False
     deletion_grace_seconds: int | None = None
     """The pod is being deleted with this grace period, which can be shorter than the one in its spec."""
+    deletion_deadline: datetime | None = None
+    """The grace period of a terminating pod ends at this time."""
     created_at: datetime | None = None
     running_since: datetime | None = None
     """The trainer container started at this time. It is None while the container is not running."""
@@ -189,6 +194,11 @@ class Pod:
     def done(self) -> bool:
         """Return whether the trainer container exited successfully or on request, even if a sidecar is still running."""
         return self.exit_code in (0, TERMINATED_EXIT_CODE)
+
+    def is_stuck(self, now: datetime) -> bool:
+        """Return whether the pod should have finished terminating long ago."""
+        deadline = self.deletion_deadline
+        return deadline is not None and now >= deadline + timedelta(seconds=STUCK_POD_SECONDS)
 
     @cached_property
     def active(self) -> bool:
@@ -424,6 +434,18 @@ class World:
             return False
         return 0 < status.goodput.attempt < status.attempt and not self.has_script_stepped
 
+    def is_on_lost_node(self, pod: Pod) -> bool:
+        node = self.nodes.get(pod.node or "")
+        return pod.node is not None and (node is None or node.unreachable)
+
+    def is_gone(self, pod: Pod) -> bool:
+        """Return whether a terminating pod counts as deleted, because its node is lost or it is stuck.
+
+        The job carries on without such a pod. This is safe even if its processes still run: pod names are never reused, and
+        checkpoints that it writes from now on are outside the lineage.
+        """
+        return pod.deleting and (self.is_on_lost_node(pod) or pod.is_stuck(self.now))
+
     def get_group(self, scheduler: Scheduler) -> Group | None:
         """Return the job's Workload or PodGroup in a scheduler, or None if it is not known to have one."""
         state = self.schedulers.get(scheduler)
@@ -532,6 +554,17 @@ Action = CreatePod | PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob 
 
 
 @dataclass(frozen=True, kw_only=True)
+class Waiting:
+    """What a plan waits for."""
+
+    kind: WaitKind
+    pods: tuple[Pod, ...] = ()
+    """The pods that hold the job up."""
+    deadline: datetime | None = None
+    """This replaces the timeout of the kind."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Plan:
     """A Plan is the planner's decision for one job: its new status, the actions to run and the directives for its agents."""
 
@@ -549,6 +582,10 @@ class Plan:
     """The preflight probes and benchmarks, keyed by slot, are added to the directives."""
     recheck_after: float = 30.0
     """The job is reconciled again after this many seconds, unless an event triggers it earlier."""
+    waiting: Waiting | None = None
+
+    def is_waiting_for(self, kind: WaitKind) -> bool:
+        return self.waiting is not None and self.waiting.kind is kind
 
 
 PodBody = dict[str, Any]

@@ -1,13 +1,20 @@
-"""These pure helpers build the plans that planner rules return."""
+"""These pure helpers build the plans that planner rules return.
 
+A plan either takes a step (`make_plan`), reports training (`make_running_plan`) or waits (`make_wait_plan`). A step is
+followed by another pass at once, so a rule cannot wait without naming a kind of wait, which has a deadline.
+"""
+
+from collections.abc import Iterable
 from dataclasses import replace
+from datetime import datetime
 from typing import NamedTuple
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MESSAGE_MAX, JobStatus, State
+from ciuic_api.status.waits import WaitKind
 
-from .model import Action, EmitEvent, Plan, World
+from .model import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, Waiting, World
 from .status import find_active_condition, remove_condition, set_state, timestamp, transition_condition, update_status
 
 TRANSIENT_REASONS = frozenset(
@@ -31,10 +38,11 @@ def make_plan(
     actions: tuple[Action, ...] = (),
     urgent: bool = False,
     warning: bool = False,
-    recheck_after: float = 30.0,
 ) -> Plan:
-    """Build a plan that sets the job's state, reason and message, and emits an event if the reason has changed."""
+    """Build a plan that takes a step. It sets the state, reason and message, and emits an event for a new reason."""
     before = world.job.status
+    # The next pass may follow at once only if it is certain to see the effect of this one.
+    is_immediate = urgent and not any(isinstance(action, CreatePod | DeletePod) for action in actions)
     if status.start_time is None:
         status = update_status(status, start_time=timestamp(world.now))
     status = set_state(status, state, reason, message, world.now, world.job.generation)
@@ -46,12 +54,43 @@ def make_plan(
         status=status,
         urgent=urgent or status.state is not before.state,
         actions=actions,
-        recheck_after=recheck_after,
+        recheck_after=0.0 if is_immediate else 1.0,
     )
 
 
+def make_running_plan(world: World, status: JobStatus, message: str, recheck_after: float) -> Plan:
+    """Build the plan of a job that is training."""
+    return replace(make_plan(world, status, State.RUNNING, Reason.TRAINING, message), recheck_after=recheck_after)
+
+
+def make_wait_plan(
+    world: World,
+    kind: WaitKind,
+    reason: Reason,
+    message: str,
+    *,
+    status: JobStatus | None = None,
+    state: State | None = None,
+    pods: Iterable[Pod] = (),
+    deadline: datetime | None = None,
+    actions: tuple[Action, ...] = (),
+    urgent: bool = False,
+    warning: bool = False,
+    recheck_after: float = 5.0,
+) -> Plan:
+    """Build a plan that waits. `pods` are those that hold the job up, and `deadline` replaces the timeout of the kind.
+
+    By default, a job whose ranks have started keeps its state, and any other job is Pending or Restarting.
+    """
+    status = status or world.job.status
+    if state is None:
+        state = status.state if status.ranks_started else starting_state(status)
+    plan = make_plan(world, status, state, reason, message, actions=actions, urgent=urgent, warning=warning)
+    return replace(plan, waiting=Waiting(kind=kind, pods=tuple(pods), deadline=deadline), recheck_after=recheck_after)
+
+
 def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after: float = 1.0) -> Plan:
-    """Build a plan that leaves the job's state, reason and message as they are."""
+    """Build a plan that leaves the job's state, reason and message as they are, and continues its current wait."""
     status = world.job.status
     return Plan(
         reason=Reason.parse(status.reason),
@@ -59,6 +98,7 @@ def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after:
         status=status,
         actions=actions,
         recheck_after=recheck_after,
+        waiting=Waiting(kind=status.wait.kind) if status.wait is not None else None,
     )
 
 
@@ -102,7 +142,7 @@ def clear_stall(world: World, status: JobStatus) -> JobStatus:
 def fail_job(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
     """Build a plan that marks the job as Failed, after which only the user can start it again."""
     status = update_status(clear_stall(world, status), completion_time=timestamp(world.now))
-    return make_plan(world, status, State.FAILED, reason, message, urgent=True, warning=True, recheck_after=0.0)
+    return make_plan(world, status, State.FAILED, reason, message, urgent=True, warning=True)
 
 
 def next_attempt(world: World, status: JobStatus) -> JobStatus:
@@ -112,8 +152,7 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
         clear_stall(world, status),
         attempt=status.attempt + 1,
         ranks_started=False,
-        drain=None,
-        growing_since=None,
+        stop=None,
         unused_attempts=0,
         parent=parent,
         restored=None,
@@ -122,5 +161,5 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
 
 def make_blocked_plan(world: World, reason: Reason, message: str) -> Plan:
     """Build a plan with a warning that ranks cannot start until the user acts or a dependency recovers."""
-    status = world.job.status
-    return make_plan(world, status, starting_state(status), reason, message, warning=True, recheck_after=5.0)
+    state = starting_state(world.job.status)
+    return make_wait_plan(world, WaitKind.INTERVENTION, reason, message, state=state, warning=True)

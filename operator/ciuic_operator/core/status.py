@@ -16,6 +16,7 @@ from ciuic_api.status.job import (
     LineageLink,
     State,
 )
+from ciuic_api.status.waits import Wait
 
 
 def timestamp(time: datetime) -> str:
@@ -29,6 +30,10 @@ def parse_time(text: str) -> datetime:
 def seconds_since(text: str | None, now: datetime) -> float:
     """Return the seconds since an RFC 3339 timestamp, or 0 if the timestamp is not set."""
     return (now - parse_time(text)).total_seconds() if text else 0.0
+
+
+def is_overdue(wait: Wait, now: datetime) -> bool:
+    return wait.deadline is not None and now >= parse_time(wait.deadline)
 
 
 Fields = ParamSpec("Fields")

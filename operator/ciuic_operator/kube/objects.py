@@ -205,6 +205,7 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             node=pod.spec.node_name or None,
             deleting=meta.deletion_timestamp is not None,
             deletion_grace_seconds=meta.deletion_grace_period_seconds,
+            deletion_deadline=meta.deletion_timestamp,
             created_at=meta.creation_timestamp,
             running_since=container.state.running.started_at if container.state.running else None,
             waiting_reason=waiting.reason if waiting else "",

@@ -14,7 +14,7 @@ from ciuic_operator.core.status_limits import fit_to_schema
 from ciuic_operator.planner.lifecycle.directives import add_measurements, build_directives
 from ciuic_operator.planner.reporting.conditions import update_warnings
 
-from .checkpoints import flush
+from . import stop, waits
 from .lifecycle import admission, capacity, completion, elastic, running, startup, suspend, update, validation
 from .placement import pods, quota, spares
 from .recovery import (
@@ -26,7 +26,6 @@ from .recovery import (
     log_rules,
     lost_pod,
     rollback,
-    script_drain,
 )
 from .reporting import grace_period, progress, recovery_times, transport
 
@@ -73,7 +72,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # Unusable pods go before new ones are created. Checkpoints that only they hold are uploaded first.
         pods.wait_for_old_pods,
         pods.replace_mismatched_pods,
-        flush.flush_terminating_pods,
+        pods.flush_terminating_pods,
         pods.apply_node_exclusions,
         # A spare fills an empty slot faster than a new pod.
         spares.promote_spares,
@@ -87,7 +86,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # Each step relies on the one before: all agents are connected, all old ranks have exited, new ranks start.
         pods.wait_for_agents,
         startup.wait_for_quiescence,
-        script_drain.wait_for_terminating_ranks,
+        drain.wait_for_terminating_ranks,
         startup.start_ranks,
     ),
     JobPhase.ACTIVE: (
@@ -96,8 +95,6 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         pods.delete_duplicate_pods,
         # An edit may be the fix for a failure, so it does not wait for a backoff.
         update.apply_update,
-        # The exit codes of a script that was asked to stop mean neither success nor failure.
-        script_drain.drain_script,
         # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
         launch_mode.check_launch,
         # Once the final checkpoint is committed, a fault must not cause a restart.
@@ -105,6 +102,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         transport.enforce_required_rdma,
         # Specific causes come before the generic rank failures that they lead to.
         rollback.handle_divergence,
+        # The exit codes and errors of ranks that were asked to stop mean neither success nor failure.
+        drain.drain_pods,
         lost_pod.handle_lost_pods,
         log_rules.apply_fatal_log_rules,
         late_eviction_cause.reclassify_eviction,
@@ -147,6 +146,9 @@ def plan(world: World) -> Plan:
     if phase is JobPhase.DELETING:
         return replace(result, status=fit_to_schema(result.status))
 
+    result = waits.escalate_wait(observed, result)
+    result = waits.record_wait(observed, result)
+    result = stop.remove_ended_stop(observed, result)
     result = progress.clear_stale_metrics(result)
     result = capacity.track_capacity_wait(observed, result)
     result = spares.reconcile_spares(observed, result)

@@ -9,9 +9,14 @@ from dataclasses import replace
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.scheduling import KUEUE_PREFIX, Scheduler
 from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.core.groups import PREEMPTED, ChangeGroup, Group, GroupOperation, Readiness
 from ciuic_operator.core.model import DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import keep_state, make_blocked_plan, make_plan
+from ciuic_operator.core.plan_builders import (
+    keep_state,
+    make_blocked_plan,
+    make_wait_plan,
+)
 from ciuic_operator.core.status import seconds_since, update_status
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.pods import pod_age_seconds
@@ -27,6 +32,7 @@ RECHECK_SECONDS = 5.0
 SCHEDULER_TIMEOUT_SECONDS = 60.0
 """A gang scheduler that has said nothing about a job's pods for this long is reported as not running."""
 POD_ADMISSION_GATE = f"{KUEUE_PREFIX}admission"
+ADMISSION_WAITS = {Reason.QUEUED: WaitKind.QUEUE, Reason.WAITING_FOR_PODS: WaitKind.ADMISSION}
 STOPPED_STATES = (State.SUSPENDING, State.SUSPENDED)
 
 
@@ -66,15 +72,17 @@ def _can_requeue(world: World) -> bool:
 def wait_for_admission(world: World) -> Plan:
     """Delete the job's pods after a final checkpoint, then report what its admission is waiting for."""
     status = world.job.status
-    if (plan := release_pods(world, *(_find_stop_cause(world) or (Reason.REQUEUING, "")))) is not None:
+    stop_reason, summary = _find_stop_cause(world) or (Reason.REQUEUING, "")
+    if (plan := release_pods(world, StopCause.PREEMPTION, summary, stop_reason)) is not None:
         return plan
     reason, message = _explain_wait(world)
     is_new = status.attempt == 0 and status.state is State.PENDING and not world.pods
     state = State.PENDING if is_new and reason is not Reason.QUEUED else State.SUSPENDED
-    is_normal = reason in (Reason.QUEUED, Reason.WAITING_FOR_PODS)
     # The watch reports every change of a queued Workload.
     recheck_seconds = 60.0 if reason is Reason.QUEUED else RECHECK_SECONDS
-    plan = make_plan(world, status, state, reason, message, warning=not is_normal, recheck_after=recheck_seconds)
+    kind = ADMISSION_WAITS.get(reason, WaitKind.INTERVENTION)
+    is_error = kind is WaitKind.INTERVENTION
+    plan = make_wait_plan(world, kind, reason, message, state=state, warning=is_error, recheck_after=recheck_seconds)
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start at the admission.
 
 

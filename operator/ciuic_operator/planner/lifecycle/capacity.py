@@ -12,14 +12,19 @@ from ciuic_api.backoff import backoff_seconds
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, State
+from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.core.model import DeletePod, Job, Plan, Pod, World
-from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.plan_builders import (
+    make_blocked_plan,
+    make_plan,
+    make_wait_plan,
+    starting_state,
+)
 from ciuic_operator.core.status import has_started_before, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod
-from ciuic_operator.planner.checkpoints.flush import are_uploads_failing, find_unsaved_snapshot
-from ciuic_operator.planner.recovery.drain import COMMIT_SECONDS
-from ciuic_operator.pods.builder import drain_timeout_seconds
+from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.planner.stop import Obstacle, Outcome, assess_checkpoint, wait_for_checkpoint
 
 from .elastic import find_smaller_size, shrink_job
 
@@ -85,10 +90,20 @@ def end_capacity_wait(world: World) -> Plan | None:
     is_shrink_due = nodes is not None and elastic is not None and waited_seconds >= elastic.shrink_after_seconds
     if not is_shrink_due and not _is_release_due(world, wait):
         return None
-    if not _is_saved(world):
-        # Other rules replace an unreachable pod, after which its shards no longer count.
-        return None if world.stale_agents else _wait_for_upload(world, waited_seconds)
-    return shrink_job(world, nodes) if nodes is not None else _release_pods(world, wait)
+    assessment = assess_checkpoint(world, StopCause.SHORTAGE)
+    if assessment.outcome is Outcome.SAVED:
+        return shrink_job(world, nodes) if nodes is not None else _release_pods(world, wait)
+    if world.stale_agents or assessment.obstacle is Obstacle.SHARDS_MISSING:
+        return None  # Other rules replace an unreachable pod, after which its shards no longer count.
+    if assessment.outcome is Outcome.PENDING:
+        return wait_for_checkpoint(
+            world, assessment, "The job lacks capacity and is about to shrink or release its pods."
+        )
+    message = join_sentences(
+        assessment.message,
+        "The job keeps its pods although it lacks capacity. Check the store, or suspend the job to give up that checkpoint.",
+    )
+    return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
 
 
 def _is_idle(world: World) -> bool:
@@ -104,31 +119,6 @@ def _may_be_pulling(world: World, pod: Pod) -> bool:
         return False
     has_error = pod.waiting_reason in (*IMAGE_REASONS, *CONFIG_REASONS) or pod.uid in world.startup_warnings
     return not has_error and not pod.init_error
-
-
-def _is_saved(world: World) -> bool:
-    """Return whether no pod has anything left that could become a newer checkpoint in the store."""
-    if find_unsaved_snapshot(world) is not None:
-        return False
-    reports = [agent.report for agent in world.slot_agents.values() if agent.fresh]
-    if world.job.capabilities.has_checkpoint_directory:
-        return not any(report.upload.pending for report in reports)
-    # The pending uploads of slot 0 include checkpoints that lack the shards of a lost pod.
-    return all(report.upload_idle_seconds is None or report.upload_idle_seconds >= COMMIT_SECONDS for report in reports)
-
-
-def _wait_for_upload(world: World, waited_seconds: float) -> Plan:
-    status, snapshot = world.job.status, find_unsaved_snapshot(world)
-    subject = f"checkpoint {snapshot}" if snapshot is not None else "the latest checkpoint"
-    is_stuck = waited_seconds > drain_timeout_seconds(world.job) and snapshot is not None
-    if are_uploads_failing(world) or (is_stuck and not any(entry.upload.pending for entry in world.reports.values())):
-        message = (
-            f"Keeping the pods although the job lacks capacity, because {subject} cannot be uploaded; check the store, or"
-            " suspend the job to give up that checkpoint."
-        )
-        return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
-    message = f"Waiting for the upload of {subject} before the job shrinks or releases its pods."
-    return make_plan(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
 
 
 def _get_timeout_seconds(job: Job) -> int:
@@ -202,9 +192,7 @@ def wait_for_retry(world: World) -> Plan | None:
             return _keep_released(world, wait, f"Waiting behind {name}")
     status = update_status(status, capacity_wait=CapacityWait(since=timestamp(world.now), releases=wait.releases))
     message = f"Requesting {format_count(world.job.nodes, 'pod')} again."
-    return make_plan(
-        world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True, recheck_after=0.0
-    )
+    return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True)
 
 
 def _find_job_ahead(world: World, wait: CapacityWait) -> Job | None:
@@ -232,13 +220,6 @@ def _keep_released(world: World, wait: CapacityWait, prefix: str) -> Plan:
     )
     cause = "the job cannot get all of its pods"
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in world.active_pods)
-    return make_plan(
-        world,
-        status,
-        starting_state(status),
-        Reason.PODS_RELEASED,
-        message,
-        actions=actions,
-        warning=True,
-        recheck_after=5.0,
+    return make_wait_plan(
+        world, WaitKind.INTERVENTION, Reason.PODS_RELEASED, message, status=status, actions=actions, warning=True
     )

@@ -3,18 +3,25 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State
+from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report
-from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, Pod, StopPod, World
-from ciuic_operator.core.plan_builders import clear_stall, fail_job, keep_state, make_plan
+from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, StopPod, World
+from ciuic_operator.core.plan_builders import (
+    clear_stall,
+    fail_job,
+    keep_state,
+    make_plan,
+    make_wait_plan,
+)
 from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_status
-from ciuic_operator.diagnosis.faults import Fault, find_faults, received_sigterm
+from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.hang_detection import find_stall
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_unreachable_pods
-from ciuic_operator.planner.checkpoints.flush import final_upload_seconds
+from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.messages import format_all_ranks, join_sentences
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
+from ciuic_operator.planner.stop import Outcome, assess_checkpoint
 
 EXIT_TIMEOUT_SECONDS = 30.0
 """An agent has this long to exit after its job finishes. Then its pod is deleted. Sidecars are stopped after this time."""
@@ -35,13 +42,14 @@ def clean_up_finished_job(world: World) -> Plan:
     job, status = world.job, world.job.status
     elapsed_seconds = seconds_since(status.completion_time, world.now)
     ttl, policy = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
+    is_uploading = assess_checkpoint(world, StopCause.FINISH).outcome is Outcome.PENDING
     actions: list[Action] = []
-    if ttl is not None and elapsed_seconds >= ttl and not has_final_upload(world):
+    if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
         actions.append(DeleteJob())
     for pod in world.pods:
         has_exited = pod.phase in ("Succeeded", "Failed")
-        timeout_seconds = EXIT_TIMEOUT_SECONDS + (final_upload_seconds(status) if _is_uploading(world, pod) else 0)
-        is_overdue = policy is not CleanPodPolicy.NONE and not has_exited and elapsed_seconds > timeout_seconds
+        is_late = elapsed_seconds > EXIT_TIMEOUT_SECONDS and not is_uploading
+        is_overdue = policy is not CleanPodPolicy.NONE and not has_exited and is_late
         if pod.deleting:
             continue
         if is_overdue and pod.done and policy is CleanPodPolicy.RUNNING:
@@ -54,21 +62,6 @@ def clean_up_finished_job(world: World) -> Plan:
     if ttl is not None:
         recheck = min(recheck, max(ttl - elapsed_seconds, 1.0))
     return keep_state(world, actions=tuple(actions), recheck_after=recheck)
-
-
-def has_final_upload(world: World) -> bool:
-    """Return whether the pods of a finished job may still be uploading its last checkpoint."""
-    status = world.job.status
-    has_time = seconds_since(status.completion_time, world.now) <= final_upload_seconds(status)
-    return has_time and any(_is_uploading(world, pod) for pod in world.active_pods)
-
-
-def _is_uploading(world: World, pod: Pod) -> bool:
-    """Return whether a pod may still be uploading. This is assumed while agents reconnect after an operator restart."""
-    agent = world.agents.get(pod.uid)
-    if agent is None or agent.heartbeat_age_seconds >= UNREACHABLE_SECONDS:
-        return world.reconnecting
-    return not agent.report.uploads_done
 
 
 def enforce_deadlines(world: World) -> Plan | None:
@@ -104,14 +97,13 @@ def complete_job(world: World) -> Plan | None:
             return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
     if len(reports) < world.job.nodes:
         return None
-    is_terminating = any(received_sigterm(world, pod) for pod in world.current_pods.values())
-    if is_terminating and not world.job.capabilities.stops_together:
+    if not steps and (status.stop is not None or any(report.terminating for report in reports.values())):
         return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
     if not all(_has_succeeded(report, status.attempt, steps) for report in reports.values()):
         return None
     if not all(report.uploads_done for report in reports.values()):
         message = "All ranks exited successfully. Uploading the final checkpoint."
-        return make_plan(world, status, State.RUNNING, Reason.TRAINING, message, recheck_after=5.0)
+        return make_wait_plan(world, WaitKind.RESULTS, Reason.TRAINING, message, state=State.RUNNING)
     committed = status.last_committed.step if status.last_committed is not None else 0
     if committed < steps:
         message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
@@ -134,7 +126,7 @@ def _mark_complete(world: World, message: str) -> Plan:
     status = update_status(clear_stall(world, world.job.status), completion_time=timestamp(world.now))
     if status.last_committed is not None:
         message += f" The last checkpoint is at step {status.last_committed.step}."
-    return make_plan(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True, recheck_after=0.0)
+    return make_plan(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True)
 
 
 def _has_succeeded(report: Report, attempt: int, steps: int) -> bool:

@@ -6,27 +6,25 @@ from msgspec.structs import replace
 
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import SPARE
-from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
+from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Owner, Peer, Restore, RetentionPolicy
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
-from ciuic_operator.planner.checkpoints.flush import (
-    final_upload_seconds,
+from ciuic_operator.planner.checkpoints.selection import merge_attempts, select_tier
+from ciuic_operator.planner.checkpoints.snapshots import (
+    assign_handoffs,
     find_replicated_snapshot,
     find_terminating_agents,
     list_replica_uploaders,
     select_snapshot_to_flush,
+    uses_snapshots,
 )
-from ciuic_operator.planner.checkpoints.handoff import assign_handoffs, uses_snapshots
-from ciuic_operator.planner.checkpoints.selection import merge_attempts, select_tier
 from ciuic_operator.planner.preflight.gate import get_selected_interface
-from ciuic_operator.planner.recovery.drain import rank_grace_seconds
-
-from .suspend import STOP_SECONDS
+from ciuic_operator.planner.stop import POLICIES, final_upload_seconds, is_stopping_for, rank_grace_seconds
 
 
 def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
@@ -34,8 +32,8 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
 
     `status` must be persisted before the directives are sent.
     """
-    if status.nodes != world.job.status.nodes:
-        world = world.with_status(status)
+    was_waiting_for_peers = _waits_for_peers(world, world.job.status)
+    world = world.with_status(status)
     leader = world.reports.get(0)
     rendezvous = leader.rendezvous if leader is not None and leader.attempt == status.attempt else None
     common = _build_common_directive(world, status, rendezvous or "")
@@ -62,14 +60,14 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     }
     if 0 in slots:
         by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world, status))
-    if common.save is not None and (status.capacity_wait is not None or _needs_replicas(world, status)):
+    if common.save is not None and (status.capacity_wait is not None or find_replicated_snapshot(world) is not None):
         for slot in list_replica_uploaders(world, common.save):
             # The pod that uploads the shards of slot 0 commits the checkpoint, for which it must claim the run.
             uid = slots[slot].uid
             by_pod[uid] = replace(by_pod[uid], save_replicas=True, claim=by_pod[uid].claim or slot == 1)
     # Terminating agents keep waiting for the shards of other pods while they receive directives.
     # The pass that ends a drain still has to tell the terminating agents that they may exit.
-    if common.save is not None or status.reason == Reason.DRAINING or _is_draining_directory(world, world.job.status):
+    if common.save is not None or _is_saving(status) or was_waiting_for_peers:
         should_claim = _should_claim_run(world, status)
         by_pod |= {
             agent.pod_uid: replace(common, run=False, slot=slot, claim=should_claim and slot == 0)
@@ -103,18 +101,14 @@ def add_measurements(plan: Plan, directives: dict[str, Directive]) -> dict[str, 
     }
 
 
-def _needs_replicas(world: World, status: JobStatus) -> bool:
-    """Return whether the job is about to delete all pods, although one of them has already lost its shards."""
-    return status.state is State.SUSPENDING and find_replicated_snapshot(world) is not None
+def _is_saving(status: JobStatus) -> bool:
+    return status.wait is not None and status.wait.kind is WaitKind.FINAL_CHECKPOINT
 
 
-def _is_draining_directory(world: World, status: JobStatus) -> bool:
-    """Return whether a script may be writing a final checkpoint to its checkpoint directory because a pod is terminating."""
-    return (
-        status.drain is not None
-        and status.reason == Reason.DRAINING
-        and world.job.capabilities.has_checkpoint_directory
-    )
+def _waits_for_peers(world: World, status: JobStatus) -> bool:
+    """Return whether a script may be writing a final checkpoint to its directory, which needs a part from every pod."""
+    is_draining = is_stopping_for(status, StopCause.DRAIN) and _is_saving(status)
+    return is_draining and world.job.capabilities.has_checkpoint_directory
 
 
 def _should_claim_run(world: World, status: JobStatus) -> bool:
@@ -150,12 +144,10 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
     leader = world.reports.get(0)
     run = leader.run if leader is not None else None
     is_finished = status.state in TERMINAL
-    suspending = status.state in (State.SUSPENDING, State.SUSPENDED)
-    growing = status.growing_since is not None
-    stopping = suspending or growing or status.drain is not None
+    stopping = status.stop is not None or status.state in (State.SUSPENDING, State.SUSPENDED)
     finish = is_finished and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
-    if suspending or growing:
-        grace_period_seconds = STOP_SECONDS
+    if status.stop is not None and status.ranks_started:
+        grace_period_seconds = POLICIES[status.stop.cause].get_timeouts(world).ranks
     elif finish:
         grace_period_seconds = final_upload_seconds(status)
     else:
@@ -172,11 +164,11 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
         take_over=get_takeover_uid(world, run.owner if run is not None else None),
         stop=status.ranks_started and (stopping or (is_finished and not finish)),
         grace_seconds=grace_period_seconds,
-        wait_for_peers=_is_draining_directory(world, status),
+        wait_for_peers=_waits_for_peers(world, status),
         keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)
         if checkpoint
         else RetentionPolicy(),
-        save=select_snapshot_to_flush(world, status),
+        save=select_snapshot_to_flush(world),
         diagnostics_request_id=status.diagnostics_request_id if status.diagnostics_request_time is not None else 0,
         log_patterns=tuple(
             LogPattern(

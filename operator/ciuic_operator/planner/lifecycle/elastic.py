@@ -5,17 +5,14 @@ Every size has its own attempt number. Snapshots fit only the size that wrote th
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.wire.messages import AgentState
+from ciuic_api.status.waits import StopCause
 from ciuic_operator.core.model import RECONNECT_SECONDS, Job, Plan, Pod, PromoteSpare, World
 from ciuic_operator.core.plan_builders import keep_state, make_plan, next_attempt, starting_state
-from ciuic_operator.core.status import seconds_since, timestamp, update_status
+from ciuic_operator.core.status import seconds_since, update_status
 from ciuic_operator.diagnosis.faults import describe_unusable_pod, find_faults
-from ciuic_operator.planner.checkpoints.flush import are_uploads_failing, find_unsaved_snapshot
 from ciuic_operator.planner.placement.spares import count_warm_spares
-from ciuic_operator.planner.recovery.drain import can_save_checkpoint, is_upload_active
-from ciuic_operator.pods.builder import drain_timeout_seconds
-
-from .suspend import UPLOAD_TIMEOUT_SECONDS
+from ciuic_operator.planner.recovery.drain import can_save_checkpoint
+from ciuic_operator.planner.stop import Outcome, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
 
 def _select_size(job: Job, available: int) -> int | None:
@@ -57,9 +54,7 @@ def shrink_job(world: World, nodes: int) -> Plan:
     """Continue a job whose ranks are not running on fewer pods."""
     status = _resize(world, nodes)
     message = f"Shrinking from {world.job.nodes} to {nodes} nodes because no other node is available."
-    return make_plan(
-        world, status, starting_state(status), Reason.SHRINKING, message, urgent=True, warning=True, recheck_after=0.0
-    )
+    return make_plan(world, status, starting_state(status), Reason.SHRINKING, message, urgent=True, warning=True)
 
 
 def reassign_surplus_pods(world: World) -> Plan | None:
@@ -80,16 +75,7 @@ def reassign_surplus_pods(world: World) -> Plan | None:
         return None
     status = update_status(status, next_incarnation=status.next_incarnation + len(actions))
     message = f"Moving pod {actions[0].name} to slot {actions[0].slot} to continue on {world.job.nodes} nodes."
-    return make_plan(
-        world,
-        status,
-        starting_state(status),
-        Reason.SHRINKING,
-        message,
-        actions=actions,
-        urgent=True,
-        recheck_after=0.0,
-    )
+    return make_plan(world, status, starting_state(status), Reason.SHRINKING, message, actions=actions, urgent=True)
 
 
 # Growing
@@ -101,7 +87,7 @@ def restore_full_size(world: World) -> Plan | None:
         return None
     status = _resize(world, world.job.spec.nodes)
     message = f"Requesting all {world.job.spec.nodes} nodes again."
-    return make_plan(world, status, starting_state(status), Reason.GROWING, message, urgent=True, recheck_after=0.0)
+    return make_plan(world, status, starting_state(status), Reason.GROWING, message, urgent=True)
 
 
 def _find_larger_size(world: World) -> int | None:
@@ -112,41 +98,30 @@ def _find_larger_size(world: World) -> int | None:
 def begin_growth(world: World) -> Plan | None:
     """Ask the ranks of a shrunk job for a final checkpoint once more pods are ready."""
     elastic, status = world.job.spec.elastic, world.job.status
-    if elastic is None or status.nodes is None or status.growing_since is not None:
+    if elastic is None or status.nodes is None or status.stop is not None:
         return None
     if seconds_since(status.state_since, world.now) < elastic.grow_after_seconds or not can_save_checkpoint(world):
         return None
     nodes = _find_larger_size(world)
     if nodes is None:
         return None
-    status = update_status(status, growing_since=timestamp(world.now))
-    message = f"Saving a checkpoint to grow from {world.job.nodes} to {nodes} nodes."
-    return make_plan(world, status, status.state, Reason.GROWING, message, urgent=True, recheck_after=1.0)
+    assessment = assess_checkpoint(world, StopCause.GROWTH)
+    return wait_for_checkpoint(world, assessment, f"Growing from {world.job.nodes} to {nodes} nodes.")
 
 
 def finish_growth(world: World) -> Plan | None:
     """Start a larger attempt once the final checkpoint is in the store. Without it, keep the size and lose no steps."""
-    job, status = world.job, world.job.status
-    if status.growing_since is None or any(fault.reason is not Reason.RANK_STOPPED for fault in find_faults(world)):
+    job = world.job
+    if not is_stopping_for(job.status, StopCause.GROWTH):
         return None
-    has_stopped = sum(report.state is AgentState.EXITED for report in world.attempt_reports) == job.nodes
-    nodes = job.nodes
-    if has_stopped and find_unsaved_snapshot(world) is None:
-        nodes = _find_larger_size(world) or nodes
-        cause = "the new pods are no longer ready"
-    elif world.reconnecting or not _has_upload_failed(world):
-        return keep_state(world)
-    else:
-        cause = "the checkpoint did not reach the store"
+    if any(fault.reason is not Reason.RANK_STOPPED for fault in find_faults(world)):
+        return None
+    assessment, nodes = assess_checkpoint(world, StopCause.GROWTH), _find_larger_size(world) or job.nodes
     message = f"Growing from {job.nodes} to {nodes} nodes."
     if nodes == job.nodes:
-        message = f"Continuing on {nodes} nodes because {cause}."
-    return make_plan(
-        world, _resize(world, nodes), State.RESTARTING, Reason.GROWING, message, urgent=True, recheck_after=0.0
-    )
-
-
-def _has_upload_failed(world: World) -> bool:
-    is_uploading = any(is_upload_active(world, pod) for pod in world.current_pods.values())
-    timeout_seconds = UPLOAD_TIMEOUT_SECONDS if is_uploading else drain_timeout_seconds(world.job)
-    return are_uploads_failing(world) or seconds_since(world.job.status.growing_since, world.now) > timeout_seconds
+        message = f"Continuing on {nodes} nodes because the new pods are no longer ready."
+    if assessment.outcome is Outcome.PENDING:
+        return wait_for_checkpoint(world, assessment, message)
+    if assessment.outcome is Outcome.IMPOSSIBLE:
+        nodes, message = job.nodes, f"{assessment.message} Continuing on {job.nodes} nodes."
+    return make_plan(world, _resize(world, nodes), State.RESTARTING, Reason.GROWING, message, urgent=True)

@@ -2,10 +2,11 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.core.goodput import milliseconds_since
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_plan
+from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_running_plan, make_wait_plan
 from ciuic_operator.core.status import (
     follows_failure,
     seconds_since,
@@ -13,7 +14,7 @@ from ciuic_operator.core.status import (
 )
 from ciuic_operator.diagnosis.hang_detection import may_still_be_stalled, seconds_until_stall
 from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
-from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS
+from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
 from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
 
 RECHECK_SECONDS = 5.0
@@ -37,20 +38,14 @@ def report_running(world: World) -> Plan:
         message = f"{_describe_training_ranks(world)}{size} (attempt {status.attempt})."
         next_timeout_seconds = min(seconds_until_stall(world), seconds_until_timeout(world))
         recheck_after = min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds))
-        return make_plan(
-            world,
-            _record_recovery_time(world, status),
-            State.RUNNING,
-            Reason.TRAINING,
-            message,
-            recheck_after=recheck_after,
-        )
+        return make_running_plan(world, _record_recovery_time(world, status), message, recheck_after)
     reason, message = Reason.parse(status.reason), status.message
     if restore_wait := _describe_restore_wait(world):
         reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
     elif reason in (Reason.STALLED, Reason.CORRELATED_FAILURE, Reason.WAITING_FOR_CHECKPOINT):  # The wait has ended.
         reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
-    return make_plan(world, status, status.state, reason, message, recheck_after=5.0)
+    kind = WaitKind.INTERVENTION if reason is Reason.WAITING_FOR_CHECKPOINT else WaitKind.FIRST_STEP
+    return make_wait_plan(world, kind, reason, message, status=status)
 
 
 def _describe_training_ranks(world: World) -> str:

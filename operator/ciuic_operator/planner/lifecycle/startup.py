@@ -3,11 +3,12 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import Resume
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, MAX_SKIPS, CheckpointRef, LineageLink, State
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
 from ciuic_api.wire.lineage import Attempt, collect_skips_since, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Report, RunState, StoreState
 from ciuic_operator.core.model import DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import fail_job, make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.plan_builders import fail_job, make_blocked_plan, make_plan, make_wait_plan, starting_state
 from ciuic_operator.core.status import append_lineage_link, update_status
 from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint, to_skipped_samples
 from ciuic_operator.planner.messages import join_sentences
@@ -90,8 +91,7 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
         return make_blocked_plan(world, Reason.RUN_OWNERSHIP_CONFLICT, message)
     if world.owner_alive is None:
         message = "Checking whether the job that owns this checkpoint run still exists."
-        status = world.job.status
-        return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+        return make_wait_plan(world, WaitKind.OPERATOR, Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     checkpoint = world.job.spec.checkpoint
     run_name = checkpoint.run if checkpoint is not None else ""
     message = (
@@ -120,13 +120,7 @@ def _number_first_attempt(world: World, run: RunState | None) -> Plan:
         links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
         status = update_status(status, lineage=tuple(_to_lineage_link(link) for link in links))
     return make_plan(
-        world,
-        status,
-        State.PENDING,
-        Reason.WAITING_FOR_AGENTS,
-        f"Preparing attempt {status.attempt}.",
-        urgent=True,
-        recheck_after=0.0,
+        world, status, State.PENDING, Reason.WAITING_FOR_AGENTS, f"Preparing attempt {status.attempt}.", urgent=True
     )
 
 
@@ -145,7 +139,7 @@ def wait_for_quiescence(world: World) -> Plan | None:
     status, reports = world.job.status, world.reports
     if status.attempt == 0:
         message = "Waiting for the agent in slot 0 to scan the store for existing checkpoints."
-        return make_plan(world, status, starting_state(status), Reason.WAITING_FOR_AGENTS, message, recheck_after=5.0)
+        return _wait_for_store(world, Reason.WAITING_FOR_AGENTS, message)
     stuck = [
         pod
         for slot, pod in world.current_pods.items()
@@ -162,15 +156,21 @@ def wait_for_quiescence(world: World) -> Plan | None:
             for pod in stuck
         )
         message = f"Replacing pod {stuck[0].name} because processes from an earlier attempt cannot be killed."
-        return make_plan(
-            world, status, starting_state(status), Reason.QUIESCING, message, actions=actions, recheck_after=1.0
-        )
+        return make_plan(world, status, starting_state(status), Reason.QUIESCING, message, actions=actions)
     pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, slot, status.attempt)]
     if not pending_slots:
         return handle_unhealthy_pods(record_failed_checks(world))
-    name = world.current_pods[pending_slots[0]].name
-    message = f"Waiting for pod {name} to stop any old ranks and run preflight checks for attempt {status.attempt}."
-    return make_plan(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
+    pods = [world.current_pods[slot] for slot in pending_slots]
+    message = (
+        f"Waiting for pod {pods[0].name} to stop any old ranks, verify its checkpoints and run preflight checks for attempt"
+        f" {status.attempt}."
+    )
+    return make_wait_plan(world, WaitKind.QUIESCENCE, Reason.QUIESCING, message, pods=pods)
+
+
+def _wait_for_store(world: World, reason: Reason, message: str) -> Plan:
+    """Wait for slot 0 to use the store. It reports errors itself, so a long silence means that it is blocked."""
+    return make_wait_plan(world, WaitKind.STORE, reason, message, pods=(world.current_pods[0],), recheck_after=1.0)
 
 
 def _is_quiesced(report: Report, slot: int, attempt: int) -> bool:
@@ -195,7 +195,7 @@ def _start_checked_ranks(world: World) -> Plan:
             return refusal
     if job.has_store and (run is None or run.scanned_attempt != status.attempt):
         message = "Scanning the store for the latest checkpoints."
-        return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, message)
     never_ran = not status.lineage or all(link.attempt != status.parent for link in status.lineage)
     if job.has_store and never_ran and run is not None and run.store is not StoreState.OK:
         reason = Reason.STORE_REFUSED if run.store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
@@ -205,7 +205,7 @@ def _start_checked_ranks(world: World) -> Plan:
     is_taking_over = run is not None and run.owner is not None and run.owner.uid != job.uid
     if job.has_store and (never_ran or is_taking_over) and (run is None or run.claimed_attempt != status.attempt):
         message = "Recording in the store that this job owns the checkpoint run."
-        return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, message)
     if run is not None and run.store is StoreState.OK:
         status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
     selection = select_checkpoint(status, dict(reports), job.nodes, job.has_store, job.local_tier)
@@ -244,6 +244,4 @@ def _start_checked_ranks(world: World) -> Plan:
     status = append_lineage_link(status, link)
     state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
     warning = selection.reason is Reason.NO_CHECKPOINT_YET
-    return make_plan(
-        world, status, state, selection.reason, selection.message, urgent=True, warning=warning, recheck_after=0.0
-    )
+    return make_plan(world, status, state, selection.reason, selection.message, urgent=True, warning=warning)

@@ -7,15 +7,16 @@ from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.status.waits import StopCause
 from ciuic_operator.core.goodput import record_suspension
 from ciuic_operator.core.model import DeletePod, Job, Plan, World
 from ciuic_operator.core.plan_builders import keep_state
 from ciuic_operator.core.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
-from ciuic_operator.core.status import find_active_condition, parse_time, seconds_since, update_status
+from ciuic_operator.core.status import find_active_condition, parse_time, update_status
 from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.planner.stop import Outcome, assess_checkpoint
 
-from .completion import has_final_upload
-from .suspend import SUSPEND_TIMEOUT_SECONDS, is_pod_gone, release_pods, resume_job
+from .suspend import release_pods, resume_job
 from .validation import find_spec_problem
 
 
@@ -26,7 +27,7 @@ def apply_update(world: World) -> Plan | None:
         return None
     names = ", ".join(fields)
     if (
-        plan := release_pods(world, Reason.UPDATING, f"Replacing all pods to apply the change to {names}.")
+        plan := release_pods(world, StopCause.UPDATE, f"Replacing all pods to apply the change to {names}.")
     ) is not None:
         return plan
     if find_spec_problem(world.job) is not None:
@@ -38,11 +39,12 @@ def retry_failed_job(world: World) -> Plan | None:
     """Start a new attempt of a failed job that the user has corrected or restarted. Its history is kept."""
     job, status = world.job, world.job.status
     cause = _describe_retry_request(job) if status.state is State.FAILED else ""
-    if not cause or job.spec.run_policy.suspend or find_spec_problem(job) or has_final_upload(world):
+    if not cause or job.spec.run_policy.suspend or find_spec_problem(job):
+        return None
+    if assess_checkpoint(world, StopCause.FINISH).outcome is Outcome.PENDING:
         return None
     # The job stays Failed until its pods are gone. In any other state, they could upload a snapshot of a diverged model.
-    timed_out = seconds_since(status.completion_time, world.now) > SUSPEND_TIMEOUT_SECONDS
-    if not all(is_pod_gone(pod, world, timed_out) for pod in world.pods):
+    if not all(map(world.is_gone, world.pods)):
         remaining = (pod for pod in world.pods if not pod.deleting)
         actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job is retried") for pod in remaining)
         return keep_state(world, actions=actions)

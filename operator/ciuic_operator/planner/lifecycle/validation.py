@@ -5,10 +5,11 @@ from dataclasses import replace
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_operator.core.model import Job, Plan, World
-from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.plan_builders import make_wait_plan
 from ciuic_operator.core.revision import list_outdated_fields
 from ciuic_operator.core.status import set_condition, transition_condition, update_status
 from ciuic_operator.pods.builder import find_memory_tier_error
@@ -26,7 +27,9 @@ def reject_invalid_spec(world: World) -> Plan | None:
     if error is None:
         return None
     reason, message = error
-    plan = make_plan(world, world.job.status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
+    plan = make_wait_plan(
+        world, WaitKind.INTERVENTION, reason, message, state=State.PENDING, warning=True, recheck_after=3600.0
+    )
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start once the job can run.
 
 

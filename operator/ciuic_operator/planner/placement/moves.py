@@ -7,8 +7,7 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason, State
 from ciuic_operator.core.model import Pod, World
 from ciuic_operator.core.termination_taints import NOTICE_SECONDS
-from ciuic_operator.planner.checkpoints.flush import list_pods_to_move
-from ciuic_operator.planner.checkpoints.handoff import count_slow_drains
+from ciuic_operator.planner.checkpoints.snapshots import count_slow_drains, list_pods_to_move
 from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds
 
 from .node_exclusion import list_recent_exclusions

@@ -2,15 +2,23 @@
 
 import math
 from collections.abc import Sequence
+from datetime import datetime, timedelta
 
 from ciuic_api.names import AGENT_INIT_CONTAINER
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason
+from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import keep_state, make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.model import STUCK_POD_SECONDS, Action, CreatePod, DeletePod, Plan, Pod, World
+from ciuic_operator.core.plan_builders import (
+    keep_state,
+    make_blocked_plan,
+    make_plan,
+    make_wait_plan,
+    starting_state,
+)
 from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, Fault
 from ciuic_operator.diagnosis.heartbeats import (
@@ -19,15 +27,23 @@ from ciuic_operator.diagnosis.heartbeats import (
     disconnected_seconds,
     find_unreachable_pods,
 )
-from ciuic_operator.planner.checkpoints.flush import (
+from ciuic_operator.planner.checkpoints.snapshots import (
+    find_terminating_agents,
+    find_unsaved_snapshot,
     is_pod_unhealthy,
     is_store_stale,
     list_pods_to_move,
     startup_wait_seconds,
-    wait_for_flush,
     would_lose_snapshot,
 )
 from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.planner.stop import (
+    Assessment,
+    Obstacle,
+    Outcome,
+    assess_checkpoint,
+    wait_for_checkpoint,
+)
 
 from .node_exclusion import (
     decide_exclusion,
@@ -53,11 +69,10 @@ def wait_for_old_pods(world: World) -> Plan | None:
     """Wait for the pods of a deleted job with the same name to terminate. They may still be writing checkpoints."""
     if not world.foreign_pods:
         return None
-    status = world.job.status
     names = ", ".join(sorted(world.foreign_pods)[:4])
     count = format_count(len(world.foreign_pods), "pod")
     message = f"Waiting for {count} of a deleted job with the same name to terminate: {names}."
-    return make_plan(world, status, starting_state(status), Reason.WAITING_FOR_OLD_PODS, message, recheck_after=1.0)
+    return make_wait_plan(world, WaitKind.INTERVENTION, Reason.WAITING_FOR_OLD_PODS, message, recheck_after=1.0)
 
 
 def delete_duplicate_pods(world: World) -> Plan | None:
@@ -81,9 +96,35 @@ def replace_mismatched_pods(world: World) -> Plan | None:
         for pod in world.other_operator_pods
     )
     message = f"Replacing {format_count(len(actions), 'pod')} bound to another installation of the operator."
-    return make_plan(
-        world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0
+    return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions)
+
+
+def flush_terminating_pods(world: World) -> Plan | None:
+    """Delay the replacement of terminating pods while they upload a snapshot that would otherwise be lost."""
+    terminating = [world.newest_pods[slot] for slot in find_terminating_agents(world)]
+    if not terminating:
+        return None
+    return _delay_replacement(world, assess_checkpoint(world, StopCause.REPLACEMENT, terminating), terminating)
+
+
+def _delay_replacement(world: World, assessment: Assessment, pods: Sequence[Pod]) -> Plan | None:
+    """Return a plan that waits for an upload before `pods` are replaced, or None if waiting cannot help."""
+    if assessment.outcome is Outcome.PENDING:
+        return wait_for_checkpoint(world, assessment, f"Pod {pods[0].name} is about to be replaced.")
+    unhealthy = next((pod for pod in pods if is_pod_unhealthy(world, pod)), None)
+    if assessment.obstacle is not Obstacle.STORE_FAILING or unhealthy is None:
+        return None
+    message = (
+        f"Pod {unhealthy.name} is unhealthy, but it holds a shard of checkpoint {find_unsaved_snapshot(world)} and uploads"
+        " to the store are failing. The pod will be replaced when the upload succeeds. Check that the store is reachable."
     )
+    return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
+
+
+def get_termination_deadline(pods: Sequence[Pod]) -> datetime | None:
+    """Return when a wait for pods to terminate is overdue, if known. It ends earlier, when they all count as stuck."""
+    deadlines = [pod.deletion_deadline for pod in pods if pod.deletion_deadline is not None]
+    return max(deadlines) + timedelta(seconds=2 * STUCK_POD_SECONDS) if deadlines else None
 
 
 def apply_node_exclusions(world: World) -> Plan | None:
@@ -94,25 +135,23 @@ def apply_node_exclusions(world: World) -> Plan | None:
         failed = ", ".join(exclusion.node for exclusion in status.excluded_nodes if not exclusion.terminating)
         message = f"Pod {stuck[0].name} cannot be scheduled on any other node. Allowing {failed} again despite earlier failures."
         status = relax_exclusions(status)
-        return make_plan(
-            world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True, recheck_after=0.0
-        )
+        return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True)
     misplaced = list_pods_to_move(world) + [
         pod for pod in world.current_pods.values() if pod.node is None and pod.excluded_nodes != excluded
     ]
-    if misplaced and would_lose_snapshot(world, misplaced):
-        if (flush_plan := wait_for_flush(world, misplaced)) is not None:
-            return flush_plan
-        # The snapshot cannot be uploaded, so pods that can still run ranks are kept for one more attempt.
+    if not misplaced:
+        return None
+    assessment = assess_checkpoint(world, StopCause.REPLACEMENT, misplaced)
+    if (plan := _delay_replacement(world, assessment, misplaced)) is not None:
+        return plan
+    if assessment.outcome is Outcome.IMPOSSIBLE:  # Pods that can still run ranks are kept for one more attempt.
         misplaced = [pod for pod in misplaced if pod.node is None or is_pod_unhealthy(world, pod)]
     if not misplaced:
         return None
     cause = f"excluded nodes: {', '.join(excluded) or 'none'}"
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in misplaced)
     message = f"Replacing {format_count(len(misplaced), 'pod')} to apply the current node exclusions ({cause})."
-    return make_plan(
-        world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0
-    )
+    return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions)
 
 
 def create_missing_pods(world: World) -> Plan | None:
@@ -126,7 +165,7 @@ def create_missing_pods(world: World) -> Plan | None:
         pod = world.newest_pods[empty_slots[0]]
         cause = f"{pod.status_reason or 'no reason given'}: {pod.status_message}"
         message = f"Node {pod.node} rejected pod {pod.name} ({cause})."
-        if startup_wait_seconds(world) >= UNREACHABLE_SECONDS and not _has_tried_another_node(world):
+        if startup_wait_seconds(world) >= UNREACHABLE_SECONDS and not has_tried_another_node(world):
             return _retry_on_another_node(world, pod, Reason.POD_FAILED, message)
         return make_blocked_plan(world, Reason.POD_FAILED, f"{message} Retrying with backoff.")
     # After a refusal, one pod tests whether the API server accepts pods again.
@@ -141,18 +180,18 @@ def create_missing_pods(world: World) -> Plan | None:
         agent_image=job.agent_image or None,
     )
     description = f"pods for slots {_format_slots(missing)}" if len(missing) > 1 else f"the pod for slot {missing[0]}"
-    reason, message = Reason.CREATING_PODS, f"Creating {description}."
-    if world.pod_rejection:
-        reason, message = Reason.POD_CONFIG_ERROR, join_sentences(f"Cannot create {description}: {world.pod_rejection}")
-    return make_plan(
+    if not world.pod_rejection:
+        state, message = starting_state(status), f"Creating {description}."
+        return make_plan(world, status, state, Reason.CREATING_PODS, message, actions=tuple(actions), urgent=True)
+    return make_wait_plan(
         world,
-        status,
-        starting_state(status),
-        reason,
-        message,
+        WaitKind.INTERVENTION,
+        Reason.POD_CONFIG_ERROR,
+        join_sentences(f"Cannot create {description}: {world.pod_rejection}"),
+        status=status,
         actions=tuple(actions),
         urgent=True,
-        warning=bool(world.pod_rejection),
+        warning=True,
         recheck_after=1.0,
     )
 
@@ -203,7 +242,6 @@ def wait_for_agents(world: World) -> Plan | None:
     disconnected = [pod for slot, pod in pods.items() if slot not in agents or not agents[slot].connected]
     if not disconnected:
         return None
-    status = world.job.status
     reason, message = min(
         (explain_pending_pod(world, pod) for pod in disconnected),
         key=lambda cause: REASON_PRIORITY.index(cause[0]),
@@ -219,13 +257,16 @@ def wait_for_agents(world: World) -> Plan | None:
         if _is_blocked_by_node(world, pod):
             return _retry_on_another_node(world, pod, reason, message)
     has_exited_container = any(pod.exit_code is not None for pod in disconnected)
-    return make_plan(
+    kind = WaitKind.PODS if reason is Reason.WAITING_FOR_PODS else WaitKind.AGENTS
+    if reason in ACTION_REQUIRED_REASONS:
+        kind = WaitKind.INTERVENTION
+    return make_wait_plan(
         world,
-        status,
-        starting_state(status),
+        kind,
         reason,
         message,
-        warning=reason in ACTION_REQUIRED_REASONS,
+        pods=disconnected,
+        warning=kind is WaitKind.INTERVENTION,
         recheck_after=1.0 if has_exited_container else 5.0,
     )
 
@@ -250,15 +291,13 @@ def _replace_crashed_pod(world: World, pod: Pod) -> Plan:
     message = join_sentences(
         f"Replacing pod {pod.name} because {cause}. Last exit: {pod.init_error or pod.exit_message}"
     )
-    return make_plan(
-        world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0
-    )
+    return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions)
 
 
 def _is_blocked_by_node(world: World, pod: Pod) -> bool:
     """Return whether a pod's image or configuration error is probably caused by its node, since identical pods run."""
     has_run = pod.running_since is not None or pod.restarts or pod.exit_message
-    if has_run or pod.node is None or _has_tried_another_node(world):
+    if has_run or pod.node is None or has_tried_another_node(world):
         return False
     if pod_age_seconds(world, pod) < FIRST_CONNECT_TIMEOUT_SECONDS or 2 * len(world.slot_agents) < world.job.nodes:
         return False
@@ -266,7 +305,7 @@ def _is_blocked_by_node(world: World, pod: Pod) -> bool:
     return bool(pod.init_error) or reason in (Reason.IMAGE_UNAVAILABLE, Reason.POD_CONFIG_ERROR)
 
 
-def _has_tried_another_node(world: World) -> bool:
+def has_tried_another_node(world: World) -> bool:
     """Return whether a node was already excluded during this startup because a pod did not start on it."""
     return bool(list_recent_exclusions(world, startup_wait_seconds(world), ExclusionReason.POD_NOT_STARTED))
 
@@ -283,9 +322,7 @@ def _retry_on_another_node(world: World, pod: Pod, reason: Reason, message: str)
     )
     message = f"{message} Retrying on another node if one is available."
     actions = (DeletePod(name=pod.name, uid=pod.uid, message="it does not start on its node"),)
-    return make_plan(
-        world, status, starting_state(status), reason, message, actions=actions, warning=True, recheck_after=1.0
-    )
+    return make_plan(world, status, starting_state(status), reason, message, actions=actions, warning=True)
 
 
 def _find_unreachable_pod(world: World) -> Pod | None:
@@ -320,7 +357,6 @@ def _replace_unreachable_pod(world: World, pod: Pod) -> Plan:
         actions=(DeletePod(name=pod.name, uid=pod.uid, message=cause),),
         urgent=True,
         warning=True,
-        recheck_after=1.0,
     )
 
 

@@ -3,24 +3,23 @@
 If the spec may be the cause, the job waits for the user. If the node is the cause, the pod moves to another node.
 """
 
-import math
 from collections.abc import Mapping
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExclusionReason
+from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
 from ciuic_operator.core.status import has_started_before
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
-from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
-from ciuic_operator.planner.checkpoints.flush import (
-    flush_wait_seconds,
+from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
+from ciuic_operator.planner.checkpoints.snapshots import (
     is_store_stale,
     startup_wait_seconds,
-    would_lose_snapshot,
 )
 from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.planner.stop import Outcome, assess_checkpoint, wait_for_checkpoint
 
 from .node_exclusion import decide_exclusion, list_recent_exclusions
 from .pods import pod_age_seconds
@@ -64,26 +63,19 @@ def _handle_broken_gpu(world: World) -> Plan | None:
         message = join_sentences(fault.message, advice)
         return make_blocked_plan(world, Reason.GPU_FAULT, message)
     state, message = starting_state(status), join_sentences(fault.message, note)
-    return make_plan(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True, recheck_after=0.0)
-
-
-def _replacement_delay_seconds(world: World, pod: Pod) -> float:
-    """Return how long to keep a pod that fails preflight. The wait is longer if deleting it would lose a snapshot."""
-    if not would_lose_snapshot(world, (pod,)):
-        return UNREACHABLE_SECONDS
-    return math.inf if is_store_stale(world) else FIRST_CONNECT_TIMEOUT_SECONDS
+    return make_plan(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True)
 
 
 def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
-    timeout_seconds = _replacement_delay_seconds(world, pod)
-    if timeout_seconds == UNREACHABLE_SECONDS:
-        elapsed_seconds, cause = startup_wait_seconds(world), "the problem may be temporary"
-    else:
-        elapsed_seconds, cause = flush_wait_seconds(world), "it holds a newer checkpoint than the store"
-    if elapsed_seconds < timeout_seconds:
-        return make_blocked_plan(
-            world, Reason.PREFLIGHT_FAILED, f"{summary} The pod is not replaced yet because {cause}."
-        )
+    if startup_wait_seconds(world) < UNREACHABLE_SECONDS:
+        message = f"{summary} The pod is not replaced yet because the problem may be temporary."
+        return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, message)
+    assessment = assess_checkpoint(world, StopCause.REPLACEMENT, (pod,))
+    message = f"{summary} The pod is not replaced yet because it holds a newer checkpoint than the store."
+    if assessment.outcome is Outcome.PENDING:
+        return wait_for_checkpoint(world, assessment, message, reason=Reason.PREFLIGHT_FAILED)
+    if assessment.outcome is Outcome.IMPOSSIBLE and is_store_stale(world):
+        return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, message)
     failed = list_recent_exclusions(world, startup_wait_seconds(world), ExclusionReason.PREFLIGHT_FAILED)
     if len(failed) >= MAX_NODE_CHANGES and pod_age_seconds(world, pod) < startup_wait_seconds(world):
         return make_blocked_plan(
@@ -108,5 +100,4 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
         actions=(DeletePod(name=pod.name, uid=pod.uid, message="its preflight checks failed"),),
         urgent=True,
         warning=True,
-        recheck_after=1.0,
     )

@@ -10,22 +10,20 @@ from ciuic_api.names import SPARE
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.scheduling import LABEL_PRIORITY_CLASS, Scheduler
+from ciuic_api.status.waits import WaitKind
 from ciuic_operator.core.groups import Group
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, PromoteSpare, World
-from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.plan_builders import make_blocked_plan, make_wait_plan
 from ciuic_operator.core.status import update_status
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.pods.groups import count_workload_pods, hash_group_settings
 
+from .pods import get_termination_deadline
+
 
 def list_quota_holders(world: World) -> list[Pod]:
-    """List the pods that may still use resources. A pod that is terminating on a lost node does not count."""
-
-    def is_lost(pod: Pod) -> bool:
-        node = world.nodes.get(pod.node or "")
-        return pod.deleting and pod.node is not None and (node is None or node.unreachable)
-
-    return [pod for pod in world.pods if pod.phase not in ("Succeeded", "Failed") and not is_lost(pod)]
+    """List the pods that may still use resources. A pod that is stuck or is terminating on a lost node does not count."""
+    return [pod for pod in world.pods if pod.phase not in ("Succeeded", "Failed") and not world.is_gone(pod)]
 
 
 def is_outdated(world: World, scheduler: Scheduler, group: Group) -> bool:
@@ -72,7 +70,7 @@ def list_unapplied_settings(world: World) -> list[str]:
 
 def wait_for_quota(world: World) -> Plan | None:
     """Delay the replacement of a pod while its predecessor still uses the quota, or while a scheduler cannot be used."""
-    job, status = world.job, world.job.status
+    job = world.job
     if not job.schedulers or len(world.current_pods) >= job.nodes:
         return None
     if api_error := find_api_error(world):
@@ -88,8 +86,14 @@ def wait_for_quota(world: World) -> Plan | None:
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="a new pod needs its quota") for pod in victims)
     name = (stopping or victims or holders)[0].name
     message = f"Waiting for pod {name} to terminate, because the admitted quota has no room for an additional pod."
-    return make_plan(
-        world, status, starting_state(status), Reason.WAITING_FOR_PODS, message, actions=actions, recheck_after=1.0
+    return make_wait_plan(
+        world,
+        WaitKind.TERMINATION,
+        Reason.WAITING_FOR_PODS,
+        message,
+        deadline=get_termination_deadline(stopping),
+        actions=actions,
+        recheck_after=1.0,
     )
 
 

@@ -49,14 +49,7 @@ def promote_spares(world: World) -> Plan | None:
     status = update_status(status, next_incarnation=first + len(promotions))
     message = " ".join(f"Promoted spare pod {pod.name} to slot {slot}." for slot, pod in promotions[:4])
     return make_plan(
-        world,
-        status,
-        starting_state(status),
-        Reason.SPARE_PROMOTED,
-        message,
-        actions=actions,
-        urgent=True,
-        recheck_after=0.0,
+        world, status, starting_state(status), Reason.SPARE_PROMOTED, message, actions=actions, urgent=True
     )
 
 

@@ -6,9 +6,10 @@ from dataclasses import replace
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.preflight import PreflightStatus
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.preflight import Interface, PreflightMode, Severity
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import Notice, make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.plan_builders import Notice, make_blocked_plan, make_plan, make_wait_plan, starting_state
 from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure
 from ciuic_operator.planner.messages import join_sentences
@@ -79,16 +80,8 @@ def _decide(world: World, assessment: Assessment) -> Plan | None:
         message = "Running the compute and all-reduce benchmark."
     else:
         return _replace_slow_node(world, assessment)
-    status = world.job.status
-    return make_plan(
-        world,
-        status,
-        starting_state(status),
-        Reason.RUNNING_PREFLIGHT,
-        message,
-        urgent=status.reason != Reason.RUNNING_PREFLIGHT,
-        recheck_after=5.0,
-    )
+    is_new = world.job.status.reason != Reason.RUNNING_PREFLIGHT
+    return make_wait_plan(world, WaitKind.PREFLIGHT, Reason.RUNNING_PREFLIGHT, message, urgent=is_new)
 
 
 def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
@@ -108,7 +101,5 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
             )
             count = f"This is replacement {replacements} of at most {policy.max_replacements}."
             state, message = starting_state(status), join_sentences(finding.message, note, count)
-            return make_plan(
-                world, status, state, Reason.PREFLIGHT_FAILED, message, urgent=True, warning=True, recheck_after=0.0
-            )
+            return make_plan(world, status, state, Reason.PREFLIGHT_FAILED, message, urgent=True, warning=True)
     return None

@@ -12,8 +12,9 @@ from datetime import datetime, timedelta
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, BackoffCause, CorrelatedFailure, JobStatus, RestartBackoff, State
+from ciuic_api.status.waits import WaitKind
 from ciuic_operator.core.model import Job, NamespaceHealth, Plan, World
-from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.plan_builders import make_wait_plan
 from ciuic_operator.core.status import has_made_progress, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS, Fault
 from ciuic_operator.planner.messages import join_sentences
@@ -68,9 +69,16 @@ def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Pl
     reason, message = Reason.CORRELATED_FAILURE, join_sentences(explanation, fault.message)
     if backoff.cause is BackoffCause.REPEATED_FAILURE:
         reason, message = fault.reason, join_sentences(fault.message, explanation)
-    status = update_status(status, backoff=backoff)
-    return make_plan(
-        world, status, State.RESTARTING, reason, message, urgent=is_new, warning=True, recheck_after=remaining_seconds
+    return make_wait_plan(
+        world,
+        WaitKind.BACKOFF,
+        reason,
+        message,
+        status=update_status(status, backoff=backoff),
+        state=State.RESTARTING,
+        urgent=is_new,
+        warning=True,
+        recheck_after=remaining_seconds,
     )
 
 

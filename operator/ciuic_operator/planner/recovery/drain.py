@@ -1,19 +1,24 @@
-"""Drains pods from terminating or excluded nodes and uses their grace period to write a final checkpoint.
+"""Drains pods: a terminating pod's grace period is used for a final checkpoint, and then the job restarts.
 
-A terminating pod signals its ranks. All ranks of the job then stop after the same step and write a checkpoint. Restarting them
-immediately would lose the steps since the previous checkpoint.
+A drain begins when a pod terminates gracefully, whoever deleted it. The operator begins one itself to move a pod off a
+terminating or excluded node. All ranks are then asked to stop. Their exit codes mean neither success nor failure, because a
+script may exit with any code on SIGTERM, so the restart is attributed to the pod in the stop record. See decision 0021.
 """
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
+from ciuic_api.status.waits import DrainedPod, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
-from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import make_plan
-from ciuic_operator.diagnosis.faults import EVICTIONS, received_sigterm
-from ciuic_operator.planner.checkpoints.flush import find_unsaved_snapshot
-from ciuic_operator.planner.checkpoints.handoff import is_handoff_complete
+from ciuic.protocol.phases import Phase
+from ciuic_operator.core.model import DeletePod, Plan, Pod, World
+from ciuic_operator.core.plan_builders import make_plan, make_wait_plan
+from ciuic_operator.diagnosis.faults import Fault, classify_pod_fault, find_faults, received_sigterm
+from ciuic_operator.planner.checkpoints.snapshots import (
+    find_unsaved_snapshot,
+    startup_wait_seconds,
+)
 from ciuic_operator.planner.placement.moves import (
     get_termination_taint,
     has_time_to_prepare,
@@ -21,14 +26,88 @@ from ciuic_operator.planner.placement.moves import (
     must_leave_first,
 )
 from ciuic_operator.planner.placement.spares import count_expected_spares, count_warm_spares
-from ciuic_operator.pods.builder import drain_timeout_seconds, grace_seconds, termination_grace_seconds
+from ciuic_operator.planner.stop import (
+    STARTUP_PHASES,
+    Outcome,
+    assess_checkpoint,
+    get_step_seconds,
+    list_attempt_pods,
+    may_have_ranks,
+    rank_grace_seconds,
+    wait_for_checkpoint,
+)
 
-STEPS_PER_STOP = 3
-"""Ranks should get the time of this many steps to agree on a stop, finish their step and take a snapshot."""
-COMMIT_SECONDS = 15.0
-"""Slot 0 commits a checkpoint within this time after its last shard was uploaded."""
-STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)
-"""Ranks in these phases have no training state to save yet."""
+from .failure_policy import restart_or_fail
+
+GRACEFUL_REASONS = frozenset({Reason.POD_DELETED, Reason.POD_EVICTED, Reason.STORAGE_EXCEEDED})
+
+
+def drain_pods(world: World) -> Plan | None:
+    """Stop all ranks when a pod terminates, and end the attempt once their checkpoint is saved or impossible."""
+    status = world.job.status
+    recorded = status.stop.pod if status.stop is not None else None
+    pod = recorded or _find_drained_pod(world)
+    if pod is None:
+        return None
+    assessment = assess_checkpoint(world, StopCause.DRAIN)
+    if assessment.outcome is Outcome.PENDING:
+        return wait_for_checkpoint(world, assessment, pod.message, pod=pod)
+    if recorded is None:
+        return None  # There was never anything to wait for, so this is an ordinary failure.
+    return restart_or_fail(world, status, _build_fault(world, recorded))
+
+
+def _find_drained_pod(world: World) -> DrainedPod | None:
+    """Return a pod that is terminating gracefully. Lost and force-deleted pods are replaced without a drain."""
+    if len(world.current_pods) == world.job.nodes and not any(report.terminating for report in world.reports.values()):
+        return None
+    leaving = [pod for pod in list_attempt_pods(world) if not pod.active or received_sigterm(world, pod)]
+    faults = (classify_pod_fault(world, pod.slot, pod) for pod in leaving if pod.deletion_grace_seconds != 0)
+    fault = next((fault for fault in faults if fault.reason in GRACEFUL_REASONS), None)
+    if fault is None and _have_stopped_together(world):
+        fault = next(iter(find_faults(world)), None)  # The pod terminated while the operator was away.
+    if fault is None or fault.slot is None:
+        return None
+    return DrainedPod(
+        reason=str(fault.reason), message=fault.message, slot=fault.slot, node=fault.node, incarnation=fault.incarnation
+    )
+
+
+def _have_stopped_together(world: World) -> bool:
+    have_stopped = bool(world.ranks) and all(rank.exit_code == STOPPED_EXIT_CODE for rank in world.ranks)
+    return have_stopped and world.job.capabilities.stops_together
+
+
+def _build_fault(world: World, drained: DrainedPod) -> Fault:
+    """Return the cause of a drain. The kubelet explains an eviction only after the pod has failed."""
+    pod = world.newest_pods.get(drained.slot)
+    if pod is not None and pod.incarnation == drained.incarnation and pod.status_reason:
+        return classify_pod_fault(world, drained.slot, pod)
+    return Fault(
+        reason=Reason.parse(drained.reason),
+        message=drained.message,
+        slot=drained.slot,
+        node=drained.node,
+        incarnation=drained.incarnation,
+        fingerprint=drained.reason,
+    )
+
+
+def wait_for_terminating_ranks(world: World) -> Plan | None:
+    """Delay a new attempt while a replaced pod still reports running ranks, which may be writing to a shared volume."""
+    if world.job.capabilities.stops_together:
+        return None  # Such ranks write only to the memory tier.
+    # The agent kills its ranks after the grace period.
+    remaining_seconds = 2 * rank_grace_seconds(world) - abs(startup_wait_seconds(world))
+    for pod in world.pods:
+        is_connected = pod.uid in world.agents and world.agents[pod.uid].fresh
+        if pod.deleting and is_connected and remaining_seconds >= 0 and may_have_ranks(world, pod):
+            message = f"Waiting for the old ranks in terminating pod {pod.name} to exit."
+            return make_wait_plan(world, WaitKind.TERMINATION, Reason.QUIESCING, message, recheck_after=1.0)
+    return None
+
+
+# Planned moves
 
 
 def move_pods(world: World) -> Plan | None:
@@ -51,9 +130,7 @@ def move_pods(world: World) -> Plan | None:
     actions = tuple(
         DeletePod(name=pod.name, uid=pod.uid, message=f"its node {_describe_node(world, pod)}") for pod in pods
     )
-    return make_plan(
-        world, status, status.state, Reason.DRAINING, message, actions=actions, urgent=True, recheck_after=1.0
-    )
+    return make_plan(world, status, status.state, Reason.DRAINING, message, actions=actions, urgent=True)
 
 
 def _describe_node(world: World, pod: Pod) -> str:
@@ -85,39 +162,6 @@ def can_save_checkpoint(world: World) -> bool:
     return not any(report.upload.failing_seconds for report in world.reports.values())
 
 
-def get_step_seconds(world: World) -> float:
-    """Return the measured duration of a training step, or 0 if it is unknown. Slot 0 reports it even while terminating."""
-    leader = world.newest_pods.get(0)
-    agent = world.agents.get(leader.uid) if leader is not None else None
-    metrics = agent.report.metrics if agent is not None else None
-    return 1 / metrics.steps_per_second if metrics is not None and metrics.steps_per_second else 0.0
-
-
-def rank_grace_seconds(world: World) -> int:
-    """Return the time that ranks get to stop. With slow steps, ranks that save get half of the pod's grace period."""
-    job, grace = world.job, grace_seconds(world.job)
-    if job.capabilities.saves_on_request and STEPS_PER_STOP * get_step_seconds(world) > grace:
-        return max(grace, termination_grace_seconds(job) // 2)
-    return grace
-
-
-def is_upload_active(world: World, pod: Pod) -> bool:
-    """Return whether a pod is uploading its own part of a checkpoint, or finished so recently that a commit may follow.
-
-    Slot 0 also waits for shards that will never arrive, so unfinished uploads alone do not justify a long wait. Failing
-    uploads count only in a terminating pod, which gets no later chance.
-    """
-    agent = world.agents.get(pod.uid)
-    if agent is None or not agent.fresh:
-        return False
-    report, is_terminating = agent.report, pod.deleting or agent.report.terminating
-    if report.upload.failing_seconds and not report.upload.progressing and not is_terminating:
-        return False
-    if world.job.capabilities.has_checkpoint_directory:
-        return is_terminating  # It keeps running until the drain ends, unless its grace period is over.
-    return report.upload_idle_seconds is not None and report.upload_idle_seconds < COMMIT_SECONDS
-
-
 def _is_starting(world: World) -> bool:
     """Return whether any rank may still be initializing, restoring or compiling."""
     reports = world.reports.values()
@@ -125,53 +169,4 @@ def _is_starting(world: World) -> bool:
         world.reconnecting
         or any(report.state in (AgentState.QUIESCED, AgentState.RESTORING) for report in reports)
         or any(rank.phase in (*STARTUP_PHASES, Phase.COMPILE) for report in reports for rank in report.ranks)
-    )
-
-
-def describe_drain_wait(world: World) -> str:
-    """Return a status message if the restart should wait for a final checkpoint, or an empty string if it can proceed."""
-    job, status = world.job, world.job.status
-    if not job.has_store or is_handoff_complete(world):
-        return ""
-    terminating = {
-        pod.slot: world.agents[pod.uid]
-        for pod in world.pods
-        if pod.slot in range(job.nodes)
-        and pod.uid in world.agents
-        and (pod.deleting or pod.status_reason in EVICTIONS or received_sigterm(world, pod))
-        and world.agents[pod.uid].fresh
-    }
-    agents = {**terminating, **world.slot_agents}
-    ranks = [rank for agent in agents.values() for rank in agent.report.ranks]
-    if not terminating and len(world.slot_agents) == job.nodes:
-        return ""  # No pod is terminating, so no snapshot is at risk.
-    for agent in agents.values():
-        report = agent.report
-        if not agent.fresh or report.attempt != status.attempt or report.failure is not None or not report.ranks:
-            return ""
-    grace = rank_grace_seconds(world)
-    is_uploading = _is_reconnecting(world) or any(is_upload_active(world, pod) for pod in world.newest_pods.values())
-    upload_seconds = drain_timeout_seconds(job) if is_uploading else grace
-    for rank in ranks:
-        if rank.exit_code not in (None, STOPPED_EXIT_CODE) or rank.phase in STARTUP_PHASES:
-            return ""
-        if rank.exit_code is None and rank.stalled_seconds > grace:
-            return ""
-        if rank.exit_code is not None and max(rank.stalled_seconds, rank.no_output_seconds) > upload_seconds:
-            return ""
-    if _is_reconnecting(world):
-        return "A pod is terminating. Waiting for all agents to reconnect in case the ranks are writing a final checkpoint."
-    stopped = all(rank.exit_code == STOPPED_EXIT_CODE for rank in ranks)
-    if len(agents) < job.nodes and not stopped:
-        return ""  # The checkpoint cannot be completed without the missing pod.
-    if stopped and all(agent.report.uploads_done for agent in agents.values()):
-        return ""
-    return "A pod is terminating. All ranks are stopping after the same step to write a final checkpoint."
-
-
-def _is_reconnecting(world: World) -> bool:
-    """Return whether any running pod, including a terminating one, has yet to reconnect after an operator restart."""
-    newest = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.nodes))
-    return world.server_uptime_seconds < RECONNECT_SECONDS and any(
-        pod.phase == "Running" and pod.uid not in world.agents for pod in newest
     )

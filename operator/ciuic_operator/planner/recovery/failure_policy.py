@@ -33,7 +33,6 @@ from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .backoff import apply_backoff, apply_crash_loop_backoff, is_correlated, record_correlated_failure
-from .drain import describe_drain_wait
 
 CRASH_LOOP_FAILURES = 3
 NO_BACKOFF_REASONS = frozenset({Reason.HANG, Reason.GPU_FAULT, Reason.ROLLED_BACK})
@@ -58,8 +57,6 @@ def handle_failure(world: World) -> Plan | None:
         return restart_or_fail(world, status, make_lost_pod_fault(lost))
     if only_ranks_failed and _is_root_cause_pending(world, detected):
         return keep_state(world)
-    if message := describe_drain_wait(world):
-        return make_plan(world, status, status.state, Reason.DRAINING, message, recheck_after=1.0)
     return restart_or_fail(world, status, _select_root_cause(world, detected))
 
 
@@ -208,14 +205,7 @@ def _begin_restart(world: World, status: JobStatus, fault: Fault) -> Plan:
     updates = {"total": counts.total + 1, kind: getattr(counts, kind) + 1}
     status = update_status(next_attempt(world, status), restarts=counts.model_copy(update=updates))
     plan = make_plan(
-        world,
-        status,
-        State.RESTARTING,
-        fault.reason,
-        join_sentences(fault.message),
-        urgent=True,
-        warning=True,
-        recheck_after=0.0,
+        world, status, State.RESTARTING, fault.reason, join_sentences(fault.message), urgent=True, warning=True
     )
     return replace(plan, status=update_status(plan.status, announces_restart=True))
 

@@ -13,9 +13,10 @@ from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.plan_builders import make_wait_plan
 from ciuic_operator.core.status import (
     find_active_condition,
     remove_condition,
@@ -151,8 +152,8 @@ def wait_for_diagnostics(world: World, status: JobStatus, summary: str) -> Plan:
     """Build a plan that persists the diagnostics request and waits for the stack traces."""
     is_new = status.diagnostics_request_id != world.job.status.diagnostics_request_id
     message = join_sentences(summary, "Collecting stack traces.")
-    return make_plan(
-        world, status, status.state, Reason.STALLED, message, urgent=is_new, warning=True, recheck_after=1.0
+    return make_wait_plan(
+        world, WaitKind.PROGRESS, Reason.STALLED, message, status=status, urgent=is_new, warning=True, recheck_after=1.0
     )
 
 
@@ -168,7 +169,7 @@ def _report_stall(world: World, status: JobStatus, message: str, fault: Fault | 
                 details | {"diagnostics_uri": previous.diagnostics_uri},
             )
     status = transition_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **details)
-    return make_plan(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
+    return make_wait_plan(world, WaitKind.PROGRESS, Reason.STALLED, message, status=status, warning=True)
 
 
 def _describe_stall(world: World, stall: Stall) -> str:

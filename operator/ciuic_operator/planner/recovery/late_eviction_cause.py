@@ -38,5 +38,5 @@ def reclassify_eviction(world: World) -> Plan | None:
         restarts=status.restarts.model_copy(update=counts),
     )
     return enforce_restart_limits(world, status, fault) or make_plan(
-        world, status, status.state, fault.reason, message, urgent=True, warning=True, recheck_after=0.0
+        world, status, status.state, fault.reason, message, urgent=True, warning=True
     )

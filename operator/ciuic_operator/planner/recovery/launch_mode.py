@@ -52,7 +52,7 @@ def _restart_per_node(world: World, launcher: str) -> Plan:
         f"The command starts {launcher}, so it is started again, once per pod. This does not count as a restart."
         " Set launchMode to PerNode to skip this step."
     )
-    return make_plan(world, status, State.RESTARTING, Reason.LAUNCHER_DETECTED, message, urgent=True, recheck_after=0.0)
+    return make_plan(world, status, State.RESTARTING, Reason.LAUNCHER_DETECTED, message, urgent=True)
 
 
 def _suggest_remedy(launcher: str) -> str:

@@ -36,6 +36,4 @@ def handle_lost_pods(world: World) -> Plan | None:
     message = join_sentences(
         f"Replacing {format_count(len(unresponsive), 'pod')} that stopped sending heartbeats: {names}.", note
     )
-    return make_plan(
-        world, status, starting_state(status), Reason.POD_LOST, message, actions=actions, urgent=True, recheck_after=1.0
-    )
+    return make_plan(world, status, starting_state(status), Reason.POD_LOST, message, actions=actions, urgent=True)

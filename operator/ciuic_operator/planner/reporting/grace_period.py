@@ -10,7 +10,7 @@ from ciuic_operator.core.model import EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import Notice
 from ciuic_operator.core.status import find_active_condition, update_status
 from ciuic_operator.planner.messages import join_sentences
-from ciuic_operator.planner.recovery.drain import get_step_seconds, rank_grace_seconds
+from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
 FIELD = "podTemplate.spec.terminationGracePeriodSeconds"

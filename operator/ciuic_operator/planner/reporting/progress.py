@@ -26,8 +26,8 @@ from ciuic_operator.core.status import (
 )
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.stragglers import detect_straggler
-from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS, find_terminating_agents
 from ciuic_operator.planner.checkpoints.selection import find_usable_snapshots, merge_attempts
+from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, find_terminating_agents
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import refresh_exclusions
 from ciuic_operator.planner.placement.stragglers import update_straggler_exclusions

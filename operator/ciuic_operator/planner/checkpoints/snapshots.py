@@ -1,26 +1,29 @@
-"""Uploads the newest snapshot to S3 before a pod that holds one of its shards is deleted.
+"""Knows where the shards of the newest snapshot are, and how to get them out of pods that are about to be deleted.
 
-This applies only while no ranks are running. Running ranks write a final checkpoint when they are drained.
+A snapshot reaches safety in one of three ways. Each pod uploads its own shards; a peer uploads its replica of shards that
+were lost; or a spare copies the shards of a terminating pod, which is called a handoff. They run at the same time, and the
+stop protocol ends its wait when any of them has succeeded. See decision 0045.
+
+An upload is requested as soon as a pod is at risk, even before a stop is recorded, because it never does harm.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 
 from ciuic_api.conditions import ConditionKind
-from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.job import State
+from ciuic_api.status.waits import Escalation
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import Report, Tier
-from ciuic_operator.core.model import Agent, Plan, Pod, World
-from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
-from ciuic_operator.core.status import seconds_since
+from ciuic_api.wire.messages import AgentState, Handoff, Report, Tier
+from ciuic_operator.core.model import Agent, Job, Pod, World
+from ciuic_operator.core.status import is_overdue, seconds_since
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
-from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
-from ciuic_operator.pods.builder import GRACE_SECONDS, termination_grace_seconds
+from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 
 from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 
-FAILED_JOB_UPLOAD_SECONDS = 300
+SLOW_UPLOAD_SECONDS = 20.0
+"""An extra pod is created for a handoff only if the upload takes longer than this, because the pod needs time to start."""
 STALE_SECONDS = 60.0
 """Uploads that have been failing for longer than this are reported, and pod replacement stops waiting for them."""
 
@@ -70,26 +73,29 @@ def find_final_snapshot(world: World) -> CheckpointId | None:
     return find_uploadable_snapshot(world) or find_replicated_snapshot(world)
 
 
-def select_snapshot_to_flush(world: World, status: JobStatus) -> CheckpointId | None:
-    """Return the snapshot that agents should upload to S3 now, given the status that is about to be persisted."""
-    if find_unsaved_snapshot(world) in get_quarantined(status):
+def find_snapshot_to_save(world: World) -> CheckpointId | None:
+    """Return the unsaved snapshot, unless the job has no use for it."""
+    snapshot, status = find_unsaved_snapshot(world), world.job.status
+    if snapshot is None or snapshot in get_quarantined(status) or status.state is State.COMPLETE:
         return None
-    if status.state is State.FAILED:
-        # A resubmitted job resumes from this snapshot, so it must not come from a diverged model.
-        return (
-            find_uploadable_snapshot(world)
-            if all(report.rollback is None for report in world.attempt_reports)
-            else None
-        )
-    if status.state is State.SUSPENDING:
-        return find_final_snapshot(world) if not has_running_ranks(world) else None
+    # A later attempt or a resubmitted job resumes from this snapshot, so it must not come from a diverged model.
+    return snapshot if all(report.rollback is None for report in world.attempt_reports) else None
+
+
+def select_snapshot_to_flush(world: World) -> CheckpointId | None:
+    """Return the snapshot that agents should upload now. The world must have the status that is about to be persisted."""
+    status, snapshot = world.job.status, find_snapshot_to_save(world)
+    if snapshot is None:
+        return None
     if status.capacity_wait is not None:  # The job may shrink or release its pods, and the wait itself can be long.
-        return find_unsaved_snapshot(world)
+        return snapshot
+    if status.state is State.FAILED or (status.stop is not None and not has_running_ranks(world)):
+        return find_final_snapshot(world)
     # During backoff, the failed attempt is still marked as started.
     is_idle = not status.ranks_started or status.backoff is not None
-    if status.drain is not None:  # No final snapshot will follow if a rank in the terminating pod has failed.
+    if status.stop is not None:  # No final snapshot will follow if a rank in a terminating pod has failed.
         is_idle |= any(agent.report.failure is not None for agent in find_terminating_agents(world).values())
-    return find_uploadable_snapshot(world) if is_idle and status.attempt > 0 and _may_lose_pod(world) else None
+    return find_uploadable_snapshot(world) if is_idle and _may_lose_pod(world) else None
 
 
 def list_replica_uploaders(world: World, snapshot: CheckpointId) -> list[int]:
@@ -104,20 +110,22 @@ def list_replica_uploaders(world: World, snapshot: CheckpointId) -> list[int]:
     ]
 
 
-def final_upload_seconds(status: JobStatus) -> int:
-    """Return how long agents may keep uploading after the job finishes. Only a failed job needs extra time."""
-    return FAILED_JOB_UPLOAD_SECONDS if status.state is State.FAILED else GRACE_SECONDS
-
-
 def has_running_ranks(world: World) -> bool:
-    return any(rank.exit_code is None for report in world.attempt_reports for rank in report.ranks)
+    """Return whether any rank of the current attempt runs, even in a terminating pod."""
+    if not world.job.status.ranks_started:
+        return False
+    reports = (*world.attempt_reports, *(agent.report for agent in find_terminating_agents(world).values()))
+    return any(rank.exit_code is None for report in reports for rank in report.ranks)
 
 
 def _may_lose_pod(world: World) -> bool:
-    """Return whether any pod is terminating, has to leave its node, fails preflight or has a broken GPU."""
-    return bool(find_terminating_agents(world) or list_pods_to_move(world)) or any(
-        describe_unusable_pod(report) for report in world.reports.values()
-    )
+    """Return whether any pod is terminating, has to leave its node, is blocked, fails preflight or has a broken GPU."""
+    wait = world.job.status.wait
+    if wait is not None and wait.kind.escalation is Escalation.REPLACE_PODS and is_overdue(wait, world.now):
+        return True
+    if find_terminating_agents(world) or list_pods_to_move(world):
+        return True
+    return any(describe_unusable_pod(report) for report in world.reports.values())
 
 
 def list_pods_to_move(world: World) -> list[Pod]:
@@ -150,17 +158,6 @@ def startup_wait_seconds(world: World) -> float:
     )
 
 
-def flush_wait_seconds(world: World) -> float:
-    """Return how long the job has waited to start its ranks, counting only since upload health last changed."""
-    stale = (condition for condition in world.job.status.conditions if condition.type == ConditionKind.CHECKPOINT_STALE)
-    return min(
-        [
-            startup_wait_seconds(world),
-            *(seconds_since(condition.last_transition_time, world.now) for condition in stale),
-        ]
-    )
-
-
 def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
     """Return whether deleting these pods would force the job to restore an older checkpoint."""
     newest = find_unsaved_snapshot(world)
@@ -176,38 +173,6 @@ def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
     return not restorable or restorable[0] < newest
 
 
-def flush_terminating_pods(world: World) -> Plan | None:
-    """Delay the replacement of terminating pods while they upload a snapshot that would otherwise be lost."""
-    slots = find_terminating_agents(world)
-    if not slots:
-        return None
-    terminating = [world.newest_pods[slot] for slot in slots]
-    return wait_for_flush(world, terminating) if would_lose_snapshot(world, terminating) else None
-
-
-def wait_for_flush(world: World, pods: Sequence[Pod]) -> Plan | None:
-    """Return a plan that waits for the snapshot upload before `pods` are deleted, or None if waiting cannot help."""
-    status, newest = world.job.status, find_unsaved_snapshot(world)
-    if are_uploads_failing(world):
-        unhealthy = next((pod for pod in pods if is_pod_unhealthy(world, pod)), None)
-        if unhealthy is None:
-            return None
-        message = (
-            f"Pod {unhealthy.name} is unhealthy, but it holds a shard of checkpoint {newest} and uploads to the store are failing."
-            " The pod will be replaced when the upload succeeds. Check that the store is reachable."
-        )
-        return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
-    timeout_seconds = max(FIRST_CONNECT_TIMEOUT_SECONDS, termination_grace_seconds(world.job))
-    if not world.reconnecting and (
-        find_uploadable_snapshot(world) is None or flush_wait_seconds(world) >= timeout_seconds
-    ):
-        return None
-    message = (
-        f"Checkpoint {newest} exists only in memory. Uploading it to the store before pod {pods[0].name} is replaced."
-    )
-    return make_plan(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
-
-
 def is_pod_unhealthy(world: World, pod: Pod) -> bool:
     """Return whether a pod has a broken GPU, a container that does not start, or two failures without progress."""
     status, agent = world.job.status, world.slot_agents.get(pod.slot)
@@ -221,3 +186,53 @@ def is_pod_unhealthy(world: World, pod: Pod) -> bool:
     }
     failure_steps = [entry.step for entry in status.failure_history if entry.counts_toward_limit][-2:]
     return pod.node in failed_nodes and len(failure_steps) == 2 and failure_steps[1] <= failure_steps[0]
+
+
+# Handoffs
+
+
+def uses_snapshots(job: Job) -> bool:
+    """Return whether the job's checkpoints pass through the memory tier, from which other pods can read them."""
+    return job.has_store and not job.spec.uses_checkpoint_directory
+
+
+def count_slow_drains(world: World) -> int:
+    """Return the number of terminating pods whose final snapshot would probably reach a new pod sooner than the store."""
+    if not uses_snapshots(world.job):
+        return 0
+    return sum(
+        max(agent.report.upload.duration_seconds, agent.report.upload.waiting_seconds) > SLOW_UPLOAD_SECONDS
+        for agent in find_terminating_agents(world).values()
+    )
+
+
+def assign_handoffs(world: World) -> Mapping[str, Handoff]:
+    """Return the final snapshots that spares should copy, keyed by the UID of the spare."""
+    if not world.spares or not uses_snapshots(world.job):
+        return {}
+    idle = (
+        pod
+        for pod in world.reachable_spares
+        if pod not in world.handoff_spares.values() and not describe_unusable_pod(world.agents[pod.uid].report)
+    )
+    handoffs = {}
+    for slot, agent in sorted(find_terminating_agents(world).items()):
+        report = agent.report
+        if report.state is not AgentState.EXITED or not report.local_checkpoints or report.listener is None:
+            continue
+        if spare := world.handoff_spares.get(slot) or next(idle, None):
+            handoffs[spare.uid] = Handoff(slot=slot, checkpoint=max(report.local_checkpoints), source=report.listener)
+    return handoffs
+
+
+def is_handoff_complete(world: World) -> bool:
+    """Return whether all ranks have exited and their last snapshot can be restored without any terminating pod."""
+    nodes = world.job.nodes
+    if not uses_snapshots(world.job) or len(world.current_pods) == nodes or world.stale_agents:
+        return False
+    reports = [agent.report for agent in (*find_terminating_agents(world).values(), *world.slot_agents.values())]
+    if any(report.state is not AgentState.EXITED for report in reports):
+        return False
+    final = max((checkpoint for report in reports for checkpoint in report.local_checkpoints), default=None)
+    staying = {slot: report for slot, report in world.reports.items() if not report.terminating}
+    return final in find_complete_snapshots({**world.handoff_reports, **staying}, nodes)

@@ -1,0 +1,412 @@
+"""The stop protocol, which saves a job's progress before its ranks or pods are taken away on purpose.
+
+Lifecycle
+---------
+1. A rule detects its trigger and calls `assess_checkpoint` with its cause, in every pass until the stop ends.
+2. While the answer is PENDING, the rule returns `wait_for_checkpoint`, which persists `status.stop`. The directives follow from
+   that record: running ranks get SIGTERM, and once they have exited, agents upload the newest snapshot.
+3. When the answer is SAVED or IMPOSSIBLE, the rule takes its next step.
+4. The record is removed when the attempt ends or the job is suspended. A stop of idle pods can also be abandoned.
+
+Cause        Trigger                              After SAVED           After IMPOSSIBLE
+Drain        a pod terminates or must move        restart               restart from an older checkpoint
+Replacement  an idle pod has to go                delete the pod        keep the pod if it is usable or the store may recover
+Suspension   runPolicy.suspend                    delete all pods       the same, with a warning
+Update       the pods have an older spec          delete all pods       the same; an update is deferred while uploads fail
+Preemption   a scheduler withdraws the admission  delete all pods       the same, with a warning
+Growth       more pods are ready                  restart on more pods  restart on the same pods
+Shortage     the job lacks pods for too long      shrink or release     keep the pods and alert
+Finish       the job has completed or failed      clean up              clean up
+
+Invariants
+----------
+- Ranks that were asked to stop never continue, because some of them may already have exited. Their record therefore outlives
+  its trigger, and only a new attempt removes it. It also outlives the pod that caused a drain, and the operator's process.
+- SAVED needs evidence. After an operator restart, the answer is PENDING until the agents have had time to reconnect.
+- PENDING is bounded. The deadline moves only while uploads are active, and never beyond the limit of the cause.
+- The deadline only turns PENDING into IMPOSSIBLE. A rule that keeps its pods gets SAVED whenever the store recovers.
+
+Failures do not use the protocol: a collective save cannot finish without all ranks, so they are killed at once. Neither does
+the deletion of a job, where the pods get SIGTERM from Kubernetes and the agents save on their own. See decision 0021.
+"""
+
+import enum
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+from datetime import timedelta
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.status.waits import DrainedPod, Stop, StopCause, WaitKind
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
+from ciuic.protocol.phases import Phase
+from ciuic_operator.core.model import RECONNECT_SECONDS, Agent, Plan, Pod, World
+from ciuic_operator.core.plan_builders import make_wait_plan
+from ciuic_operator.core.status import parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS
+from ciuic_operator.pods.builder import GRACE_SECONDS, drain_timeout_seconds, grace_seconds, termination_grace_seconds
+
+from .checkpoints.snapshots import (
+    are_uploads_failing,
+    find_final_snapshot,
+    find_snapshot_to_save,
+    is_handoff_complete,
+    would_lose_snapshot,
+)
+from .messages import join_sentences
+
+STOP_TIMEOUT_SECONDS = 300
+"""A job that deletes or resizes all of its pods gets this long to save. Its ranks get half of the time."""
+UPLOAD_LIMIT_SECONDS = 3600
+"""Active uploads extend such a stop up to this limit. A checkpoint can be hundreds of GB per pod."""
+FAILED_JOB_UPLOAD_SECONDS = 300
+COMMIT_SECONDS = 15.0
+"""Slot 0 commits a checkpoint within this time after its last shard was uploaded."""
+STEPS_PER_STOP = 3
+"""Ranks should get the time of this many steps to agree on a stop, finish their step and take a snapshot."""
+STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)
+"""Ranks in these phases have no training state to save yet."""
+STATES_WITH_RANKS = (AgentState.RUNNING, AgentState.STOPPING, AgentState.KILLING)
+
+
+class Outcome(enum.Enum):
+    SAVED = enum.auto()
+    """Nothing more can be saved by waiting, and nothing that was saved is lost with the pods that leave."""
+    PENDING = enum.auto()
+    IMPOSSIBLE = enum.auto()
+
+
+class Obstacle(enum.Enum):
+    """Why a checkpoint is impossible."""
+
+    RANKS_CANNOT_SAVE = enum.auto()
+    AGENT_UNREACHABLE = enum.auto()
+    SHARDS_MISSING = enum.auto()
+    STORE_FAILING = enum.auto()
+    DEADLINE = enum.auto()
+
+
+@dataclass(frozen=True)
+class Assessment:
+    stop: Stop
+    """The record to persist if the rule waits."""
+    outcome: Outcome
+    message: str
+    """A sentence that says what is awaited, or why the checkpoint is impossible."""
+    obstacle: Obstacle | None = None
+
+
+# The time for a stop
+
+
+@dataclass(frozen=True)
+class Timeouts:
+    """The durations of a stop in seconds, counted from its beginning."""
+
+    ranks: int
+    """Agents kill the ranks that have not exited by then."""
+    initial: int
+    limit: int
+    """Active uploads extend the deadline from `initial` up to this."""
+
+
+def get_step_seconds(world: World) -> float:
+    """Return the measured duration of a training step, or 0 if it is unknown. Slot 0 reports it even while terminating."""
+    leader = world.newest_pods.get(0)
+    agent = world.agents.get(leader.uid) if leader is not None else None
+    metrics = agent.report.metrics if agent is not None else None
+    return 1 / metrics.steps_per_second if metrics is not None and metrics.steps_per_second else 0.0
+
+
+def rank_grace_seconds(world: World) -> int:
+    """Return the time that ranks get in a drain. Those that save after a slow step get half of the pod's grace period."""
+    job, grace = world.job, grace_seconds(world.job)
+    if job.capabilities.saves_on_request and STEPS_PER_STOP * get_step_seconds(world) > grace:
+        return max(grace, termination_grace_seconds(job) // 2)
+    return grace
+
+
+def final_upload_seconds(status: JobStatus) -> int:
+    """Return how long agents may keep uploading after the job finishes. Only a failed job needs extra time."""
+    return FAILED_JOB_UPLOAD_SECONDS if status.state is State.FAILED else GRACE_SECONDS
+
+
+def _get_job_timeouts(_world: World) -> Timeouts:
+    return Timeouts(ranks=STOP_TIMEOUT_SECONDS // 2, initial=STOP_TIMEOUT_SECONDS, limit=UPLOAD_LIMIT_SECONDS)
+
+
+def _get_drain_timeouts(world: World) -> Timeouts:
+    ranks = rank_grace_seconds(world)
+    return Timeouts(ranks=ranks, initial=2 * ranks, limit=ranks + max(ranks, drain_timeout_seconds(world.job)))
+
+
+def _get_replacement_timeouts(world: World) -> Timeouts:
+    seconds = max(int(FIRST_CONNECT_TIMEOUT_SECONDS), termination_grace_seconds(world.job))
+    return Timeouts(ranks=rank_grace_seconds(world), initial=seconds, limit=seconds)
+
+
+def _get_finish_timeouts(world: World) -> Timeouts:
+    seconds = final_upload_seconds(world.job.status)
+    return Timeouts(ranks=seconds, initial=seconds, limit=seconds)
+
+
+# The causes
+
+
+@dataclass(frozen=True)
+class Policy:
+    reason: Reason
+    """The job's reason while it waits."""
+    get_timeouts: Callable[[World], Timeouts]
+    can_keep_pods: bool = False
+    """Whether giving up loses nothing. Such a stop does not wait for a failing store; the others try until their deadline."""
+
+
+POLICIES = {
+    StopCause.DRAIN: Policy(Reason.DRAINING, _get_drain_timeouts),
+    StopCause.REPLACEMENT: Policy(Reason.SAVING_CHECKPOINT, _get_replacement_timeouts, can_keep_pods=True),
+    StopCause.SUSPENSION: Policy(Reason.SUSPENDING, _get_job_timeouts),
+    StopCause.UPDATE: Policy(Reason.UPDATING, _get_job_timeouts),
+    StopCause.PREEMPTION: Policy(Reason.PREEMPTED, _get_job_timeouts),
+    StopCause.GROWTH: Policy(Reason.GROWING, _get_job_timeouts, can_keep_pods=True),
+    StopCause.SHORTAGE: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts, can_keep_pods=True),
+    StopCause.FINISH: Policy(Reason.COMPLETED, _get_finish_timeouts),
+}
+IDLE_CAUSES = (StopCause.REPLACEMENT, StopCause.SHORTAGE)
+"""These stops happen between attempts, so they send no signal to any rank and can be abandoned."""
+
+
+# The protocol
+
+
+def assess_checkpoint(world: World, cause: StopCause, leaving: Collection[Pod] = ()) -> Assessment:
+    """Return whether the job's progress is safe from a stop, which begins now unless the status already records it.
+
+    `leaving` are the pods that a Replacement deletes.
+    """
+    timeouts = POLICIES[cause].get_timeouts(world)
+    pods = list_attempt_pods(world)
+    stop = _renew_record(world, cause, timeouts, pods)
+    if cause is StopCause.REPLACEMENT and not would_lose_snapshot(world, leaving):
+        return Assessment(stop, Outcome.SAVED, "The latest checkpoint can be restored without these pods.")
+    if cause is StopCause.DRAIN and is_handoff_complete(world):
+        return Assessment(stop, Outcome.SAVED, "Other pods have the final checkpoint.")
+    if cause is StopCause.DRAIN and (problem := _find_problem_with_ranks(world, pods, timeouts)) is not None:
+        return Assessment(stop, Outcome.IMPOSSIBLE, problem, Obstacle.RANKS_CANNOT_SAVE)
+    if _is_reconnecting(world, pods):
+        return Assessment(stop, Outcome.PENDING, "Waiting for all agents to reconnect.")
+    assessment = _assess_ranks(world, stop, pods, timeouts) or _assess_uploads(world, stop, pods)
+    if assessment.outcome is Outcome.PENDING and world.now >= parse_time(stop.deadline):
+        message = f"The final checkpoint was not saved within {int(seconds_since(stop.since, world.now))} s."
+        return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.DEADLINE)
+    return assessment
+
+
+def wait_for_checkpoint(
+    world: World,
+    assessment: Assessment,
+    summary: str,
+    *,
+    state: State | None = None,
+    reason: Reason | None = None,
+    pod: DrainedPod | None = None,
+) -> Plan:
+    """Build the plan that persists a stop and waits for its checkpoint. `summary` is a sentence about the cause."""
+    stop = assessment.stop if pod is None else assessment.stop.model_copy(update={"pod": pod})
+    return make_wait_plan(
+        world,
+        WaitKind.FINAL_CHECKPOINT,
+        reason or POLICIES[stop.cause].reason,
+        join_sentences(summary, assessment.message),
+        status=update_status(world.job.status, stop=stop),
+        state=state,
+        deadline=parse_time(stop.deadline),
+        urgent=stop != world.job.status.stop,
+        recheck_after=1.0,
+    )
+
+
+def is_stopping_for(status: JobStatus, cause: StopCause) -> bool:
+    return status.stop is not None and status.stop.cause is cause
+
+
+def remove_ended_stop(world: World, plan: Plan) -> Plan:
+    """Remove the record of a stop that has ended without a new attempt."""
+    status, stop = plan.status, plan.status.stop
+    if stop is None:
+        return plan
+    has_ended = status.state in (*TERMINAL, State.SUSPENDED)
+    if stop.cause in IDLE_CAUSES and not plan.is_waiting_for(WaitKind.FINAL_CHECKPOINT):
+        # The record of a stop that has timed out is kept while it is unsaved, or the next pass would begin it again.
+        has_timed_out = world.now >= parse_time(stop.deadline) and find_snapshot_to_save(world) is not None
+        has_ended = has_ended or status.ranks_started or not has_timed_out
+    return replace(plan, status=update_status(status, stop=None)) if has_ended else plan
+
+
+def list_attempt_pods(world: World) -> list[Pod]:
+    """Return the pod of each slot in the current attempt, even if it is terminating or has just terminated."""
+    replaced = {entry.incarnation for entry in world.job.status.failure_history}
+    slots = range(world.job.nodes)
+    newest = (world.current_pods.get(slot) or world.newest_pods.get(slot) for slot in slots)
+    return [
+        pod for pod in newest if pod is not None and (pod.active or pod.deleting or pod.incarnation not in replaced)
+    ]
+
+
+def _renew_record(world: World, cause: StopCause, timeouts: Timeouts, pods: list[Pod]) -> Stop:
+    """Return the persisted record with its deadline extended for active uploads, or a new record."""
+    status, stop = world.job.status, world.job.status.stop
+    if cause is StopCause.FINISH:  # The completion time is all that this stop has to persist.
+        stop = _make_record(cause, status.completion_time or timestamp(world.now), timeouts)
+    elif stop is None or stop.cause is not cause or seconds_since(stop.since, world.now) < -timeouts.initial:
+        return _make_record(cause, timestamp(world.now), timeouts)  # In the last case, the clock was set back.
+    if seconds_since(stop.deadline, world.now) < -COMMIT_SECONDS:
+        return stop
+    if not _is_reconnecting(world, pods) and not any(_is_uploading(world, pod, timeouts) for pod in pods):
+        return stop
+    limit = parse_time(stop.since) + timedelta(seconds=timeouts.limit)
+    deadline = max(parse_time(stop.deadline), min(world.now + timedelta(seconds=2 * COMMIT_SECONDS), limit))
+    return stop.model_copy(update={"deadline": timestamp(deadline)})
+
+
+def _make_record(cause: StopCause, since: str, timeouts: Timeouts) -> Stop:
+    return Stop(cause=cause, since=since, deadline=timestamp(parse_time(since) + timedelta(seconds=timeouts.initial)))
+
+
+def _is_reconnecting(world: World, pods: list[Pod]) -> bool:
+    """Return whether any running pod, including a terminating one, has yet to reconnect after an operator restart."""
+    if world.server_uptime_seconds >= RECONNECT_SECONDS:
+        return False
+    return any(pod.phase == "Running" and pod.uid not in world.agents for pod in pods)
+
+
+def _get_agent(world: World, pod: Pod) -> Agent | None:
+    """Return a pod's agent, unless it has left with its pod. An active pod that is silent may only have lost its connection."""
+    agent = world.agents.get(pod.uid)
+    return agent if agent is not None and (pod.active or agent.fresh) else None
+
+
+# Ranks
+
+
+def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) -> str | None:
+    """Return why ranks that stop together are not going to save a checkpoint, if that is already known.
+
+    Only a drain asks, because the restart that follows it still protects the older snapshots. The exit codes of ranks that
+    stop independently mean nothing, so these always get their time.
+    """
+    if not world.job.capabilities.stops_together:
+        return None
+    agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
+    if any(not agent.fresh for agent in agents):
+        return "An agent is unreachable."
+    reports = [agent.report for agent in agents]
+    ranks = [rank for report in reports for rank in report.ranks]
+    if any(report.attempt != world.job.status.attempt or not report.ranks for report in reports):
+        return "Some ranks have not started."
+    if any(rank.phase in STARTUP_PHASES for rank in ranks):
+        return "Some ranks have nothing to save yet."
+    if any(report.failure for report in reports) or any(
+        rank.exit_code not in (None, STOPPED_EXIT_CODE) for rank in ranks
+    ):
+        return "A rank has failed."
+    running = [rank for rank in ranks if rank.exit_code is None]
+    if any(rank.stalled_seconds > timeouts.ranks for rank in running):
+        return "A rank is stalled."
+    if running and len(agents) < world.job.nodes and not _is_reconnecting(world, pods):
+        return "A pod left before the ranks had stopped."
+    return None
+
+
+def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts) -> Assessment | None:
+    """Wait for the ranks to exit. Return None once they have, or if no checkpoint depends on them."""
+    job = world.job
+    if not job.status.ranks_started or stop.cause is StopCause.FINISH:
+        return None
+    if world.other_operator_pods:  # They get no directives. SIGTERM makes them save instead.
+        message = "The pods are bound to another installation of the operator."
+        return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
+    running = [pod for pod in pods if may_have_ranks(world, pod)]
+    silent = [pod for pod in running if pod.uid not in world.agents or not world.agents[pod.uid].fresh]
+    # Without a report, ranks are assumed to be gone when their agent would have killed them. Ranks that stop together
+    # need no such margin in a pod that has left: they exited no later than those of the other pods.
+    is_late = seconds_since(stop.since, world.now) > timeouts.ranks
+    is_awaited = [pod for pod in silent if not is_late and (pod.active or not job.capabilities.stops_together)]
+    if len(running) == len(silent) and not is_awaited:
+        return None
+    if job.capabilities.saves_on_request:
+        return Assessment(stop, Outcome.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
+    return Assessment(stop, Outcome.PENDING, f"All ranks get SIGTERM and {timeouts.ranks} s to exit.")
+
+
+def may_have_ranks(world: World, pod: Pod) -> bool:
+    """Return whether a pod's container runs and its latest report, if there is one, shows ranks."""
+    if pod.phase != "Running" or pod.exit_code is not None or world.is_gone(pod):
+        return False
+    agent = world.agents.get(pod.uid)
+    return agent is None or agent.report.state in STATES_WITH_RANKS
+
+
+# Uploads
+
+
+def _assess_uploads(world: World, stop: Stop, pods: list[Pod]) -> Assessment:
+    """Wait until the store has the newest snapshot, and everything else that could still become a checkpoint."""
+    job = world.job
+    if not job.has_store:
+        return Assessment(stop, Outcome.SAVED, "No ranks are running.")
+    agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
+    has_all_shards = job.status.ranks_started and len(agents) == job.nodes
+    is_busy = any(_has_useful_upload(world, agent, has_all_shards) for agent in agents)
+    snapshot = find_snapshot_to_save(world)
+    if not is_busy and snapshot is not None and find_final_snapshot(world) is None:
+        message = f"Checkpoint {snapshot} cannot be uploaded because some of its shards are unavailable."
+        return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.SHARDS_MISSING)
+    if not is_busy and snapshot is None:
+        unknown = [pod for pod in pods if pod.active and pod.uid not in world.agents and may_have_ranks(world, pod)]
+        if unknown and job.status.ranks_started:
+            message = f"The agent of pod {unknown[0].name} is unreachable."
+            return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
+        return Assessment(stop, Outcome.SAVED, "No ranks are running.")
+    if POLICIES[stop.cause].can_keep_pods and are_uploads_failing(world):
+        return Assessment(stop, Outcome.IMPOSSIBLE, "Uploads to the store are failing.", Obstacle.STORE_FAILING)
+    if snapshot is None:
+        return Assessment(stop, Outcome.PENDING, "Waiting for uploads to finish.")
+    return Assessment(stop, Outcome.PENDING, f"Uploading checkpoint {snapshot}, which exists only in the pods.")
+
+
+def _has_useful_upload(world: World, agent: Agent, has_all_shards: bool) -> bool:
+    """Return whether an agent has work left that can lead to a commit.
+
+    Slot 0 also waits for shards that will never arrive. After a failure or the loss of a pod, only the work on a pod's
+    own shards therefore counts.
+    """
+    report = agent.report
+    if report.uploads_done:
+        return False
+    if has_all_shards or _has_own_upload(world, agent):
+        return True
+    return (
+        world.job.status.ranks_started and report.upload_idle_seconds is None
+    )  # It may not have seen the snapshot yet.
+
+
+def _has_own_upload(world: World, agent: Agent) -> bool:
+    """Return whether a pod is uploading its part of a checkpoint, or finished so recently that a commit may follow."""
+    report = agent.report
+    if world.job.capabilities.has_checkpoint_directory and report.upload.pending:
+        return True
+    return report.upload_idle_seconds is not None and report.upload_idle_seconds < COMMIT_SECONDS
+
+
+def _is_uploading(world: World, pod: Pod, timeouts: Timeouts) -> bool:
+    """Return whether a pod's uploads justify more time. A short outage does not end a long upload."""
+    agent = _get_agent(world, pod)
+    if agent is None or agent.heartbeat_age_seconds > timeouts.initial:
+        return False
+    upload = agent.report.upload
+    if pod.deleting or agent.report.terminating:
+        # It gets no later chance. With a checkpoint directory, it also waits for the parts of other pods.
+        return world.job.capabilities.has_checkpoint_directory or _has_own_upload(world, agent)
+    is_stuck = upload.failing_seconds > timeouts.initial and not upload.progressing
+    return not is_stuck and _has_own_upload(world, agent)
