@@ -3,6 +3,7 @@
 It models watch lag, pod lifecycles, operator crashes, and lost, delayed or duplicated messages.
 """
 
+import enum
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -34,6 +35,7 @@ from ciuic_operator.core.model import (
     World,
 )
 from ciuic_operator.core.revision import compute_revision
+from ciuic_operator.core.status import seconds_since
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.builder import termination_grace_seconds
@@ -48,6 +50,8 @@ START_SECONDS = (0.5, 4.0)
 """The range of delays between a pod's creation and the start of its container."""
 END_SECONDS = (0.2, 5.0)
 """The range of delays between a pod's deletion and its removal."""
+LONG_WAIT_SECONDS = 30.0
+"""The operator reconciles less often once a job has waited for this long, which makes long waits cheap to simulate."""
 
 
 @dataclass
@@ -98,6 +102,14 @@ class Cluster:
     """Whether the spare nodes are too small to fit a pod."""
     terminating_nodes: set[str] = field(default_factory=set)
     """Nodes that have a termination taint and accept no new pods."""
+    stuck_pods: set[str] = field(default_factory=set)
+    """The UIDs of pods that never finish terminating. Their processes are killed, but Kubernetes does not learn of it."""
+    blocked_nodes: set[str] = field(default_factory=set)
+    """Nodes on which new pods cannot read their checkpoint volume."""
+    script_steps: int = 0
+    """The step at which a custom script ends."""
+    saves_on_sigterm: bool = True
+    """Whether a custom script saves a checkpoint once all of its ranks have received SIGTERM. Otherwise it just dies."""
     failed_nodes: set[str] = field(default_factory=set)
     """Nodes that are down."""
     neighbors: list["Cluster"] = field(default_factory=list)
@@ -177,8 +189,16 @@ class Cluster:
 
     @property
     def steps(self) -> int:
-        assert self.spec.training is not None
-        return self.spec.training.get_steps()
+        return self.script_steps if self.spec.training is None else self.spec.training.get_steps()
+
+    @property
+    def is_script(self) -> bool:
+        return self.spec.training is None
+
+    @property
+    def has_directory(self) -> bool:
+        """Whether checkpoints are files on each pod's own disk. All of them are uploaded, and none is replicated."""
+        return self.spec.capabilities.has_checkpoint_directory
 
     def get_size(self, attempt: int) -> int:
         return self.sizes.get(attempt, self.spec.nodes)
@@ -190,7 +210,8 @@ class Cluster:
 
     @property
     def replicates(self) -> bool:
-        return bool(self.spec.nodes > 1 and self.spec.checkpoint and self.spec.checkpoint.memory.peers)
+        has_peers = self.spec.checkpoint is not None and self.spec.checkpoint.memory.peers > 0
+        return self.spec.nodes > 1 and has_peers and not self.has_directory
 
     def _collectives(self) -> None:
         """Advance by one step each attempt whose ranks are ready in all slots."""
@@ -246,7 +267,9 @@ class Cluster:
     def _tick(self, operator: Operator) -> None:
         if self.operator is operator:
             self.reconcile(operator)
-            self.clock.after(0.25, lambda: self._tick(operator))
+            wait = self.status.wait
+            is_long_wait = wait is not None and seconds_since(wait.since, self.clock.datetime) > LONG_WAIT_SECONDS
+            self.clock.after(1.0 if is_long_wait else 0.25, lambda: self._tick(operator))
 
     def world(self, operator: Operator) -> World:
         agents = {
@@ -430,6 +453,7 @@ class Cluster:
         if pod.slot != SPARE and pod.node != f"node{pod.slot}":
             self.moves += 1
         self.actors[uid] = SimulatedPod(self, uid, pod.slot, pod.incarnation)
+        self.actors[uid].is_volume_blocked = pod.node in self.blocked_nodes
         self.actors[uid].boot()
 
     def change_pod(self, pod: Pod) -> None:
@@ -447,7 +471,7 @@ class Cluster:
         if self.honors_grace_period and actor is not None:
             grace_seconds = grace_seconds or termination_grace_seconds(self.job())
             pod = replace(pod, deletion_grace_seconds=int(grace_seconds))
-        self.change_pod(replace(pod, deleting=True))
+        self._mark_terminating(pod)
         if actor is not None:
             actor.terminate()
         self.clock.after(
@@ -462,8 +486,13 @@ class Cluster:
         actor = self.actors.pop(uid, None)
         if actor is not None:
             self.unreachable[uid] = actor
-        self.change_pod(replace(pod, deleting=True))
+        self._mark_terminating(pod)
         self.clock.after(self.random.uniform(0.2, 30.0), lambda: self._remove_pod(uid))
+
+    def _mark_terminating(self, pod: Pod) -> None:
+        grace_seconds = pod.deletion_grace_seconds or termination_grace_seconds(self.job())
+        deadline = self.clock.datetime + timedelta(seconds=grace_seconds)
+        self.change_pod(replace(pod, deleting=True, deletion_deadline=deadline))
 
     def fail_node(self, node: str) -> None:
         """Power off a node. Its pod stops without a final checkpoint."""
@@ -493,7 +522,8 @@ class Cluster:
             self.clock.after(END_SECONDS[0], lambda: self._remove_pod(uid))
 
     def _remove_pod(self, uid: str) -> None:
-        self.pods.pop(uid, None)
+        if uid not in self.stuck_pods:
+            self.pods.pop(uid, None)
         actor = self.actors.pop(uid, None)
         if actor is not None:
             actor.kill()
@@ -580,6 +610,19 @@ class Cluster:
         return "\n".join(self.event_log[-60:])
 
 
-def make_spec(nodes: int, steps: int, peers: int = 0, **fields: Any) -> JobSpec:
-    checkpoint = {"path": "s3://ckpt/runs", "run": "team/tiny", "memory": {"peers": peers}}
-    return builders.spec(nodes, training={"steps": steps}, checkpoint=checkpoint, **fields)
+class Workload(enum.Enum):
+    TRAINER = enum.auto()
+    SNAPSHOT_SCRIPT = enum.auto()
+    """A custom script that saves to the memory tier."""
+    DIRECTORY_SCRIPT = enum.auto()
+
+
+def make_spec(nodes: int, steps: int, peers: int = 0, workload: Workload = Workload.TRAINER, **fields: Any) -> JobSpec:
+    """Build a spec. The steps of a script are not part of it; set `Cluster.script_steps` too."""
+    checkpoint: dict[str, Any] = {"path": "s3://ckpt/runs", "run": "team/tiny"}
+    if workload is Workload.TRAINER:
+        checkpoint["memory"] = {"peers": peers}
+        return builders.spec(nodes, training={"steps": steps}, checkpoint=checkpoint, **fields)
+    if workload is Workload.SNAPSHOT_SCRIPT:
+        checkpoint["memory"] = {"peers": peers, "sizeLimit": "64Mi"}
+    return builders.spec(nodes, command=["python", "train.py"], checkpoint=checkpoint, **fields)

@@ -221,7 +221,7 @@ def samples_poisoned(cluster: Cluster) -> str | None:
     """
     ahead = cluster.random.randint(1, 8)
     step = cluster.status.highest_step + ahead
-    if step in cluster.poisoned:
+    if step in cluster.poisoned or cluster.is_script:
         return None
     if cluster.random.random() < 0.7:
         seconds = ahead * STEP_SECONDS + cluster.random.uniform(3, 6)
@@ -267,6 +267,38 @@ def avoid_node(cluster: Cluster) -> str | None:
     cluster.record_fault()
     cluster.clock.after(cluster.random.uniform(5, 60), lambda: setattr(cluster, "avoid_nodes", ()))
     return f"{cluster.avoid_nodes[0]} is avoided"
+
+
+def block_volume(cluster: Cluster) -> str | None:
+    """Block the checkpoint volume of a pod for good, as a stale NFS mount does. Its rank hangs when it saves."""
+    actors = [actor for actor in _list_active_pods(cluster) if actor.ranks is not None and actor.ranks.alive]
+    if not actors:
+        return None
+    actor = cluster.random.choice(actors)
+    actor.is_volume_blocked = True
+    cluster.record_fault(Reason.HANG)
+    return f"the volume of {actor.uid} is blocked"
+
+
+def block_all_volumes(cluster: Cluster) -> str | None:
+    """Block the volumes of one pod and of all new ones, so that no replacement helps."""
+    if (description := block_volume(cluster)) is None:
+        return None
+    cluster.blocked_nodes = set(cluster.nodes())
+    return f"{description}, and so are those of new pods"
+
+
+def stick_pod(cluster: Cluster) -> str | None:
+    """Delete a pod that stays in Terminating forever."""
+    active = [pod for pod in cluster.pods.values() if not pod.deleting and pod.phase == "Running"]
+    if not active:
+        return None
+    pod = cluster.random.choice(active)
+    if pod.slot != SPARE:
+        cluster.record_fault()
+    cluster.stuck_pods.add(pod.uid)
+    cluster.delete_pod(pod.uid)
+    return f"pod {pod.name} is deleted, but never terminates"
 
 
 def fail_other_jobs(cluster: Cluster) -> str | None:

@@ -38,7 +38,10 @@ class QueuedCluster(Cluster):
         return replace(super().world(operator), schedulers=schedulers)
 
     def list_running_pods(self) -> list[Pod]:
-        return [pod for pod in self.pods.values() if pod.phase not in ("Succeeded", "Failed")]
+        """Return the pods that use quota. No process of a pod outlives its grace period."""
+        unfinished = (pod for pod in self.pods.values() if pod.phase not in ("Succeeded", "Failed"))
+        now = self.clock.datetime
+        return [pod for pod in unfinished if pod.deletion_deadline is None or pod.deletion_deadline > now]
 
     def create_pod(self, operator: Operator, action: CreatePod) -> None:
         if self.queue is not None:

@@ -16,6 +16,7 @@ from ciuic_api.wire.lineage import CheckpointId, Skip, find_fork_steps
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
     RANKS_REMAIN,
+    STOPPED_EXIT_CODE,
     AgentFailure,
     AgentState,
     Diagnostics,
@@ -57,6 +58,7 @@ class Ranks:
 
     attempt: int
     step: int
+    first_step: int = 0
     alive: bool = True
     exit_code: int | None = None
     ready: bool = False
@@ -69,6 +71,7 @@ class Ranks:
     rollback: Rollback | None = None
     hangs_at: str = ""
     """The stack frame in which the rank hangs, or an empty string if it is healthy."""
+    has_sigterm: bool = False
 
 
 @dataclass
@@ -97,6 +100,8 @@ class SimulatedPod:
     run: RunState | None = None
     claimed: int = 0
     checked: bool = False
+    is_volume_blocked: bool = False
+    """Whether every access to the checkpoint volume blocks forever, as on a stale NFS mount. The agent does not notice."""
     sequence: int = 0
     boot_count: int = 0
     gone: bool = False
@@ -137,7 +142,7 @@ class SimulatedPod:
         self.checked = False
 
         def known() -> None:
-            self.checked = True
+            self.checked = not self.is_volume_blocked
 
         self.later(self.cluster.random.uniform(0.1, CHECK_SECONDS), known)
 
@@ -310,11 +315,20 @@ class SimulatedPod:
             and ranks.attempt == mine.attempt
             and not ranks.hangs_at
         ]
-        if len(together) < self.nodes or len({ranks.step for _, ranks in together}) > 1:
+        can_save = len(together) >= self.nodes and len({ranks.step for _, ranks in together}) == 1
+        mine.has_sigterm = True
+        if self.cluster.is_script and not self.cluster.saves_on_sigterm:
+            mine.alive, mine.exit_code = False, -15
+            return
+        if self.cluster.is_script and not (
+            can_save and all(ranks.has_sigterm and ranks.ready for _, ranks in together)
+        ):
+            return  # A script does not pass the signal on, so the rank waits for the others until it is killed.
+        if not can_save:
             together = [(self, mine)]
         for actor, ranks in together:
             actor._write_snapshot(ranks, persist=True)
-            ranks.alive, ranks.exit_code = False, 75
+            ranks.alive, ranks.exit_code = False, 0 if self.cluster.is_script else STOPPED_EXIT_CODE
             if self.cluster.replicates:
                 actor.later(REPLICATION_SECONDS, actor._replicate)
         for actor, _ in together:
@@ -358,6 +372,8 @@ class SimulatedPod:
     def _restore(self, directive: Directive) -> None:
         assert directive.restore is not None
         wanted = directive.restore.checkpoint
+        if self.is_volume_blocked:
+            return
         if wanted in self.memory:
             self.restored = wanted
             if self.handoff_slot is not None and not self.started:
@@ -392,7 +408,11 @@ class SimulatedPod:
         new_skips = next(link.skips for link in directive.lineage if link.attempt == directive.attempt)
         known = self.cluster.skips.get(directive.restore.checkpoint, frozenset()) if directive.restore else frozenset()
         self.ranks = ranks = Ranks(
-            attempt=directive.attempt, step=step, moved_at=self.cluster.clock.now, skips=known.union(new_skips)
+            attempt=directive.attempt,
+            step=step,
+            first_step=step,
+            moved_at=self.cluster.clock.now,
+            skips=known.union(new_skips),
         )
         self.leftovers = self.cluster.random.choice((0, 0, 1))
 
@@ -422,7 +442,9 @@ class SimulatedPod:
         ranks.step, ranks.phase, ranks.moved_at = step, Phase.STEP, self.cluster.clock.now
         last = step >= self.cluster.steps
         persist = step % self.cluster.persist_every == 0 or last
-        if persist or step % self.cluster.memory_every == 0:
+        if persist and self.is_volume_blocked:
+            ranks.hangs_at = "team/train.py:80 save"
+        elif persist or (step % self.cluster.memory_every == 0 and not self.cluster.has_directory):
             self.later(
                 self.cluster.random.uniform(*self.snapshot_seconds), lambda: self._finish_snapshot(ranks, persist, last)
             )
@@ -437,6 +459,8 @@ class SimulatedPod:
             self.cluster.on_snapshot(self)
 
     def _write_snapshot(self, ranks: Ranks, persist: bool) -> None:
+        if self.is_volume_blocked:
+            return
         checkpoint = CheckpointId(ranks.step, ranks.attempt)
         self.cluster.skips[checkpoint] = ranks.skips
         if checkpoint not in self.memory:
@@ -482,6 +506,8 @@ class SimulatedPod:
                 step=self.ranks.step,
                 exit_code=self.ranks.exit_code,
                 stalled_seconds=self.cluster.clock.now - self.ranks.moved_at,
+                instrumented=self.cluster.is_script,
+                first_step=self.ranks.first_step if self.cluster.is_script else None,
             )
             ranks = (state,)
         self.cluster.report(
@@ -509,10 +535,12 @@ class SimulatedPod:
                 rendezvous=f"{self.uid}:{29500 + self.local.attempt}",
                 upload=UploadState(
                     committed=self.uploader.committed,
+                    pending=len(self.uploader.pending),
                     size_bytes=int(self.upload_seconds[1]),
                     bytes_per_second=1.0,
                     failing_seconds=self.uploader.failing_seconds,
                 ),
+                terminating=self.local.terminated_at is not None,
                 uploads_done=self.uploader.done and not (self.ranks is not None and self.ranks.alive),
             ),
         )

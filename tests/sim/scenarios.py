@@ -8,8 +8,21 @@ from random import Random
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.scheduling import DEFAULT_RELEASE_AFTER_SECONDS
 from ciuic_api.status.job import State
-from tests.sim.cluster import Cluster, make_spec
-from tests.sim.faults import EXTERNAL_EVENTS, FAULTS, Fault, fail_node, inject_fault, store_outage
+from tests.sim.cluster import Cluster, Workload, make_spec
+from tests.sim.faults import (
+    EXTERNAL_EVENTS,
+    FAULTS,
+    Fault,
+    block_all_volumes,
+    block_volume,
+    change_image,
+    delete_pod,
+    fail_node,
+    inject_fault,
+    stick_pod,
+    store_outage,
+    suspend,
+)
 from tests.sim.invariants import Violation
 
 LIMIT_SECONDS = 900.0
@@ -26,6 +39,8 @@ class Scenario:
 
     seed: int
     nodes: int
+    workload: Workload = Workload.TRAINER
+    saves_on_sigterm: bool = True
     peers: int = 0
     spares: int = 0
     spare_nodes: int = 0
@@ -52,11 +67,14 @@ class Scenario:
             nodes=self.nodes,
             steps=STEPS * (2 if self.min_nodes else 1),
             peers=self.peers,
+            workload=self.workload,
             watchdog=watchdog,
             elastic=elastic if self.min_nodes else None,
             scheduling={"releaseAfterSeconds": self.release_after_seconds},
         )
-        cluster = self.cluster_type(seed=self.seed, spec=spec)
+        cluster = self.cluster_type(
+            seed=self.seed, spec=spec, script_steps=STEPS, saves_on_sigterm=self.saves_on_sigterm
+        )
         cluster.spare_nodes, cluster.too_small = self.spare_nodes, self.too_small
         cluster.memory_every, cluster.upload_seconds = self.memory_every, self.upload_seconds
         if self.earlier_run:
@@ -97,6 +115,28 @@ def generate_shortage_scenario(seed: int) -> Scenario:
         release_after_seconds=rng.choice((8, 20)),
         faults=tuple(sorted((*scenario.faults, *failures), key=lambda item: item[0])),
     )
+
+
+def generate_script_scenario(seed: int) -> Scenario:
+    """Run a custom script in a scenario, and drain one of its pods."""
+    scenario, rng = generate_scenario(seed), Random(-seed)
+    return replace(
+        scenario,
+        workload=rng.choice((Workload.SNAPSHOT_SCRIPT, Workload.DIRECTORY_SCRIPT, Workload.DIRECTORY_SCRIPT)),
+        saves_on_sigterm=rng.random() < 0.7,
+        faults=(*scenario.faults, (rng.uniform(1, FAULTS_UNTIL_SECONDS), rng.choice((delete_pod, suspend)))),
+    )
+
+
+def generate_blocked_scenario(seed: int) -> Scenario:
+    """Add a fault that never ends by itself to a scenario of any workload."""
+    scenario, rng = generate_scenario(seed), Random(-seed)
+    fault = (block_volume, stick_pod, block_all_volumes, stick_pod)[seed % 4]
+    at = rng.uniform(8, FAULTS_UNTIL_SECONDS / 2)
+    faults = [*scenario.faults, (at, fault)]
+    if fault is stick_pod:  # An update needs all old pods to be gone.
+        faults.append((at + rng.uniform(0, 10), change_image))
+    return replace(scenario, workload=rng.choice(list(Workload)), faults=tuple(faults))
 
 
 def _draw_external_events(rng: Random, at_most: int) -> Iterator[tuple[float, Fault]]:

@@ -149,7 +149,7 @@ class Uploader:
         self.actor.later(seconds, lambda: self.upload(checkpoint))
 
     def upload(self, checkpoint: CheckpointId) -> None:
-        if checkpoint not in self.pending:
+        if checkpoint not in self.pending or self.actor.is_volume_blocked:
             return
         if not self.actor.cluster.store.put_shard(checkpoint, self.actor.slot):
             self.failing_since = self.failing_since or self.actor.cluster.clock.now
