@@ -1,13 +1,17 @@
 """Scenarios in which jobs lack nodes or quota, so that they shrink, grow or release their pods."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
+from ciuic_api.status.waits import StopCause
 from ciuic_operator.alerts.triggers import is_waiting
+from ciuic_operator.core.model import World
+from ciuic_operator.planner import stop
 from ciuic_operator.planner.lifecycle import capacity, elastic
 from tests.sim.clock import Clock
 from tests.sim.cluster import Cluster, make_spec
@@ -233,6 +237,15 @@ def test_many_seeded_shortages() -> None:
         test_seeded_shortage(seed)
 
 
+def assume_saved(world: World, cause: StopCause) -> stop.Assessment:
+    assessment = stop.assess_checkpoint(world, cause)
+    return (
+        replace(assessment, outcome=stop.Outcome.SAVED)
+        if world.job.status.stop or cause is StopCause.SHORTAGE
+        else assessment
+    )
+
+
 def shrink_once() -> None:
     test_job_shrinks_from_its_newest_snapshot_and_grows_without_loss(lost=1)
 
@@ -240,9 +253,9 @@ def shrink_once() -> None:
 @pytest.mark.parametrize(
     ("owner", "name", "broken", "scenario"),
     [
-        (capacity, "_is_saved", lambda world: True, test_job_keeps_its_pods_and_alerts_while_the_upload_fails),
+        (capacity, "assess_checkpoint", assume_saved, test_job_keeps_its_pods_and_alerts_while_the_upload_fails),
         (capacity, "_may_be_pulling", lambda world, pod: False, test_pods_are_kept_while_they_pull_their_image),
-        (elastic, "find_unsaved_snapshot", lambda world: None, shrink_once),
+        (elastic, "assess_checkpoint", assume_saved, shrink_once),
         (elastic, "next_attempt", lambda world, status: status, shrink_once),
         (SimulatedPod, "resize", lambda pod, nodes: None, shrink_once),
     ],

@@ -7,6 +7,7 @@ from typing import Any
 from ciuic.protocol.phases import Phase
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink, ObservedCheckpoint, State
+from ciuic_api.status.waits import Stop, StopCause
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import (
@@ -22,6 +23,7 @@ from ciuic_api.wire.messages import (
     Tier,
 )
 from ciuic_operator.core.model import Agent, Job, Pod, World
+from ciuic_operator.core.status import parse_time, timestamp
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 UID = "11111111-0000-0000-0000-000000000001"
@@ -168,7 +170,13 @@ def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool =
     }
     if ranks_started:
         base["lineage"] = (LineageLink(attempt=attempt),)
+    if state is State.SUSPENDING:
+        base["stop"] = stop_record(StopCause.SUSPENSION, fields.get("state_since", base["state_since"]))
     return JobStatus(**(base | fields))
+
+
+def stop_record(cause: StopCause, since: str, seconds: int = 300) -> Stop:
+    return Stop(cause=cause, since=since, deadline=timestamp(parse_time(since) + timedelta(seconds=seconds)))
 
 
 def restarting(attempt: int = 2, parent: int = 1, **fields: Any) -> JobStatus:

@@ -298,7 +298,7 @@ def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) 
     if not world.job.capabilities.stops_together:
         return None
     agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
-    if any(not agent.fresh for agent in agents):
+    if world.stale_agents or (world.unreported_pods and not world.reconnecting):
         return "An agent is unreachable."
     reports = [agent.report for agent in agents]
     ranks = [rank for report in reports for rank in report.ranks]
@@ -341,9 +341,11 @@ def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts)
 
 def may_have_ranks(world: World, pod: Pod) -> bool:
     """Return whether a pod's container runs and its latest report, if there is one, shows ranks."""
-    if pod.phase != "Running" or pod.exit_code is not None or world.is_gone(pod):
+    if pod.phase != "Running" or pod.exit_code is not None:
         return False
     agent = world.agents.get(pod.uid)
+    if (agent is None or not agent.fresh) and world.is_gone(pod):
+        return False
     return agent is None or agent.report.state in STATES_WITH_RANKS
 
 

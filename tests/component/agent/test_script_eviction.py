@@ -70,7 +70,7 @@ async def test_job_resumes_from_the_checkpoint_that_rank_zero_saves_on_sigterm(
     process = agents[1].process
     assert process is not None
     pods[1] = pod(1, deleting=True, status_reason="EvictionByEvictionAPI")
-    await reconcile_until("the drain begins", lambda: script.status.drain is not None)
+    await reconcile_until("the drain begins", lambda: script.status.stop is not None)
     await agent_server.send_directive(1, agent_server.directives[1])
     process.terminate()
     await reconcile_until("the attempt ends", lambda: script.status.attempt == 2)

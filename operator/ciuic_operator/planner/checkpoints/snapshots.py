@@ -193,7 +193,7 @@ def is_pod_unhealthy(world: World, pod: Pod) -> bool:
 
 def uses_snapshots(job: Job) -> bool:
     """Return whether the job's checkpoints pass through the memory tier, from which other pods can read them."""
-    return job.has_store and not job.spec.uses_checkpoint_directory
+    return job.has_store and not job.capabilities.has_checkpoint_directory
 
 
 def count_slow_drains(world: World) -> int:

@@ -97,7 +97,8 @@ def complete_job(world: World) -> Plan | None:
             return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
     if len(reports) < world.job.nodes:
         return None
-    if not steps and (status.stop is not None or any(report.terminating for report in reports.values())):
+    is_stopping = status.stop is not None or any(report.terminating for report in reports.values())
+    if is_stopping and not world.job.capabilities.stops_together:
         return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
     if not all(_has_succeeded(report, status.attempt, steps) for report in reports.values()):
         return None

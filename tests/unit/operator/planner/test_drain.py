@@ -146,11 +146,15 @@ def test_longer_grace_period_allows_a_longer_final_step() -> None:
     assert {directive.grace_seconds for directive in plan.directives.values()} == {300}
 
 
-@pytest.mark.parametrize(("seconds", "reason"), [(10.0, Reason.DRAINING), (31.0, Reason.POD_EVICTED)])
-def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, reason: Reason) -> None:
-    """The script reports no progress, so the time since its last output is used."""
-    rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, no_output_seconds=seconds)
-    assert planner.plan(draining_world(exited_report(0, STOPPED, ranks=(rank,)), None)).reason is reason
+@pytest.mark.parametrize(("seconds", "reason"), [(10.0, Reason.DRAINING), (16.0, Reason.POD_EVICTED)])
+def test_restart_does_not_wait_for_the_shards_of_a_pod_that_has_left(seconds: float, reason: Reason) -> None:
+    """Slot 0 has uploaded its own shard, and would wait for the other one forever."""
+    assert planner.plan(draining_world(exited_report(0, STOPPED, upload_idle_seconds=seconds), None)).reason is reason
+
+
+def test_restart_waits_for_uploads_if_the_pod_terminated_while_the_operator_was_away() -> None:
+    plan = planner.plan(world(job(status()), (pod(0),), {0: exited_report(0, STOPPED, upload_idle_seconds=0.0)}))
+    assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ NODE_EXCLUDED = restarting(
 def test_pod_on_an_excluded_node_is_replaced_after_the_flush() -> None:
     before = preparing_world(NODE_EXCLUDED)
     plan = planner.plan(before)
-    assert plan.reason is Reason.SAVING_CHECKPOINT and plan.message.endswith("before pod tiny-1-1 is replaced.")
+    assert plan.reason is Reason.SAVING_CHECKPOINT and plan.message.startswith("Pod tiny-1-1 is about to be replaced.")
     assert requested_uploads(plan) == {SNAPSHOTS[0]} and not deletes("tiny-1-1")(plan)
     after = planner.plan(after_upload(advance(before, plan)))
     assert deletes("tiny-1-1")(after) and after.status.last_committed is not None
@@ -212,11 +212,11 @@ def test_suspension_during_a_restart_flushes_the_snapshot() -> None:
     first = planner.plan(before)
     assert first.status.state is State.SUSPENDING and requested_uploads(first) == {SNAPSHOTS[0]}
     plan = planner.plan(advance(before, first))
-    assert "Checkpoint 90.a1 exists only in memory. Uploading it" in plan.message
+    assert "Uploading checkpoint 90.a1" in plan.message
     assert not deletes("tiny-0-0", "tiny-1-1")(plan)
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(after_upload(advance(before, plan))))
     late = planner.plan(advance(before, plan, 301.0))
-    assert deletes("tiny-0-0", "tiny-1-1")(late) and "was not uploaded to the store within 301 s" in late.message
+    assert deletes("tiny-0-0", "tiny-1-1")(late) and "was not saved within 301 s" in late.message
 
 
 def test_suspension_during_backoff_flushes_the_snapshot() -> None:
@@ -246,8 +246,8 @@ def test_failed_job_flushes_its_snapshot() -> None:
     assert all(directive.finish and directive.grace_seconds == 300 for directive in plan.directives.values())
     uploads = {slot: quiesced_report(slot, 1, local_checkpoints=SNAPSHOTS, uploads_done=slot == 1) for slot in (0, 1)}
     later = replace(world(replace(before.job, status=plan.status), PODS, uploads), now=before.now)
-    assert deletes("tiny-1-1")(planner.plan(advance(later, plan, 300.0))), "it has nothing to upload, and lingers"
-    assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(advance(later, plan, 331.0)))
+    assert deletes()(planner.plan(advance(later, plan, 299.0)))
+    assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(advance(later, plan, 301.0)))
     restarted = replace(advance(later, plan, 100.0), agents={}, server_uptime_seconds=1.0)
     assert deletes()(planner.plan(restarted)), "the agents have not reconnected yet"
     dated = replace(later.job, spec=job(runPolicy={"ttlSecondsAfterFinished": 10}).spec)

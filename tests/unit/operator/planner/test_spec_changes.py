@@ -77,7 +77,7 @@ def test_resume_resets_the_restart_limit() -> None:
 def test_suspension_waits_for_a_large_upload(failing_seconds: float, progressing: bool, deleted: bool) -> None:
     """The pods stay past the normal timeout unless the upload fails without progress."""
     upload = UploadState(pending=1, failing_seconds=failing_seconds, progressing=progressing)
-    reports = {slot: exited_report(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
+    reports = {slot: exited_report(slot, 75, upload=upload, upload_idle_seconds=0.0) for slot in (0, 1)}
     stops = status(State.SUSPENDING, state_since="2026-11-30T11:54:00Z")
     plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, reports))
     assert any(isinstance(action, DeletePod) for action in plan.actions) is deleted

@@ -4,23 +4,26 @@ from typing import Any
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait
-from ciuic_api.wire.messages import Report
+from ciuic_api.status.waits import StopCause
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator.core.model import Pod, PromoteSpare, World
 from tests.support.builders import (
     PODS,
     State,
     checkpoint,
     committed,
+    exited_report,
     job,
     pod,
     quiesced_report,
     replace,
     restarting,
     status,
+    stop_record,
     training_report,
     world,
 )
-from tests.unit.operator.planner_cases.fixtures import Case, all_of, creates, deletes, message_contains, stopped
+from tests.unit.operator.planner_cases.fixtures import Case, all_of, creates, deletes, message_contains
 from tests.unit.operator.planner_cases.spares import GPU_LOST, idle_report, spare, with_spare_reports
 
 LONG_AGO = "2026-11-30T11:40:00Z"
@@ -126,7 +129,11 @@ CASES = (
     Case("a job does not grow before growAfterSeconds", shrunk(training_report(0)), Reason.TRAINING),
     Case(
         "the job grows without a counted restart once its checkpoint is stored",
-        shrunk(stopped(0, 9.0), growing_since="2026-11-30T11:59:50Z", last_committed=committed(17)),
+        shrunk(
+            exited_report(0, STOPPED_EXIT_CODE, uploads_done=True),
+            stop=stop_record(StopCause.GROWTH, "2026-11-30T11:59:50Z"),
+            last_committed=committed(17),
+        ),
         Reason.GROWING,
         lambda plan: (plan.status.nodes, plan.status.state, plan.status.restarts.total) == (None, State.RESTARTING, 0),
     ),

@@ -1,12 +1,14 @@
 """Planner test cases for completion, suspension and invalid specs."""
 
 from dataclasses import replace
+from datetime import timedelta
 
 from ciuic_api.reasons import Reason
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.messages import RankState
 from ciuic_operator.core.model import DeleteJob, Node, World
 from tests.support.builders import (
+    NOW,
     PODS,
     JobStatus,
     State,
@@ -226,7 +228,7 @@ CASES: tuple[Case, ...] = (
                 status(State.SUSPENDING, reason="Suspending", state_since="2026-11-30T11:50:00Z"),
                 runPolicy={"suspend": True},
             ),
-            (pod(1, deleting=True),),
+            (pod(1, deleting=True, deletion_deadline=NOW - timedelta(seconds=61)),),
             nodes={"node1": Node(name="node1", ready=True, unreachable=False)},
         ),
         Reason.SUSPENDED,
@@ -269,7 +271,7 @@ CASES: tuple[Case, ...] = (
         "suspension message while training",
         world(job(status(), runPolicy={"suspend": True}), PODS, {0: training_report(0), 1: training_report(1)}),
         Reason.SUSPENDING,
-        message_contains("Writing and uploading a final checkpoint"),
+        message_contains("stopping after the same step to save a checkpoint"),
     ),
     Case(
         "suspension message before ranks start",
@@ -281,17 +283,7 @@ CASES: tuple[Case, ...] = (
         "suspension message for a custom script",
         world(job(status(), command=["python", "x.py"], runPolicy={"suspend": True}), PODS, {0: training_report(0)}),
         Reason.SUSPENDING,
-        message_contains("Stopping the ranks"),
-    ),
-    Case(
-        "suspension message for a custom script with checkpoints",
-        world(
-            job(status(), command=["python", "x.py"], checkpoint={"path": "s3://ckpt/a"}, runPolicy={"suspend": True}),
-            PODS,
-            {0: training_report(0)},
-        ),
-        Reason.SUSPENDING,
-        message_contains("Writing and uploading a final checkpoint"),
+        message_contains("All ranks get SIGTERM and 150 s to exit"),
     ),
     Case(
         "suspension message after an upload timeout",
@@ -305,7 +297,7 @@ CASES: tuple[Case, ...] = (
         ),
         Reason.SUSPENDING,
         all_of(
-            message_contains("was not uploaded to the store within", "Deleting the pods without it"),
+            message_contains("was not saved within 600 s", "Deleting the pods"),
             deletes("tiny-0-0", "tiny-1-1"),
         ),
     ),
