@@ -2031,6 +2031,97 @@ spec:
                 type: string
                 description: A human-readable explanation of the state.
                 maxLength: 2048
+              wait:
+                type: object
+                description: What the job is waiting for. Absent while it trains and after it has finished.
+                required:
+                - kind
+                - since
+                properties:
+                  kind:
+                    type: string
+                    description: What the job is waiting for. `message` has the details.
+                    enum:
+                    - Queue
+                    - Resumption
+                    - Intervention
+                    - Admission
+                    - Operator
+                    - Backoff
+                    - Pods
+                    - Agents
+                    - Quiescence
+                    - Store
+                    - Preflight
+                    - FirstStep
+                    - Progress
+                    - Results
+                    - FinalCheckpoint
+                    - Termination
+                  since:
+                    type: string
+                    description: When this wait began, in RFC 3339 format.
+                  deadline:
+                    type: string
+                    description: When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue
+                      and Resumption.
+                  seriesSince:
+                    type: string
+                    description: When the first of the consecutive waits without an alert began, in RFC 3339 format. Their
+                      total is limited too.
+              stop:
+                type: object
+                description: A planned interruption, for which the job is saving its progress. Absent if there is none.
+                required:
+                - cause
+                - since
+                - deadline
+                properties:
+                  cause:
+                    type: string
+                    description: 'Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle
+                      pod has to go. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets more
+                      pods. Shortage: the job lacks pods, and shrinks or releases the others.'
+                    enum:
+                    - Drain
+                    - Replacement
+                    - Suspension
+                    - Update
+                    - Preemption
+                    - Growth
+                    - Shortage
+                    - Finish
+                  since:
+                    type: string
+                    description: When the stop began, in RFC 3339 format.
+                  deadline:
+                    type: string
+                    description: When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended while
+                      uploads are active.
+                  pod:
+                    type: object
+                    description: The pod whose termination began a drain. It may be gone before the ranks in other pods exit.
+                    required:
+                    - reason
+                    - message
+                    - slot
+                    properties:
+                      reason:
+                        type: string
+                        description: The reason that is recorded for the restart, such as PodEvicted.
+                      message:
+                        type: string
+                        description: A human-readable explanation of the termination.
+                        maxLength: 2048
+                      slot:
+                        type: integer
+                        description: The index of the pod.
+                      node:
+                        type: string
+                        description: The node of the pod.
+                      incarnation:
+                        type: integer
+                        description: The serial number of the pod.
               attempt:
                 type: integer
                 description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
@@ -2798,36 +2889,6 @@ spec:
                           rateFactor:
                             type: number
                             description: The learning rate is multiplied by this factor from the restored step onward.
-                  drain:
-                    type: object
-                    description: The pod termination for which all ranks of a custom script are stopping. The pod may be gone
-                      before they exit.
-                    required:
-                    - since
-                    - reason
-                    - message
-                    - slot
-                    - incarnation
-                    properties:
-                      since:
-                        type: string
-                        description: When the drain began, in RFC 3339 format.
-                      reason:
-                        type: string
-                        description: The reason that is recorded for the restart, such as PodEvicted.
-                      message:
-                        type: string
-                        description: A human-readable explanation of the termination.
-                        maxLength: 2048
-                      slot:
-                        type: integer
-                        description: The index of the terminating pod.
-                      node:
-                        type: string
-                        description: The node of the terminating pod.
-                      incarnation:
-                        type: integer
-                        description: The serial number of the terminating pod.
                   drainDeadline:
                     type: object
                     description: The time that the last drain was given. It is kept to explain lost steps after the pod is
@@ -2842,9 +2903,6 @@ spec:
                       graceSeconds:
                         type: integer
                         description: The shortest grace period with which one of its pods was deleted.
-                  growingSince:
-                    type: string
-                    description: When the ranks of an elastic job were asked to stop so that it can grow, in RFC 3339 format.
                   unusedAttempts:
                     type: integer
                     description: The number of attempts just before the current one that were superseded by a change of size

@@ -35,11 +35,11 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import DrainedPod, Stop, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
-from ciuic.protocol.phases import Phase
 from ciuic_operator.core.model import RECONNECT_SECONDS, Agent, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_wait_plan
 from ciuic_operator.core.status import parse_time, seconds_since, timestamp, update_status

@@ -11,7 +11,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import DrainedPod, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
-from ciuic.protocol.phases import Phase
 from ciuic_operator.core.model import DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_plan, make_wait_plan
 from ciuic_operator.diagnosis.faults import Fault, classify_pod_fault, find_faults, received_sigterm

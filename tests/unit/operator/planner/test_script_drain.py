@@ -33,7 +33,8 @@ def script_world(persisted: JobStatus, reports: dict[Pod, Report], seconds: floa
         for item, report in reports.items()
     }
     script = job(JobStatus.model_validate(persisted.to_json()), command=["python", "train.py"], **fields)
-    return World(now=NOW + timedelta(seconds=seconds), job=script, pods=tuple(reports), agents=agents)
+    nodes = {"node1": Node(name="node1", ready=True, unreachable=False)}
+    return World(now=NOW + timedelta(seconds=seconds), job=script, pods=tuple(reports), agents=agents, nodes=nodes)
 
 
 @pytest.fixture
