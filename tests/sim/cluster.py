@@ -468,7 +468,7 @@ class Cluster:
         if actor is not None and uid in self.network.disconnected and not self.reachable_peers(actor):
             self.lose_pod(uid)  # its kubelet is cut off, too
             return
-        if self.honors_grace_period and actor is not None:
+        if self.honors_grace_period and actor is not None and not actor.gone:
             grace_seconds = grace_seconds or termination_grace_seconds(self.job())
             pod = replace(pod, deletion_grace_seconds=int(grace_seconds))
         self._mark_terminating(pod)

@@ -135,22 +135,23 @@ def test_drain_between_attempts_uploads_snapshots(cause: str) -> None:
 
 
 @pytest.mark.parametrize("moment", ["after-persist", "after-act"])
-@pytest.mark.parametrize("write", ["the attempt's number", "the pod's number", "the rank start"])
+@pytest.mark.parametrize("write", ["the stop", "the attempt's number", "the pod's number", "the rank start"])
 def test_operator_crash_around_status_write_repeats_nothing(moment: str, write: str) -> None:
     """The operator crashes at each critical write, which random scenarios rarely hit."""
     cluster = start_cluster()
     wait_until(cluster, lambda: has_reached_step(cluster, 10))
     delete_pod(cluster, 1)
     status = {
-        "the attempt's number": lambda: True,
+        "the stop": lambda: True,
+        "the attempt's number": lambda: cluster.status.stop is not None,
         "the pod's number": lambda: cluster.status.attempt == 2,
         "the rank start": lambda: cluster.status.attempt == 2 and cluster.status.next_incarnation == 3,
     }
     wait_until(cluster, status[write])
     cluster.crash_next = moment
     wait_until(cluster, lambda: cluster.operator is None)
-    assert cluster.status.attempt == 2
-    assert cluster.status.ranks_started == (write == "the rank start")
+    assert cluster.status.attempt == (1 if write == "the stop" else 2)
+    assert cluster.status.ranks_started == (write in ("the stop", "the rank start"))
     run_to_completion(cluster)
     assert [attempt for attempt, _ in starts(cluster)] == [1, 2]
     assert cluster.status.restarts.total == 1

@@ -4,7 +4,14 @@ import os
 
 import pytest
 
-from tests.sim.scenarios import describe_minimal_failure, find_violation, generate_scenario, shrink, start_scenario
+from tests.sim.faults import disconnect_all_agents, kill_rank, store_outage
+from tests.sim.scenarios import (
+    Scenario,
+    describe_minimal_failure,
+    find_violation,
+    shrink,
+    start_scenario,
+)
 from tests.sim.test_mutations import treat_disconnect_as_failure
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "100"))
@@ -49,10 +56,6 @@ def test_scenario_is_deterministic() -> None:
 def test_failing_scenario_is_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a planner that treats any disconnect as a failure, a single fault reproduces the violation."""
     treat_disconnect_as_failure(monkeypatch)
-    seed = next(
-        seed
-        for seed in range(60)
-        if len(generate_scenario(seed).faults) > 3 and find_violation(start_scenario(seed)) is not None
-    )
-    short = shrink(generate_scenario(seed))
-    assert len(short.faults) == 1 and find_violation(short.start()) is not None, short
+    faults = ((6.0, kill_rank), (12.0, disconnect_all_agents), (20.0, store_outage))
+    short = shrink(Scenario(seed=1, nodes=3, peers=1, faults=faults))
+    assert short == Scenario(seed=1, nodes=2, faults=(faults[1],))

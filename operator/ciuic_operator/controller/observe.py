@@ -246,7 +246,7 @@ class Observer:
     async def _foreign_pods(self, job: Job, now: datetime) -> tuple[str, ...]:
         """Return the names of pods with another owner that carry this job's name label or use a pod name that it needs."""
         others = [r.pod for r in self._pods.by_index("job", (job.namespace, job.name)) if r.owner != job.uid]
-        foreign = {pod.name for pod in others if not self._is_defunct(pod)}
+        foreign = {pod.name for pod in others if not self._is_defunct(pod, now)}
         for name in sorted(self._creation_errors.get_name_conflicts(job.uid) - foreign):
             try:
                 pod = await self._read_pod(job.namespace, name)

@@ -313,7 +313,10 @@ def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) 
     running = [rank for rank in ranks if rank.exit_code is None]
     if any(rank.stalled_seconds > timeouts.ranks for rank in running):
         return "A rank is stalled."
-    if running and len(agents) < world.job.nodes and not _is_reconnecting(world, pods):
+    has_lost_ranks = any(
+        pod.uid in world.agents and may_have_ranks(world, pod) for pod in pods if _get_agent(world, pod) is None
+    )
+    if has_lost_ranks or (running and len(agents) < world.job.nodes and not _is_reconnecting(world, pods)):
         return "A pod left before the ranks had stopped."
     return None
 
