@@ -125,18 +125,13 @@ def create_namespace(namespace: str) -> None:
 
 def install_plugin() -> Path:
     """Install `kubectl deepseek` into the cache and return its path. It runs the code in this checkout."""
-    python = ensure_environment("cli", compile_bytecode=False) / "bin/python"
-    plugin = Layout.from_environment().bin / "kubectl-deepseek"
-    command = ["env", f"PYTHONPATH={ROOT / 'operator'}", str(python), "-P"]
-    plugin.parent.mkdir(parents=True, exist_ok=True)
-    completion = ["-c", "from ciuic_cli.__main__ import print_completions; print_completions()"]
-    for path, entry_point in (
-        (plugin, ["-m", "ciuic_cli"]),
-        (plugin.with_name("kubectl_complete-deepseek"), completion),
-    ):
-        path.write_text(f'#!/bin/sh\nexec {shlex.join([*command, *entry_point])} "$@"\n')
-        path.chmod(0o755)
-    return plugin
+    scripts = ensure_environment("cli", with_project=True) / "bin"
+    directory = Layout.from_environment().bin
+    directory.mkdir(parents=True, exist_ok=True)
+    for name in ("kubectl-deepseek", "kubectl_complete-deepseek"):
+        (directory / name).unlink(missing_ok=True)
+        (directory / name).symlink_to(scripts / name)
+    return directory / "kubectl-deepseek"
 
 
 def install_chart(local: bool, image_values: str) -> None:

@@ -1,25 +1,30 @@
-"""Create the project's development environment and print its path.
+"""Create Python environments from the lock files in requirements/. `make setup` runs this module.
 
-Each virtual environment is cached under the hash of its lock file, so checkouts with the same dependencies share it.
-A marker file is written last: an interrupted installation starts over, and concurrent callers wait for the first.
+The development environment is `.venv` in the checkout, with the project installed in editable mode. `make check` starts
+it without PyTorch, and `make setup` or `make test` adds the training libraries. Other environments are kept in the cache
+directory. uv links the files of all environments to one copy, so a second checkout needs almost no disk space.
+
+A marker file with the hash of the inputs is written last. An interrupted installation therefore runs again, and a
+complete one costs nothing. Concurrent callers wait for the first.
 """
 
+import argparse
 import hashlib
 import os
-import shutil
 import subprocess
 import sys
-from contextlib import redirect_stdout
+import tomllib
 from pathlib import Path
-
-sys.path.append(str(Path(__file__).parent.parent / "deploy"))
 
 from localcluster import locking, python_packages
 from localcluster.layout import Layout
 from localcluster.output import Failure, print_message, report
 
-REQUIREMENTS = Path(__file__).parent.parent / "requirements"
+ROOT = Path(__file__).resolve().parent.parent
+REQUIREMENTS = ROOT / "requirements"
+DEVELOPMENT_ENVIRONMENT = ROOT / ".venv"
 UV = "uv==0.13.9"
+_MARKER = ".installed"
 
 
 def cache_directory() -> Path:
@@ -27,50 +32,66 @@ def cache_directory() -> Path:
     return Layout.from_environment().cache
 
 
-def ensure_environment(
-    *names: str, compile_bytecode: bool = True, directory: Path = REQUIREMENTS, python: str = sys.executable
-) -> Path:
-    """Return the virtual environment for the lock files <directory>/<name>.txt, creating it if necessary."""
+def run_uv(purpose: str, *arguments: str) -> None:
+    """Run uv in the checkout. If it fails, raise a Failure that begins with "Cannot <purpose>"."""
     layout = Layout.from_environment()
-    lock_files = [directory / f"{name}.txt" for name in names]
-    digest = hashlib.sha256(b"".join(file.read_bytes() for file in lock_files)).hexdigest()
-    venv = layout.cache / f"venv-{digest[:12]}"
-    marker = venv / ".complete"
-    with locking.exclusive(layout, f"{venv.name}.lock"):
-        if not marker.exists():
-            install(layout, lock_files, venv, compile_bytecode, python)
-            marker.touch()
+    uv = python_packages.install_tool(layout, UV) / "uv"
+    environment = {"UV_HTTP_TIMEOUT": "300", "UV_CACHE_DIR": str(layout.cache / "uv")} | dict(os.environ)
+    if subprocess.run([uv, "--quiet", *arguments], cwd=ROOT, env=environment, stdout=sys.stderr).returncode != 0:
+        raise Failure(f"Cannot {purpose}. Fix the error above and try again.")
+
+
+def ensure_development_environment(*, needs_torch: bool) -> None:
+    """Create or update `.venv`. An environment that has the training libraries keeps them."""
+    has_torch = any(DEVELOPMENT_ENVIRONMENT.glob("lib/python*/site-packages/torch"))
+    name = "dev" if needs_torch or has_torch else "check"
+    _synchronize(DEVELOPMENT_ENVIRONMENT, name, sys.executable, with_project=True, compile_bytecode=True)
+
+
+def ensure_environment(name: str, *, python: str = sys.executable, with_project: bool = False) -> Path:
+    """Return a cached environment with the packages of requirements/<name>.txt, creating it if necessary.
+
+    `python` is a path or a version. With `with_project`, the environment also runs the code in this checkout.
+    """
+    venv = cache_directory() / f"venv-{_hash_inputs(name, with_project)[:12]}"
+    _synchronize(venv, name, python, with_project=with_project, compile_bytecode=False)
     return venv
 
 
-def install(layout: Layout, lock_files: list[Path], venv: Path, compile_bytecode: bool, python: str) -> None:
-    """Replace `venv` with a new virtual environment that contains the packages in the lock files."""
-    names = " and ".join(f"requirements/{file.name}" for file in lock_files)
-    options = [f"--requirements={file}" for file in lock_files]
-    if compile_bytecode:
-        options.append("--compile-bytecode")
-    uv = python_packages.install_tool(layout, UV) / "uv"
-    print_message(f"Installing the Python packages in {names} into {venv}")
-    shutil.rmtree(venv, ignore_errors=True)
-    locations = {"UV_CACHE_DIR": str(layout.cache / "uv"), "VIRTUAL_ENV": str(venv)}
-    environment = {"UV_HTTP_TIMEOUT": "300"} | os.environ | locations
-    for arguments in (
-        ["venv", "-q", "--python", python, str(venv)],
-        ["pip", "install", "--quiet", "--require-hashes", *options],
-    ):
-        if subprocess.run([uv, *arguments], env=environment, stdout=sys.stderr).returncode != 0:
-            raise Failure(f"Cannot install {names}. Fix the error above and try again.")
+def _hash_inputs(name: str, with_project: bool) -> str:
+    digest = hashlib.sha256((REQUIREMENTS / f"{name}.txt").read_bytes())
+    if with_project:
+        settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+        digest.update(repr((str(ROOT), settings["project"], settings["tool"]["hatch"])).encode())
+    return digest.hexdigest()
+
+
+def _synchronize(venv: Path, name: str, python: str, *, with_project: bool, compile_bytecode: bool) -> None:
+    """Make `venv` contain exactly the packages of a lock file, unless its marker says that it already does."""
+    marker, inputs = venv / _MARKER, _hash_inputs(name, with_project)
+    with locking.exclusive(Layout.from_environment(), f"venv-{inputs[:12]}.lock"):
+        if marker.exists() and marker.read_text() == inputs:
+            return
+        print_message(f"Installing the Python packages in requirements/{name}.txt into {venv}")
+        purpose = f"install requirements/{name}.txt"
+        marker.unlink(missing_ok=True)
+        if not (venv / "bin/python").exists():
+            run_uv(purpose, "venv", "--clear", "--force", f"--python={python}", str(venv))
+        options = ["--compile-bytecode"] if compile_bytecode else []
+        run_uv(purpose, "pip", "sync", f"--python={venv}", "--require-hashes", *options, f"requirements/{name}.txt")
+        if with_project:
+            run_uv("install the project", "pip", "install", f"--python={venv}", "--no-deps", "--editable=.")
+        marker.write_text(inputs)
 
 
 def main() -> None:
-    """Print the path of the development environment. All other output goes to stderr."""
+    parser = argparse.ArgumentParser(description="Create or update the development environment in .venv.")
+    parser.add_argument("--torch", action="store_true", help="include PyTorch and the other training libraries (6 GB)")
     try:
-        with redirect_stdout(sys.stderr):
-            venv = ensure_environment("dev")
+        ensure_development_environment(needs_torch=parser.parse_args().torch)
     except Failure as failure:
         report(failure)
         sys.exit(1)
-    print(venv)
 
 
 if __name__ == "__main__":

@@ -13,10 +13,10 @@ import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster import binaries, builds, conda_forge, python_packages
+from localcluster import binaries, builds, conda_forge
 from localcluster.layout import Layout
 from localcluster.output import Failure, print_message, report
-from tools.python_environment import UV
+from tools.python_environment import run_uv
 
 ROOT = builds.ROOT
 CHART = ROOT / "charts/deepseekjob"
@@ -122,9 +122,9 @@ def package_chart(helm: str | Path, registry: Registry, version: str, destinatio
     return destination / f"{CHART.name}-{version}.tgz"
 
 
-def build_wheel(layout: Layout, destination: Path) -> Path:
+def build_wheel(destination: Path) -> Path:
     """Build the wheel into `destination`, which must not contain another wheel, and return its path."""
-    run(python_packages.install_tool(layout, UV) / "uv", "build", "--quiet", "--wheel", "--out-dir", destination)
+    run_uv("build the wheel", "build", "--wheel", f"--out-dir={destination}")
     (wheel,) = destination.glob("*.whl")
     return wheel
 
@@ -136,7 +136,7 @@ def release(registry: Registry) -> None:
     oras = shutil.which("oras") or binaries.install(layout, ORAS) / "oras"
     destination = DIST / version
     shutil.rmtree(destination, ignore_errors=True)
-    wheel = build_wheel(layout, destination)
+    wheel = build_wheel(destination)
     chart = package_chart(helm, registry, version, destination)
     # The wheel is small, so a denied push fails early. The chart is last, so it never refers to missing images.
     wheel_reference = f"{registry.prefix}/deepseekjob-wheel:{version}"

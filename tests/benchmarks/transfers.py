@@ -73,8 +73,7 @@ def measure(case: str, client: str, checkout: Path, shard_mib: int) -> str:
         paths = ":".join(str(checkout / name) for name in ("agent", "operator", "trainer_image", "deploy", "."))
         process = psutil.Popen(
             [sys.executable, "-BP", transfer_client.__file__, client, memory, str(port), str(shard_mib)],
-            env=os.environ
-            | {"PYTHONPATH": ":".join([paths, *sys.path]), "PATH": f"{CACHE / RCLONE.key}:{os.environ['PATH']}"},
+            env=os.environ | {"PYTHONPATH": paths, "PATH": f"{CACHE / RCLONE.key}:{os.environ['PATH']}"},
             stdout=subprocess.PIPE,
         )
         peak_bytes = 0

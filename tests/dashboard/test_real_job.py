@@ -14,7 +14,6 @@ from playwright.sync_api import Page, expect
 from ciuic_cli.client import kube
 from ciuic_cli.client.records import read_history
 from tests.e2e import conftest as e2e
-from tests.support import ROOT
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 from tests.support.fakes.sample_cluster import MARKUP
@@ -59,7 +58,7 @@ def viewer(operator: e2e.Operator, kubectl: Command, tmp_path: Path) -> Iterator
 def run_dashboard(config: Path, *arguments: str) -> Iterator[str]:
     """Run `kubectl deepseek dashboard` and yield the link that it prints."""
     command = [sys.executable, "-m", "ciuic_cli", "dashboard", "--no-browser", *arguments]
-    environment = os.environ | {"PYTHONPATH": str(ROOT / "operator"), "KUBECONFIG": str(config)}
+    environment = os.environ | {"KUBECONFIG": str(config)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
         try:
             assert process.stdout is not None

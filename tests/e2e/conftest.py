@@ -51,8 +51,7 @@ def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPa
     """Run `kubectl deepseek` through kubectl's plugin lookup on PATH."""
     directory = tmp_path_factory.mktemp("plugin")
     plugin = directory / "kubectl-deepseek"
-    source = f"import sys; sys.path.insert(0, {str(ROOT / 'operator')!r})"
-    plugin.write_text(f"#!{sys.executable}\n{source}\nfrom ciuic_cli.__main__ import main\nmain()\n")
+    plugin.write_text(f"#!{sys.executable}\nfrom ciuic_cli.__main__ import main\nmain()\n")
     plugin.chmod(0o755)
     environment = {"PATH": f"{directory}:{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
 

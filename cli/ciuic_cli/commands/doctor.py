@@ -1,8 +1,6 @@
 """The `doctor` and `version` subcommands."""
 
-import tomllib
 from importlib import metadata
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -51,7 +49,7 @@ def show_version(
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Show the versions of this plugin and of the operator."""
-    version, operators = _get_client_version(), []
+    version, operators = metadata.version("deepseekjob"), []
     if not client:
         try:
             operators = list_operators(kube.connect(kubeconfig, context, None))
@@ -65,11 +63,3 @@ def show_version(
     print(f"Client:   {version}")
     for operator in operators:
         print(f"Operator: {operator['version']} ({operator['namespace']}/{operator['name']}, {operator['image']})")
-
-
-def _get_client_version() -> str:
-    try:
-        return metadata.version("deepseekjob")
-    except metadata.PackageNotFoundError:  # The demo runs the plugin from a checkout.
-        project = Path(__file__).parents[3] / "pyproject.toml"
-        return str(tomllib.loads(project.read_text())["project"]["version"]) if project.exists() else "unknown"

@@ -49,7 +49,7 @@ SCHEMES = {
 }
 NEED_CONTROLLERS = {"jobset-recreate", "jobset-in-place", "trainjob"}
 NEED_ENVIRONMENT = {"dlrover-run", "ft-launcher"}
-"""These launchers are not in the image. Each has a lock file in tests/benchmarks/requirements."""
+"""These launchers are not in the image. Each has a lock file in requirements/third-party."""
 
 
 @dataclass(frozen=True)

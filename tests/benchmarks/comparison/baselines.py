@@ -9,13 +9,10 @@ from typing import Any
 
 import yaml
 
-from tests.benchmarks.recovery import CACHE, kubectl
-from tests.support import ROOT
-
-sys.path.append(str(ROOT / "deploy"))
-
 from localcluster import binaries, builds, go_build, images, locking
 from localcluster.layout import Layout
+from tests.benchmarks.recovery import CACHE, kubectl
+from tests.support import ROOT
 
 JOBSET, TRAINER = ("sigs.k8s.io/jobset", "0.12.0"), ("github.com/kubeflow/trainer/v2", "2.2.0")
 PROGRAMS = {

@@ -9,7 +9,6 @@ import os
 import random
 import socket
 import statistics
-import sys
 import tempfile
 import time
 from dataclasses import dataclass, field
@@ -134,7 +133,7 @@ defaults unless noted.
 
 
 def measure(directory: Path) -> str:
-    os.environ |= {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
+    os.environ |= {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
     os.environ["LOCAL_SIZE"] = str(RANKS)  # DeepSpeed would look for numactl in every step
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.benchmarks.step_times.loops"])

@@ -38,7 +38,6 @@ def inject_fault(agent: AgentProcess, fault: Chaos, rank: int = 0) -> subprocess
     """Run the fault injection command with the container's environment, as `kubectl exec` would."""
     environment = {
         "PATH": os.environ["PATH"],
-        "PYTHONPATH": os.pathsep.join(sys.path),
         "CIUIC_SCRATCH_PATH": str(agent.scratch),
         agent_config.ENV: agent_config.encode(agent.config),
     }

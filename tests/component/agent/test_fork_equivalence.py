@@ -198,7 +198,7 @@ async def test_fork_matches_exec(
         (tmp_path / name).write_text(source)
     monkeypatch.chdir(tmp_path)
     caplog.set_level(logging.INFO, "ciuic_agent")
-    python_path = os.pathsep.join([str(tmp_path / "site"), os.environ["PYTHONPATH"]])
+    python_path = str(tmp_path / "site")
     environ = {"PATH": os.environ["PATH"], "PYTHONPATH": python_path, "OMP_NUM_THREADS": "2"} | case.environ
 
     expected = await run_ranks(tmp_path, environ, prefork=False)

@@ -28,10 +28,6 @@ def package(tmp_path: Path) -> Path:
     return directory
 
 
-def prepend_python_path(directory: Path) -> dict[str, str]:
-    return {"PYTHONPATH": os.pathsep.join([str(directory), os.environ["PYTHONPATH"]])}
-
-
 async def test_forked_ranks_draw_different_random_numbers(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
@@ -94,7 +90,7 @@ async def test_fork_unsafe_import_falls_back_to_exec(
     (package / "accelerate" / "__init__.py").write_text(imported)
     script = tmp_path / "own.py"
     script.write_text("import accelerate, signal\nprint('runs', flush=True)\nsignal.pause()\n")
-    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    agent = new_agent(command=("python", str(script)), environment={"PYTHONPATH": str(package)})
     await start_ranks(agent_server, agent)
     await eventually("the rank runs", lambda: "[rank 0] runs" in agent.log)
     await agent.wait_for_log(f"rank 0 is started by exec: the fork server {problem}")
@@ -106,7 +102,7 @@ async def test_import_error_is_reported_as_a_rank_failure(
     (package / "accelerate" / "__init__.py").write_text("raise ImportError('no such device')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate\n")
-    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    agent = new_agent(command=("python", str(script)), environment={"PYTHONPATH": str(package)})
     await request_start(agent_server, agent)
     report = await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert report.failure is not None
@@ -150,7 +146,7 @@ async def test_a_script_that_was_edited_does_not_get_stale_imports(
     (package / "accelerate" / "__init__.py").write_text("import os\nmode = os.getenv('MODE')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate, signal\nprint('mode', accelerate.mode)\nsignal.pause()\n")
-    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    agent = new_agent(command=("python", str(script)), environment={"PYTHONPATH": str(package)})
     await start_ranks(agent_server, agent)
     await agent.wait_for_log("[rank 0] mode None")
     script.write_text("import os\nos.environ['MODE'] = 'edited'\n" + script.read_text())
@@ -182,7 +178,7 @@ async def test_preloaded_objects_are_finalized_at_exit(
     )
     script = tmp_path / "own.py"
     script.write_text("import accelerate\n")
-    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    agent = new_agent(command=("python", str(script)), environment={"PYTHONPATH": str(package)})
     await request_start(agent_server, agent)
     await agent_server.wait_for_report(0, "the rank exits", has_exited)
     assert "started by exec" not in agent.log

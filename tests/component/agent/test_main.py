@@ -1,6 +1,5 @@
 """Tests of SIGTERM during the agent's startup, and of shutdown while one of its threads is blocked."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -37,9 +36,9 @@ def test_sigterm_during_imports_is_not_lost() -> None:
 async def test_shutdown_does_not_wait_for_a_dns_lookup(new_agent: NewAgent, tmp_path: Path) -> None:
     marker = tmp_path / "lookup-started"
     (tmp_path / "sitecustomize.py").write_text(BLOCKING_DNS)
-    paths = os.pathsep.join((str(tmp_path), os.environ.get("PYTHONPATH", "") or os.pathsep.join(sys.path)))
     agent = new_agent(
-        server_url="ws://agent_server.nowhere:1/agent", environment={"PYTHONPATH": paths, "LOOKUP_MARKER": str(marker)}
+        server_url="ws://agent_server.nowhere:1/agent",
+        environment={"PYTHONPATH": str(tmp_path), "LOOKUP_MARKER": str(marker)},
     )
     await eventually("the DNS lookup starts", marker.exists)
     assert agent.process is not None

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from tests.support import ROOT, WORKLOADS
+from tests.support import WORKLOADS
 from tests.support.fakes.overloaded_s3 import overloaded
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.kubelet import Pods
@@ -41,7 +41,6 @@ class Run:
         self._job = job
         own = {
             "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"])),
         }
         self.pods = Pods(job, directory, self.s3.environment() | own | environment, RANK)
         store = {"endpoint": self.s3.endpoint, "region": "us-east-1", "pathStyle": True}

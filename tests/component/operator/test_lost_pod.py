@@ -12,7 +12,6 @@ from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.component.operator.test_long_training import RANK, newest, supervise_operator
-from tests.support import ROOT
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
@@ -30,7 +29,6 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
     s3.start()
     own = {
         "OMP_NUM_THREADS": "1",
-        "PYTHONPATH": os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"])),
         JSON_LOG_DIR: str(tmp_path / "logs"),
     }
     pods = Pods(job, tmp_path, s3.environment() | own, RANK)

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 import pydoc_data.topics
 import uuid
 from collections.abc import AsyncIterator, Iterator
@@ -14,7 +13,7 @@ import pytest
 
 from ciuic_api.spec.scheduling import LABEL_PRIORITY_CLASS, LABEL_QUEUE
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from tests.support import ROOT, WORKLOADS
+from tests.support import WORKLOADS
 from tests.support.processes import api_server
 from tests.support.processes.agents import rank_command
 from tests.support.processes.api_server import ApiServer
@@ -88,7 +87,7 @@ class Team:
         containers = [{"name": "trainer", "resources": {"limits": {GPU: gpus}}}]
         job.apply(checkpoint=checkpoint, podTemplate={"spec": {"containers": containers}}, **spec)
         if name not in self.kubelets:
-            environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"]))}
+            environment = {"OMP_NUM_THREADS": "1"}
             script = WORKLOADS / "poisoned_rank.py" if "training" in spec else None
             self.kubelets[name] = Pods(job, self.directory, self.s3.environment() | environment, script)
             self.kubelets[name].has_scheduler = True

@@ -46,7 +46,7 @@ def test_wandb_and_mlflow_metrics_round_trip(tmp_path: Path) -> None:
         str(tmp_path / "packages"),
     ]
     subprocess.run([*install, "--python", sys.executable, *PACKAGES], check=True)
-    python_path = os.pathsep.join([os.environ["PYTHONPATH"], str(tmp_path / "packages")])
+    python_path = str(tmp_path / "packages")
 
     def run(script: str) -> str:
         command = [sys.executable, "-c", script, str(tmp_path)]

@@ -4,7 +4,6 @@ Run it with `make test SUITE=trl`. It installs TRL and downloads the model.
 """
 
 import json
-import os
 import subprocess
 import sys
 from multiprocessing.context import ForkServerContext
@@ -62,7 +61,7 @@ def references(model: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     script = Path(__file__).parents[2] / "support/workloads/trl_preprocessing.py"
     python = environments.install("trl", sys.executable) / "bin/python"
     arguments = [model, str(directory / "records.json"), str(directory), *TEMPLATES]
-    subprocess.run([python, "-P", script, *arguments], check=True, env=os.environ | {"PYTHONPATH": ""})
+    subprocess.run([python, "-P", script, *arguments], check=True)
     return directory
 
 

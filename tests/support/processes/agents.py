@@ -71,7 +71,6 @@ class AgentProcess:
         token.write_text(f"token-{self.incarnation}\n")
         environment = {
             "PATH": os.environ["PATH"],
-            "PYTHONPATH": os.environ.get("PYTHONPATH", "") or os.pathsep.join(sys.path),
             "HOME": str(self.directory),
             "AWS_EC2_METADATA_DISABLED": "true",
             agent_config.ENV: agent_config.encode(self.config),

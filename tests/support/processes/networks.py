@@ -97,7 +97,7 @@ async def start_networked_job(
                 prefork=False,
             )
             home = directory / str(slot)
-            environment = {"CIUIC_POD_IP": f"10.0.0.{slot + 1}", "PYTHONPATH": os.pathsep.join([str(home), *sys.path])}
+            environment = {"CIUIC_POD_IP": f"10.0.0.{slot + 1}", "PYTHONPATH": str(home)}
             agent = AgentProcess(config, home, environment)
             cleanup.push_async_callback(server.stop)
             cleanup.callback(agent.kill)

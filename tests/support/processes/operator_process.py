@@ -15,7 +15,6 @@ from typing import Any
 
 from ciuic_operator.core.settings import LEASE_NAMESPACE
 from ciuic_operator.kube.client import RULES
-from tests.support import ROOT
 from tests.support.processes.api_server import ApiServer, free_ports, start
 from tests.support.waiting import GUARD_SECONDS, eventually
 
@@ -94,7 +93,6 @@ class OperatorProcess:
         inherited = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         defaults = {
             "KUBECONFIG": str(self.kubeconfig),
-            "PYTHONPATH": str(ROOT / "operator"),
             "CIUIC_RELEASE_NAMESPACE": RELEASE_NAMESPACE,
             "CIUIC_AGENT_IMAGE": "ciuic/deepseekjob-agent:0.1.0",
             "CIUIC_TRAINER_IMAGE": "ciuic/deepseek-train:latest",

@@ -35,7 +35,6 @@ Progresses = list[Progress | None]
 
 
 def fork_server() -> ForkServerContext:
-    os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
     os.environ |= {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.support.processes.frozen_imports"])

@@ -35,14 +35,6 @@ def test_chart_defaults_to_the_locally_built_operator_image() -> None:
     assert f"image: {builds.IMAGES['operator'].name}\n" in (builds.ROOT / "deploy/install.yaml").read_text()
 
 
-def test_agent_image_pins_the_tested_versions() -> None:
-    agent, dev = (
-        set(re.findall(r"^\S+==\S+", (builds.ROOT / f"requirements/{name}.txt").read_text(), re.MULTILINE))
-        for name in ("agent", "dev")
-    )
-    assert agent and agent <= dev
-
-
 def test_dangling_images_are_found() -> None:
     assert builds.find_dangling_images(LISTING) == ["sha256:c0"]
 

@@ -70,7 +70,6 @@ def test_host_is_checked_before_anything_changes(
 def test_plugin_runs_outside_the_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The plugin uses its real environment, so a dependency that is missing from the lock files fails this test."""
     monkeypatch.setattr(Layout, "bin", tmp_path)
-    monkeypatch.delenv("PYTHONPATH", raising=False)
     assert "history" in subprocess.check_output([demo.install_plugin(), "--help"], cwd=tmp_path, text=True)
 
 

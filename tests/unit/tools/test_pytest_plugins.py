@@ -22,7 +22,7 @@ def run_pytest(project: Path, *options: str, prelude: str = "") -> str:
     program = f"import sys, pytest\n{prelude}\nsys.exit(pytest.main())"
     plugins = ["-pxdist.plugin", "-ptests.support.plugins.selection", "-ptests.support.plugins.summary"]
     command = [sys.executable, "-Pc", program, "-q", *plugins, f"--rootdir={project}", *options, str(project)]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     result = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True)
     return result.stdout + result.stderr
 

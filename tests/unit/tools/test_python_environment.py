@@ -1,27 +1,52 @@
 """Test the creation of the project's virtual environments."""
 
-import threading
-import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from localcluster.output import Failure
 from tools import python_environment
 
 
-def test_concurrent_calls_install_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    installed = []
+@pytest.fixture
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Replace uv, and return the list of lock files that it is asked to install."""
+    lock_files = []
 
-    def install(_layout: object, _lock_files: list[Path], home: Path, *_options: object) -> None:
-        time.sleep(0.05)  # Give the other call time to start.
-        home.mkdir()
-        installed.append(home)
+    def run_uv(_purpose: str, *arguments: str) -> None:
+        if arguments[0] == "venv":
+            Path(arguments[-1]).mkdir(exist_ok=True)
+        if arguments[1] == "sync":
+            lock_files.append(Path(arguments[-1]).name)
+            if lock_files[-1] == "dev.txt":
+                (tmp_path / ".venv/lib/python3/site-packages/torch").mkdir(parents=True, exist_ok=True)
 
     monkeypatch.setenv("DEEPSEEKJOB_CACHE", str(tmp_path))
-    monkeypatch.setattr(python_environment, "install", install)
-    calls = [threading.Thread(target=python_environment.ensure_environment, args=("dev",)) for _ in range(2)]
-    for call in calls:
-        call.start()
-    for call in calls:
-        call.join()
-    assert len(installed) == 1
+    monkeypatch.setattr(python_environment, "DEVELOPMENT_ENVIRONMENT", tmp_path / ".venv")
+    monkeypatch.setattr(python_environment, "run_uv", run_uv)
+    return lock_files
+
+
+def test_concurrent_calls_install_once(installed: list[str]) -> None:
+    with ThreadPoolExecutor() as threads:
+        assert len(set(threads.map(python_environment.ensure_environment, ["cli"] * 4))) == 1
+    assert installed == ["cli.txt"]
+
+
+def test_torch_is_installed_on_demand_and_then_kept(installed: list[str]) -> None:
+    for needs_torch in (False, False, True, False):
+        python_environment.ensure_development_environment(needs_torch=needs_torch)
+    assert installed == ["check.txt", "dev.txt"]
+
+
+def test_a_failed_installation_runs_again(installed: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(purpose: str, *_arguments: str) -> None:
+        raise Failure(purpose)
+
+    python_environment.ensure_development_environment(needs_torch=False)
+    with monkeypatch.context() as patch, pytest.raises(Failure):
+        patch.setattr(python_environment, "run_uv", fail)
+        python_environment.ensure_development_environment(needs_torch=True)
+    python_environment.ensure_development_environment(needs_torch=False)
+    assert installed == ["check.txt", "check.txt"]

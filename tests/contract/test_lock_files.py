@@ -1,0 +1,52 @@
+"""The lock files agree with pyproject.toml and with each other. Run `make lock` if a test here fails."""
+
+import re
+import tomllib
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.support import ROOT
+from tools.lock_files import DEV, LOCK_FILES, LockFile
+
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
+each_lock_file = pytest.mark.parametrize("lock", LOCK_FILES, ids=lambda lock: lock.name)
+
+
+def read_versions(lock: LockFile) -> dict[str, str]:
+    return dict(re.findall(r"^(\S+)==(\S+)", (ROOT / lock.path).read_text(), re.MULTILINE))
+
+
+def test_make_lock_writes_every_lock_file() -> None:
+    files = {str(path.relative_to(ROOT)) for path in (ROOT / "requirements").rglob("*.*")}
+    assert files == {lock.path for lock in LOCK_FILES}
+
+
+@each_lock_file
+def test_declared_dependencies_are_locked(lock: LockFile) -> None:
+    declared = list(SETTINGS["project"]["dependencies"]) if lock.extras else []
+    for extra in lock.extras:
+        declared += SETTINGS["project"]["optional-dependencies"][extra]
+    for group in lock.groups:
+        declared += SETTINGS["dependency-groups"][group]
+    versions = read_versions(lock)
+    for requirement in map(Requirement, declared):
+        assert versions[canonicalize_name(requirement.name)] in requirement.specifier
+
+
+@each_lock_file
+def test_a_lock_file_has_only_versions_and_hashes(lock: LockFile) -> None:
+    for line in (ROOT / lock.path).read_text().splitlines():
+        assert re.fullmatch(r"#[\w :]*|[\w.-]+==[\w.+!]+ \\| +--hash=sha256:\w+( \\)?", line)
+
+
+def test_images_have_the_tested_versions() -> None:
+    for lock in LOCK_FILES:
+        if lock.uses_tested_versions:
+            assert read_versions(lock).items() <= read_versions(DEV).items(), lock.name
+
+
+def test_make_check_needs_no_torch() -> None:
+    (lock,) = (lock for lock in LOCK_FILES if lock.name == "check")
+    assert "torch" not in read_versions(lock)
