@@ -17,7 +17,6 @@ import argparse
 import difflib
 import hashlib
 import json
-import re
 import shutil
 import subprocess
 from dataclasses import replace
@@ -28,14 +27,11 @@ import yaml
 
 from ciuic_api.codegen.crd import custom_resource_definition, record_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
-from ciuic_api.conditions import ConditionKind
-from ciuic_api.reasons import Reason
-from ciuic_api.spec.alerts import AlertKind
+from ciuic_api.reasons import Reason, Text
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
 from ciuic_cli.views.lr_plot import render_image
 from ciuic_cli.views.lr_series import Chart, build_chart
-from ciuic_operator.alerts.locale_zh import CHINESE
 from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields
@@ -83,17 +79,11 @@ def learning_rate_svg() -> str:
 
 
 def reasons_json() -> str:
-    """Return the dashboard's explanations of reasons and conditions. The Chinese texts are those of the alerts."""
-    texts: dict[str, dict[str, str]] = {kind: {"en": kind.meaning} for kind in ConditionKind}
-    for kind in AlertKind:
-        if kind in texts:
-            texts[kind]["zh"] = CHINESE.headlines[kind].removeprefix("{job}").lstrip("\N{FULLWIDTH COLON}")
-    for reason in Reason:
-        meanings = {"en": reason.meaning.replace("`", ""), "zh": CHINESE.meanings[reason]}
-        # The dashboard already shows the status fields that these sentences refer to.
-        texts[reason] = {language: re.sub(r"( See|.见) status\..*", "", text) for language, text in meanings.items()}
-        if reason in CHINESE.prerequisites:
-            texts[reason]["zhPrerequisite"] = CHINESE.prerequisites[reason]
+    """Return the texts of the problem catalog in both languages, for the dashboard."""
+    texts = {
+        reason: {name: text._asdict() for name, text in vars(reason.entry).items() if isinstance(text, Text)}
+        for reason in Reason
+    }
     return json.dumps(texts, ensure_ascii=False, indent=1, sort_keys=True) + "\n"
 
 

@@ -1,17 +1,118 @@
-"""The machine-readable reasons used in job statuses, events, metrics and logs, with their descriptions."""
+"""The problem catalog: every reason that a job's status, events, alerts, metrics and logs can give.
+
+An entry holds what is true of every occurrence: the name, the severity, the alert behavior, and the cause and remedy in
+each language. The details of one occurrence, such as the exception and the node, are a `Problem` in the job's status.
+
+A reason can appear in three places, and needs only one entry for all of them:
+
+- `status.reason` explains the job's state. If the entry has `blocks`, a job that waits for this reason alerts.
+- `status.failures` lists what ended earlier attempts.
+- `status.warnings` lists problems that do not change the state. These entries have an `alert`.
+
+Nothing else lists reasons. The values of `spec.alerts[].when`, the size of `status.warnings`, the texts of alerts, of the
+CLI and of the dashboard, and the tables in docs/reasons.md are all derived from this module.
+"""
 
 import enum
 import functools
+from dataclasses import KW_ONLY, dataclass
+from typing import NamedTuple
+
+from .names import LABEL_JOB, LABEL_WATCHDOG
+
+
+class Text(NamedTuple):
+    """The same text in English and in Simplified Chinese."""
+
+    en: str
+    zh: str
+
+    def translate(self, language: str) -> str:
+        return self.zh if language == "zh" else self.en
+
+
+class Severity(enum.StrEnum):
+    """The members are ordered from the most to the least severe."""
+
+    CRITICAL = "critical"
+    """The job cannot train until somebody acts."""
+    WARNING = "warning"
+    """Something is wrong, but training continues or the operator can recover."""
+    INFO = "info"
+    """This is part of normal operation."""
+
+
+class Alerting(enum.Enum):
+    """How a warning alerts. Every warning alerts when it appears, and again when it gets a new finding."""
+
+    UNTIL_RESOLVED = enum.auto()
+    """A second alert reports that the warning has cleared."""
+    PER_ATTEMPT = enum.auto()
+    """Like UNTIL_RESOLVED, but a restart also clears the warning, and that is not reported as a recovery."""
+    ONCE = enum.auto()
+    """The alert is never resolved, because the problem may remain after the warning has cleared."""
+    ON_REQUEST = enum.auto()
+    """Like UNTIL_RESOLVED, but only for receivers that list it in `when`, because healthy jobs have this warning too."""
+
+
+@dataclass(frozen=True)
+class Entry:
+    name: str
+    severity: Severity
+    cause: Text
+    """One short sentence that says what happened. For a warning, it is also the headline of the alert."""
+    _: KW_ONLY
+    effect: Text | None = None
+    """What this means for the job, and what the operator does about it."""
+    remedy: Text | None = None
+    """What the user should do. A detector can give a more specific remedy."""
+    command: str | None = None
+    """The command to run next. It can contain {job}, {node}, {rank} and {n}, which selects the namespace."""
+    alert: Alerting | None = None
+    """How the reason alerts while it is in `status.warnings`, or None if it is never a warning."""
+    blocks: bool = False
+    """Whether a job that waits for this reason usually stays blocked until somebody acts, which sends a Waiting alert."""
+
+
+_DESCRIBE = f"kubectl {{n}} describe pods -l {LABEL_JOB}={{job}}"
+_PODS = f"kubectl {{n}} get pods -l {LABEL_JOB}={{job}} -o wide"
+_EVENTS = "kubectl {n} describe dsj {job}"
+_EDIT = "kubectl {n} edit dsj {job}"
+_APPLY = "kubectl {n} apply -f FILE"
+_RECREATE = "kubectl {n} delete dsj {job} && kubectl {n} apply -f FILE"
+_NODE = "kubectl describe node {node}"
+_FAILED_LOG = "kubectl deepseek logs {job} {n} --rank failed --tail 40"
+_ALL_LOGS = "kubectl deepseek logs {job} {n} --rank all --tail 40"
+_DIAGNOSTICS = "kubectl deepseek diagnostics {job} {n}"
+_DOCTOR = "kubectl deepseek doctor {job} {n}"
+
+_ANOTHER_RUN = Text("Choose another checkpoint.run.", "请更换 checkpoint.run。")
+_CHECK_FIREWALL = Text(
+    "Check whether a NetworkPolicy or firewall blocks the connection.", "请检查连接是否被 NetworkPolicy 或防火墙阻断。"
+)
+_CHECK_NODE = Text("If this recurs, check the node.", "如果反复出现，请检查该节点。")
+_FIX_ERROR = Text("Find the error in the rank's log and correct it.", "请在该 rank 的日志中查找错误并修正。")
+_FIX_AND_RETRY = Text(
+    "Correct the error, then apply the job again or run `kubectl deepseek restart`.",
+    "请修正错误，然后重新提交任务或执行 `kubectl deepseek restart`。",
+)
+_READ_STACKS = Text(
+    "Read the stack traces to see where the ranks are waiting.", "请查看调用栈，确认各 rank 在何处等待。"
+)
+_REQUEUED = Text(
+    "The job saves a final checkpoint and is scheduled again. This does not count as a restart.",
+    "任务保存最终检查点后重新调度，不计入重启次数。",
+)
 
 
 class Reason(enum.StrEnum):
-    def __new__(cls, value: str, meaning: str) -> "Reason":
-        member = str.__new__(cls, value)
-        member._value_ = value
-        member.meaning = meaning
+    def __new__(cls, entry: Entry) -> "Reason":
+        member = str.__new__(cls, entry.name)
+        member._value_ = entry.name
+        member.entry = entry
         return member
 
-    meaning: str
+    entry: Entry
 
     @staticmethod
     @functools.lru_cache  # The planner calls this many times per reconcile.
@@ -19,257 +120,800 @@ class Reason(enum.StrEnum):
         """Return the reason with this name, or UNKNOWN if another operator version wrote it."""
         return next((reason for reason in Reason if reason == text), Reason.UNKNOWN)
 
-    INVALID_SPEC = "InvalidSpec", "The spec is invalid. The message names the field and how to correct it."
-    UNKNOWN_RECEIVER = (
-        "UnknownReceiver",
-        "spec.alerts names a receiver that does not exist or is restricted to other namespaces.",
-    )
-    SPEC_IGNORED = (
-        "SpecIgnored",
-        "Part of the spec or an annotation cannot be applied to the running job. The job continues without it.",
-    )
-    OPERATOR_MISMATCH = (
-        "OperatorMismatch",
-        "The pods connect to another installation of the operator, so this one cannot detect their failures."
-        " Suspend and resume the job to move it to this installation.",
-    )
-    RESOURCE_PRESSURE = (
-        "ResourcePressure",
-        "A pod is running out of memory or disk space. The message shows how much is left and what to do.",
-    )
-    QUEUED = "Queued", "The job is waiting for Kueue to admit it. The message quotes Kueue."
-    PREEMPTED = (
-        "Preempted",
-        "Kueue needs the job's quota for another job. The job saves a final checkpoint and returns to its queue. This"
-        " does not count as a restart.",
-    )
-    REQUEUING = (
-        "Requeuing",
-        "The job's Workload or PodGroup was evicted or deleted, or no longer matches the job. The job saves a final"
-        " checkpoint and is scheduled again. This does not count as a restart.",
-    )
-    SCHEDULER_UNAVAILABLE = (
-        "SchedulerUnavailable",
-        "The job asks for Kueue or a gang scheduler that is not installed, does not respond or rejects the job.",
-    )
-    CREATING_PODS = "CreatingPods", "Rank pods are being created."
-    SPARE_PROMOTED = (
-        "SparePromoted",
-        "A spare pod is replacing a lost pod. A new spare is created once the ranks are running.",
-    )
-    SPARE_NOT_READY = (
-        "SpareNotReady",
-        "A spare pod cannot be created, scheduled or used. Training continues without it.",
-    )
-    WAITING_FOR_PODS = "WaitingForPods", "Rank pods are being scheduled, pulling their image or starting."
-    WAITING_FOR_OLD_PODS = (
-        "WaitingForOldPods",
-        "A pod of a deleted job with the same name is still terminating and blocks the pod name.",
-    )
-    UNSCHEDULABLE = "Unschedulable", "A rank pod cannot be scheduled on any node. The message quotes the scheduler."
-    PODS_RELEASED = (
-        "PodsReleased",
-        "The job got only some of its pods within scheduling.releaseAfterSeconds. It has deleted them and will retry.",
-    )
-    SHRINKING = "Shrinking", "An elastic job continues on fewer nodes, because a missing pod was not replaced in time."
-    GROWING = "Growing", "An elastic job saves a checkpoint and restarts on more nodes."
-    IMAGE_UNAVAILABLE = (
-        "ImageUnavailable",
-        "The image of a rank pod cannot be pulled. Check spec.image and the chart value agentImage.",
-    )
-    POD_CONFIG_ERROR = (
-        "PodConfigError",
-        "A rank pod was rejected by a quota or admission policy, or refers to a missing object such as a Secret.",
-    )
-    WAITING_FOR_AGENTS = (
-        "WaitingForAgents",
-        "The pods are running, but their agents have not connected to the operator yet.",
-    )
-    AGENT_UNREACHABLE = (
-        "AgentUnreachable",
-        "The agent of a running pod has sent no heartbeat for a minute. Check the network and NetworkPolicies."
-        " Running ranks are not restarted, but hangs cannot be detected. If the pod blocks a restart, it is"
-        " replaced, provided that it was connected before and most other pods are connected.",
-    )
-    RUNNING_PREFLIGHT = "RunningPreflight", "New pods are measuring their network interfaces or running the benchmark."
-    PREFLIGHT_WARNING = "PreflightWarning", "A preflight check found a problem that does not prevent training."
-    PREFLIGHT_FAILED = (
-        "PreflightFailed",
-        "A preflight check failed in a pod. If the job has run before, the pod moves to another node when one is"
-        " available.",
-    )
-    WAITING_FOR_STORE = "WaitingForStore", "The job cannot continue because the checkpoint store is not responding."
-    WAITING_FOR_CHECKPOINT = (
-        "WaitingForCheckpoint",
-        "Training cannot start because a pod has been waiting for its checkpoint shards for over a minute.",
-    )
-    STORE_REFUSED = (
-        "StoreRefused",
-        "The checkpoint store rejected a request. Check the credentials and the bucket.",
-    )
-    RUN_OWNED = "RunOwned", "Another active job is using the same run. Choose another checkpoint.run."
-    RUN_OWNERSHIP_CONFLICT = (
-        "RunOwnershipConflict",
-        "The run belongs to a job in another namespace or cluster. To take it over after that job is deleted, set"
-        " the annotation ciuic.io/take-over-run to its UID.",
-    )
-    RUN_HAS_CHECKPOINTS = (
-        "RunHasCheckpoints",
-        "The run already has checkpoints, but checkpoint.resume is Never. Choose another checkpoint.run.",
-    )
-    CHECKPOINT_INCOMPATIBLE = (
-        "CheckpointIncompatible",
-        "The run's checkpoints were written with a different model, dataset or seed. Choose another checkpoint.run.",
-    )
-    MEMORY_TIER_TOO_SMALL = (
-        "MemoryTierTooSmall",
-        "The checkpoint shards do not fit in the memory tier. Increase checkpoint.memory.sizeLimit.",
-    )
-    QUIESCING = "Quiescing", "The ranks of the previous attempt are being stopped in all pods."
-    SAVING_CHECKPOINT = (
-        "SavingCheckpoint",
-        "The latest checkpoint exists only in memory and is being uploaded before a pod is replaced.",
-    )
-    SELECTING_CHECKPOINT = (
-        "SelectingCheckpoint",
-        "All pods are ready, and the operator is selecting the checkpoint to resume from.",
-    )
-    RESTORING = "Restoring", "The ranks are restoring a checkpoint."
-    FIRST_START = "FirstStart", "The run is new, so training starts at step 0."
-    NO_CHECKPOINT_YET = (
-        "NoCheckpointYet",
-        "A failure occurred before the first checkpoint, so training restarts at step 0.",
-    )
-    SCRIPT_STARTED = "ScriptStarted", "The custom script has started. It is responsible for restoring its own state."
-    LAUNCHER_DETECTED = (
-        "LauncherDetected",
-        "The command started a launcher, so it is started again, once per pod. This does not count as a restart.",
-    )
-    WORLD_SIZE_MISMATCH = (
-        "WorldSizeMismatch",
-        "The command does not start one group of nodes x ranksPerNode workers. The message says what to change.",
-    )
-    TRAINING = "Training", "All ranks are training."
-    RESTART_REQUESTED = "RestartRequested", "A user requested a restart with `kubectl deepseek restart`."
-    RANK_FAILED = "RankFailed", "A training process exited with an error."
-    LOG_RULE_TRIGGERED = (
-        "LogRuleTriggered",
-        "A rule in watchdog.logRules matched a log line, or an expected line did not appear. The message names the"
-        " rule.",
-    )
-    SLOW_RANK = (
-        "SlowRank",
-        "One rank (a straggler) has been slower than the others for a minute and is delaying all of them.",
-    )
-    GPU_FAULT = (
-        "GpuFault",
-        "The NVIDIA driver requires a GPU reset or node reboot, or is unresponsive while training is stalled. Pods"
-        " move to another node if one is available. Otherwise, the job waits until the GPU is healthy.",
-    )
-    RANK_KILLED = "RankKilled", "A training process was killed by a signal."
-    RANK_STOPPED = "RankStopped", "Training processes were stopped by a signal that the operator did not send."
-    AGENT_RESTARTED = "AgentRestarted", "A pod's container restarted, which terminated its ranks."
-    RESTORE_FAILED = "RestoreFailed", "A checkpoint could not be restored. The job falls back to the previous one."
-    ROLLED_BACK = (
-        "RolledBack",
-        "Training diverged. The job rolls back to an older checkpoint, skips the samples since then and halves the"
-        " learning rate. If this recurs, lower training.learningRate.peak.",
-    )
-    DIVERGED = "Diverged", "Training diverged, and a rollback did not or cannot fix it. The message says what to check."
-    STEPS_SKIPPED = (
-        "StepsSkipped",
-        "The trainer recently skipped an anomalous step or lowered the learning rate. Training continues. See"
-        " docs/training.md.",
-    )
-    REPLICATION_LAGGING = (
-        "ReplicationLagging",
-        "Peer replicas are out of date. Raise checkpoint.memory.everySteps, or check the network between the pods.",
-    )
-    PRECISION_UNAVAILABLE = (
-        "PrecisionUnavailable",
-        "The devices do not support the requested precision. The message names the precision used instead.",
-    )
-    RECORDS_TOO_LONG = (
-        "RecordsTooLong",
-        "Some conversations have more tokens than training.sequenceLength. The message says how many.",
-    )
-    TRANSPORT_DEGRADED = (
-        "TransportDegraded",
-        "The job requested RDMA, but its pods communicate over TCP sockets. With network.rdma.require, it fails.",
-    )
-    CHECKPOINT_UNUSED = "CheckpointUnused", "The script saves no checkpoints that the job can restore after a failure."
-    CHECKPOINT_IGNORED = "CheckpointIgnored", "The script did not load the restored checkpoint and started from step 0."
-    CHECKPOINT_INCOMPLETE = (
-        "CheckpointIncomplete",
-        "All ranks exited successfully, but the final checkpoint was not fully uploaded. The last steps are repeated.",
-    )
-    DRAINING = (
-        "Draining",
-        "A pod must leave its node, because the node is terminating or on request. All ranks write a checkpoint,"
-        " and the job resumes from it.",
-    )
-    PREPARING_MOVE = (
-        "PreparingMove",
-        "A replacement is starting for a pod that must leave its node. The old pod stays until it is ready, if possible.",
-    )
-    GRACE_PERIOD_TOO_SHORT = (
-        "GracePeriodTooShort",
-        "A drain has lost steps or may lose some, because the final checkpoint does not fit in the pod's grace period.",
-    )
-    POD_DELETED = "PodDeleted", "A rank pod was deleted."
-    POD_EVICTED = "PodEvicted", "A rank pod was evicted or preempted."
-    STORAGE_EXCEEDED = (
-        "StorageExceeded",
-        "A rank pod was evicted for exceeding its ephemeral storage limit. The message names the limit to increase.",
-    )
-    POD_FAILED = "PodFailed", "A rank pod terminated or was rejected by its node."
-    NODE_LOST = "NodeLost", "The node of a rank pod is unreachable."
-    POD_LOST = (
-        "PodLost",
-        "Neither the operator nor peer pods have had a heartbeat from a rank pod for 10 seconds. The pod is replaced.",
-    )
-    NETWORK_PARTITION = (
-        "NetworkPartition",
-        "Pods can reach the operator but not each other. If training stalls, all ranks are restarted. A single"
-        " isolated pod moves to another node when one is available.",
-    )
-    CORRELATED_FAILURE = (
-        "CorrelatedFailure",
-        "Many jobs in the namespace, or several nodes of this job, failed together. The job restarts after a"
-        " backoff and no node is excluded. `kubectl deepseek restart` skips the backoff.",
-    )
-    STALLED = (
-        "Stalled",
-        "The ranks are running but making no progress. A hang is not confirmed yet, so nothing has been restarted.",
-    )
-    HANG = "Hang", "No rank made progress within the timeout of its phase. See status.lastFailure and its diagnostics."
-    WATCHDOG_OFF = (
-        "WatchdogOff",
-        "The job is not restarted because the watchdog is disabled. Enable it with the label ciuic.io/watchdog.",
-    )
-    RESTART_LIMIT_EXCEEDED = "RestartLimitExceeded", "The job needed more restarts than watchdog.restarts allows."
-    CRASH_LOOP = (
-        "CrashLoop",
-        "The same failure occurred three times without progress. See status.lastFailure and the pod logs.",
-    )
-    CHECKPOINTS_LOST = (
-        "CheckpointsLost",
-        "The job's committed checkpoints are no longer available. It does not restart from step 0 automatically.",
-    )
-    STARTUP_DEADLINE_EXCEEDED = (
-        "StartupDeadlineExceeded",
-        "The pods were not ready within runPolicy.startupDeadlineSeconds.",
-    )
-    DEADLINE_EXCEEDED = "DeadlineExceeded", "The job took longer than runPolicy.activeDeadlineSeconds."
-    SUSPENDING = "Suspending", "A final checkpoint is being written and uploaded before the pods are deleted."
-    SUSPENDED = "Suspended", "The job is suspended. Set runPolicy.suspend to false to resume it."
-    RESUMED = "Resumed", "The job is resuming after a suspension."
-    UPDATING = "Updating", "The spec was edited. A final checkpoint is being saved before all pods are replaced."
-    UPDATED = "Updated", "The job is resuming with its edited spec."
-    RETRYING = "Retrying", "A failed job is starting again because it was corrected or restarted."
-    UNKNOWN = "Unknown", "The status has a reason that this operator version does not recognize; see the message."
-    COMPLETED = "Completed", "The final checkpoint is committed, or all ranks of a custom script exited successfully."
+    # Normal operation
 
+    QUEUED = Entry(
+        "Queued", Severity.INFO, Text("The job is waiting for Kueue to admit it.", "任务正在排队，等待 Kueue 准入。")
+    )
+    CREATING_PODS = Entry("CreatingPods", Severity.INFO, Text("Rank pods are being created.", "正在创建训练 Pod。"))
+    WAITING_FOR_PODS = Entry(
+        "WaitingForPods",
+        Severity.INFO,
+        Text("Rank pods are being scheduled, pulling their image or starting.", "Pod 正在调度、拉取镜像或启动。"),
+    )
+    WAITING_FOR_AGENTS = Entry(
+        "WaitingForAgents",
+        Severity.INFO,
+        Text(
+            "The pods are running, but their agents have not connected yet.",
+            "Pod 已运行，但 agent 尚未连接到 Operator。",
+        ),
+    )
+    RUNNING_PREFLIGHT = Entry(
+        "RunningPreflight",
+        Severity.INFO,
+        Text(
+            "New pods are measuring their network interfaces or running the benchmark.",
+            "新 Pod 正在测量网络接口或运行基准测试。",
+        ),
+    )
+    SPARE_PROMOTED = Entry(
+        "SparePromoted", Severity.INFO, Text("A spare pod is replacing a lost pod.", "备用 Pod 正在接替丢失的 Pod。")
+    )
+    QUIESCING = Entry(
+        "Quiescing",
+        Severity.INFO,
+        Text("The ranks of the previous attempt are being stopped.", "正在终止上一次尝试的所有训练进程。"),
+    )
+    SAVING_CHECKPOINT = Entry(
+        "SavingCheckpoint",
+        Severity.INFO,
+        Text("The latest checkpoint is being uploaded before a pod is replaced.", "正在上传最新检查点，随后替换 Pod。"),
+    )
+    SELECTING_CHECKPOINT = Entry(
+        "SelectingCheckpoint",
+        Severity.INFO,
+        Text("The operator is selecting the checkpoint to resume from.", "正在选择用于恢复的检查点。"),
+    )
+    RESTORING = Entry("Restoring", Severity.INFO, Text("The ranks are restoring a checkpoint.", "正在从检查点恢复。"))
+    STARTED = Entry(
+        "Started",
+        Severity.INFO,
+        Text(
+            "The ranks have started, and the operator has no checkpoint to restore.",
+            "训练进程已启动，Operator 没有可恢复的检查点。",
+        ),
+    )
+    LAUNCHER_DETECTED = Entry(
+        "LauncherDetected",
+        Severity.INFO,
+        Text(
+            "The command started a launcher, so it is started again, once per pod.",
+            "检测到启动器，改为每个 Pod 运行一次命令。",
+        ),
+    )
+    TRAINING = Entry("Training", Severity.INFO, Text("All ranks are training.", "所有 rank 正在训练。"))
+    GROWING = Entry(
+        "Growing",
+        Severity.INFO,
+        Text("An elastic job saves a checkpoint and restarts on more nodes.", "弹性任务保存检查点后扩容重启。"),
+    )
+    PREPARING_MOVE = Entry(
+        "PreparingMove",
+        Severity.INFO,
+        Text("A replacement is starting for a pod that must leave its node.", "正在为需要迁移的 Pod 启动替代 Pod。"),
+    )
+    DRAINING = Entry(
+        "Draining",
+        Severity.INFO,
+        Text("A pod must leave its node.", "Pod 需要迁出所在节点。"),
+        effect=Text(
+            "All ranks write a checkpoint, and the job resumes from it.", "所有 rank 先保存检查点，随后从该检查点恢复。"
+        ),
+    )
+    PREEMPTED = Entry(
+        "Preempted",
+        Severity.INFO,
+        Text("Kueue needs the job's quota for another job.", "任务被 Kueue 抢占。"),
+        effect=_REQUEUED,
+    )
+    REQUEUING = Entry(
+        "Requeuing",
+        Severity.INFO,
+        Text(
+            "The job's Workload or PodGroup was evicted or deleted, or no longer matches the job.",
+            "任务的 Workload 或 PodGroup 已失效。",
+        ),
+        effect=_REQUEUED,
+    )
+    UPDATING = Entry(
+        "Updating",
+        Severity.INFO,
+        Text(
+            "The spec was edited, so a final checkpoint is being saved before all pods are replaced.",
+            "任务配置已修改，正在保存最终检查点，随后替换所有 Pod。",
+        ),
+    )
+    SUSPENDING = Entry(
+        "Suspending",
+        Severity.INFO,
+        Text("A final checkpoint is being saved before the pods are deleted.", "正在保存最终检查点，随后删除 Pod。"),
+    )
+    SUSPENDED = Entry(
+        "Suspended",
+        Severity.INFO,
+        Text("The job is suspended.", "任务已暂停。"),
+        command="kubectl deepseek resume {job} {n}",
+    )
+    RESUMED = Entry(
+        "Resumed",
+        Severity.INFO,
+        Text(
+            "The job is starting again after a suspension, an update or a corrected failure.",
+            "任务在暂停、修改配置或修正故障后重新启动。",
+        ),
+    )
+    COMPLETED = Entry(
+        "Completed",
+        Severity.INFO,
+        Text(
+            "All ranks have finished, and the final checkpoint, if any, is saved.",
+            "所有 rank 均已完成，最终检查点（如有）已保存。",
+        ),
+    )
+    UNKNOWN = Entry(
+        "Unknown", Severity.INFO, Text("This version does not recognize the reason.", "当前版本无法识别该原因。")
+    )
+
+    # Problems that keep a job from starting
+
+    INVALID_SPEC = Entry(
+        "InvalidSpec",
+        Severity.CRITICAL,
+        Text("The spec is invalid.", "spec 无效。"),
+        remedy=Text("Correct the field and apply the job again.", "请修改该字段后重新提交任务。"),
+        command=_APPLY,
+        alert=Alerting.UNTIL_RESOLVED,
+        blocks=True,
+    )
+    MEMORY_TIER_TOO_SMALL = Entry(
+        "MemoryTierTooSmall",
+        Severity.CRITICAL,
+        Text("The checkpoint shards do not fit in the memory tier.", "内存层容量不足以保存检查点分片。"),
+        remedy=Text("Raise or remove checkpoint.memory.sizeLimit.", "请调大或删除 checkpoint.memory.sizeLimit。"),
+        command=_APPLY,
+        blocks=True,
+    )
+    SCHEDULER_UNAVAILABLE = Entry(
+        "SchedulerUnavailable",
+        Severity.CRITICAL,
+        Text(
+            "Kueue or the gang scheduler is not installed, does not respond or rejects the job.",
+            "任务所需的 Kueue 或 Gang 调度器未安装、无响应或拒绝了该任务。",
+        ),
+        remedy=Text("Check the scheduler and the job's queue.", "请检查调度器和任务所用的队列。"),
+        command=_EVENTS,
+        blocks=True,
+    )
+    WAITING_FOR_OLD_PODS = Entry(
+        "WaitingForOldPods",
+        Severity.WARNING,
+        Text("A pod of a deleted job with the same name is still terminating.", "已删除的同名任务仍有 Pod 正在终止。"),
+        remedy=Text(
+            "If the pod does not go away, check its node and its finalizers.",
+            "如果该 Pod 长时间未消失，请检查其节点和 finalizer。",
+        ),
+        command=_PODS,
+        blocks=True,
+    )
+    UNSCHEDULABLE = Entry(
+        "Unschedulable",
+        Severity.CRITICAL,
+        Text("A rank pod cannot be scheduled on any node.", "训练 Pod 无法调度到任何节点。"),
+        remedy=Text("Free or add nodes, or request fewer resources.", "请释放或增加节点，或减少资源请求。"),
+        command=_DESCRIBE,
+        blocks=True,
+    )
+    PODS_RELEASED = Entry(
+        "PodsReleased",
+        Severity.WARNING,
+        Text(
+            "The job got only some of its pods within scheduling.releaseAfterSeconds.",
+            "任务未能在 scheduling.releaseAfterSeconds 之内获得全部 Pod。",
+        ),
+        effect=Text("The job has deleted its pods and will retry.", "任务已释放现有 Pod，稍后重试。"),
+        remedy=Text("Free or add nodes, or request fewer resources.", "请释放或增加节点，或减少资源请求。"),
+        command=_EVENTS,
+        blocks=True,
+    )
+    IMAGE_UNAVAILABLE = Entry(
+        "ImageUnavailable",
+        Severity.CRITICAL,
+        Text("The image of a rank pod cannot be pulled.", "训练 Pod 的镜像拉取失败。"),
+        remedy=Text(
+            "Check spec.image and the pod's imagePullSecrets.", "请检查 spec.image 和 Pod 的 imagePullSecrets。"
+        ),
+        command=_DESCRIBE,
+        blocks=True,
+    )
+    POD_CONFIG_ERROR = Entry(
+        "PodConfigError",
+        Severity.CRITICAL,
+        Text(
+            "A rank pod was rejected, or refers to a missing object such as a Secret.",
+            "训练 Pod 被拒绝，或引用的对象（如 Secret）不存在。",
+        ),
+        remedy=Text(
+            "Create the missing object, or make the pod fit the namespace's quotas and policies.",
+            "请创建缺失的对象，或使 Pod 符合命名空间的配额和准入策略。",
+        ),
+        command=_EVENTS,
+        blocks=True,
+    )
+    PREFLIGHT_FAILED = Entry(
+        "PreflightFailed",
+        Severity.CRITICAL,
+        Text("A preflight check failed in a pod.", "Pod 预检失败。"),
+        effect=Text(
+            "If the job has run before, the pod moves to another node when one is available.",
+            "若任务曾正常运行且有可用节点，Pod 将重新调度。",
+        ),
+        remedy=Text("Repair the node or correct the job's spec.", "请修复该节点或修正任务配置。"),
+        command=_DOCTOR,
+        blocks=True,
+    )
+    WAITING_FOR_STORE = Entry(
+        "WaitingForStore",
+        Severity.CRITICAL,
+        Text("The checkpoint store is not responding.", "检查点存储无响应。"),
+        remedy=Text("Check that the pods can reach the store.", "请检查 Pod 能否访问存储。"),
+        command=_ALL_LOGS,
+        blocks=True,
+    )
+    WAITING_FOR_CHECKPOINT = Entry(
+        "WaitingForCheckpoint",
+        Severity.WARNING,
+        Text(
+            "A pod has been waiting for its checkpoint shards for over a minute.",
+            "Pod 超过一分钟仍未获取到检查点分片。",
+        ),
+        remedy=Text("Check that the pod can reach the store and its peers.", "请检查该 Pod 能否访问存储和其他 Pod。"),
+        command=_ALL_LOGS,
+        blocks=True,
+    )
+    STORE_REFUSED = Entry(
+        "StoreRefused",
+        Severity.CRITICAL,
+        Text("The checkpoint store rejected a request.", "检查点存储拒绝了请求。"),
+        remedy=Text("Correct the Secret or the bucket's policy.", "请修正 Secret 中的密钥或存储桶的权限。"),
+        command=_ALL_LOGS,
+        blocks=True,
+    )
+    RUN_OWNED = Entry(
+        "RunOwned",
+        Severity.CRITICAL,
+        Text("The run belongs to another job.", "该 run 属于另一个任务。"),
+        remedy=_ANOTHER_RUN,
+        command="kubectl get dsj --all-namespaces",
+        blocks=True,
+    )
+
+    # Failures that end an attempt
+
+    RANK_FAILED = Entry(
+        "RankFailed",
+        Severity.WARNING,
+        Text("A training process exited with an error.", "训练进程异常退出。"),
+        remedy=_FIX_ERROR,
+        command=_DIAGNOSTICS,
+    )
+    RANK_KILLED = Entry(
+        "RankKilled",
+        Severity.WARNING,
+        Text("A training process was killed by a signal.", "训练进程被信号终止。"),
+        remedy=Text(
+            "Check the rank's last output and the pod's memory limit.", "请检查该 rank 的最后输出和 Pod 的内存上限。"
+        ),
+        command=_DIAGNOSTICS,
+    )
+    RANK_STOPPED = Entry(
+        "RankStopped",
+        Severity.WARNING,
+        Text(
+            "A training process was stopped by a signal that the operator did not send.",
+            "训练进程收到非 Operator 发出的停止信号。",
+        ),
+        remedy=Text("Find out what stopped the process.", "请排查该进程被停止的原因。"),
+        command=_FAILED_LOG,
+    )
+    HANG = Entry(
+        "Hang",
+        Severity.WARNING,
+        Text(
+            "No rank made progress within the timeout of its phase.",
+            "训练卡死（hang）：所有 rank 在当前阶段的超时时间内均无进展。",
+        ),
+        remedy=_READ_STACKS,
+        command=_DIAGNOSTICS,
+    )
+    AGENT_RESTARTED = Entry(
+        "AgentRestarted",
+        Severity.WARNING,
+        Text("A pod's container restarted, which terminated its ranks.", "Pod 的容器重启，其训练进程随之结束。"),
+        remedy=Text("Check the container's last output and its memory limit.", "请检查容器的最后输出和内存上限。"),
+        command=_FAILED_LOG,
+    )
+    RESTORE_FAILED = Entry(
+        "RestoreFailed",
+        Severity.WARNING,
+        Text("A checkpoint could not be restored.", "检查点恢复失败。"),
+        effect=Text("The job falls back to the previous checkpoint.", "任务回退到上一个检查点。"),
+    )
+    ROLLED_BACK = Entry(
+        "RolledBack",
+        Severity.WARNING,
+        Text("Training diverged.", "训练发散。"),
+        effect=Text(
+            "The job restores an older checkpoint, skips the samples since then and halves the learning rate.",
+            "任务回滚到较早的检查点，跳过相关样本并将学习率减半。",
+        ),
+        remedy=Text(
+            "If this recurs, lower training.learningRate.peak.", "如果反复出现，请调低 training.learningRate.peak。"
+        ),
+    )
+    CHECKPOINT_INCOMPLETE = Entry(
+        "CheckpointIncomplete",
+        Severity.WARNING,
+        Text(
+            "All ranks exited successfully, but the final checkpoint was not fully uploaded.",
+            "所有 rank 均正常退出，但最终检查点未完整上传。",
+        ),
+        effect=Text("The last steps are repeated.", "将重新训练最后几步。"),
+    )
+    RESTART_REQUESTED = Entry(
+        "RestartRequested", Severity.WARNING, Text("A user requested a restart.", "用户请求重启。")
+    )
+    POD_DELETED = Entry("PodDeleted", Severity.WARNING, Text("A rank pod was deleted.", "训练 Pod 被删除。"))
+    POD_EVICTED = Entry(
+        "PodEvicted",
+        Severity.WARNING,
+        Text("A rank pod was evicted or preempted.", "训练 Pod 被驱逐或抢占。"),
+        remedy=_CHECK_NODE,
+        command=_NODE,
+    )
+    STORAGE_EXCEEDED = Entry(
+        "StorageExceeded",
+        Severity.WARNING,
+        Text("A rank pod was evicted for exceeding its ephemeral storage limit.", "训练 Pod 因临时存储超限被驱逐。"),
+        remedy=Text("Raise the limit, or write large files to a volume.", "请调大存储上限，或将大文件写入存储卷。"),
+        command="kubectl {n} get events --field-selector reason=Evicted",
+    )
+    POD_FAILED = Entry(
+        "PodFailed",
+        Severity.WARNING,
+        Text("A rank pod terminated or was rejected by its node.", "训练 Pod 已终止或被节点拒绝。"),
+        remedy=Text("Check the pod's events.", "请查看 Pod 的事件。"),
+        command=_DESCRIBE,
+        blocks=True,
+    )
+    NODE_LOST = Entry(
+        "NodeLost",
+        Severity.WARNING,
+        Text("The node of a rank pod is unreachable.", "训练 Pod 所在节点失联。"),
+        remedy=Text("Check the node.", "请检查该节点。"),
+        command=_NODE,
+    )
+    POD_LOST = Entry(
+        "PodLost",
+        Severity.WARNING,
+        Text(
+            "Neither the operator nor peer pods have had a heartbeat from a rank pod for 10 seconds.",
+            "Operator 和其他 Pod 均超过 10 秒未收到该 Pod 的心跳。",
+        ),
+        effect=Text("The pod is replaced.", "该 Pod 将被替换。"),
+        remedy=_CHECK_NODE,
+        command=_NODE,
+    )
+    CORRELATED_FAILURE = Entry(
+        "CorrelatedFailure",
+        Severity.WARNING,
+        Text(
+            "Many jobs in the namespace, or several nodes of this job, failed together.",
+            "同一命名空间的多个任务或本任务的多个节点同时故障。",
+        ),
+        effect=Text(
+            "The job restarts after a backoff, and no node is excluded.", "任务在退避后自动重启，不会排除任何节点。"
+        ),
+        remedy=Text(
+            "Check the shared network and storage. `kubectl deepseek restart` skips the backoff.",
+            "请检查共用的网络和存储。`kubectl deepseek restart` 可跳过退避。",
+        ),
+        command="kubectl {n} get dsj",
+        blocks=True,
+    )
+    NO_CHECKPOINT_YET = Entry(
+        "NoCheckpointYet",
+        Severity.WARNING,
+        Text("A failure occurred before the first checkpoint.", "首个检查点之前发生故障。"),
+        effect=Text("Training restarts at step 0.", "任务从第 0 步重新开始。"),
+    )
+    SHRINKING = Entry(
+        "Shrinking",
+        Severity.WARNING,
+        Text("A missing pod was not replaced in time.", "缺失的 Pod 未能及时补齐。"),
+        effect=Text("The elastic job continues on fewer nodes.", "弹性任务缩容后继续训练。"),
+    )
+
+    # Failures that end a job
+
+    CRASH_LOOP = Entry(
+        "CrashLoop",
+        Severity.CRITICAL,
+        Text("The same failure occurred three times without progress.", "同一故障出现三次且训练无进展。"),
+        remedy=_FIX_AND_RETRY,
+        command=_FAILED_LOG,
+    )
+    RESTART_LIMIT_EXCEEDED = Entry(
+        "RestartLimitExceeded",
+        Severity.CRITICAL,
+        Text("The job needed more restarts than watchdog.restarts allows.", "重启次数超过 watchdog.restarts 的上限。"),
+        remedy=_FIX_AND_RETRY,
+        command=_FAILED_LOG,
+    )
+    WATCHDOG_OFF = Entry(
+        "WatchdogOff",
+        Severity.CRITICAL,
+        Text("The job is not restarted because the watchdog is disabled.", "未启用 watchdog，任务不会自动重启。"),
+        remedy=Text(
+            f'To retry the job with automatic restarts, add the label {LABEL_WATCHDOG}: "true".',
+            f'如需重试并启用自动重启，请添加标签 {LABEL_WATCHDOG}: "true"。',
+        ),
+        command=_APPLY,
+    )
+    WORLD_SIZE_MISMATCH = Entry(
+        "WorldSizeMismatch",
+        Severity.CRITICAL,
+        Text(
+            "The command does not start one group of nodes x ranksPerNode workers.",
+            "训练进程的 WORLD_SIZE 与 nodes x ranksPerNode 不一致。",
+        ),
+        remedy=Text("Correct the launcher's options or launchMode.", "请修正启动器参数或 launchMode。"),
+        command=_APPLY,
+    )
+    DIVERGED = Entry(
+        "Diverged",
+        Severity.CRITICAL,
+        Text("Training diverged, and a rollback did not or cannot fix it.", "训练发散，且无法通过回滚恢复。"),
+        remedy=Text(
+            "Lower training.learningRate.peak, or correct the data.", "请调低 training.learningRate.peak 或修正数据。"
+        ),
+        command=_APPLY,
+    )
+    RUN_HAS_CHECKPOINTS = Entry(
+        "RunHasCheckpoints",
+        Severity.CRITICAL,
+        Text(
+            "The run already has checkpoints, but checkpoint.resume is Never.",
+            "checkpoint.resume 为 Never，而该 run 已有检查点。",
+        ),
+        remedy=_ANOTHER_RUN,
+        command=_RECREATE,
+    )
+    CHECKPOINT_INCOMPATIBLE = Entry(
+        "CheckpointIncompatible",
+        Severity.CRITICAL,
+        Text(
+            "The run's checkpoints were written with a different model, dataset or seed.",
+            "已有检查点与当前的模型、数据集或随机种子不兼容。",
+        ),
+        remedy=_ANOTHER_RUN,
+        command=_RECREATE,
+    )
+    CHECKPOINTS_LOST = Entry(
+        "CheckpointsLost",
+        Severity.CRITICAL,
+        Text("The job's committed checkpoints are no longer available.", "已提交的检查点丢失。"),
+        effect=Text("The job does not restart from step 0 automatically.", "任务不会自动从第 0 步重新训练。"),
+        remedy=Text(
+            "Restore the checkpoints in the store, or choose another checkpoint.run to start from step 0.",
+            "请恢复存储中的检查点，或更换 checkpoint.run 从头开始。",
+        ),
+        command=_RECREATE,
+    )
+    STARTUP_DEADLINE_EXCEEDED = Entry(
+        "StartupDeadlineExceeded",
+        Severity.CRITICAL,
+        Text(
+            "The pods were not ready within runPolicy.startupDeadlineSeconds.",
+            "Pod 未能在 runPolicy.startupDeadlineSeconds 之内就绪。",
+        ),
+        remedy=Text(
+            "Correct what blocks the pods, or raise runPolicy.startupDeadlineSeconds.",
+            "请排除 Pod 无法就绪的原因，或调大 runPolicy.startupDeadlineSeconds。",
+        ),
+        command=_EVENTS,
+    )
+    DEADLINE_EXCEEDED = Entry(
+        "DeadlineExceeded",
+        Severity.CRITICAL,
+        Text(
+            "The job took longer than runPolicy.activeDeadlineSeconds.",
+            "任务运行时间超过 runPolicy.activeDeadlineSeconds。",
+        ),
+        remedy=Text("Raise runPolicy.activeDeadlineSeconds.", "请调大 runPolicy.activeDeadlineSeconds。"),
+        command=_APPLY,
+    )
+
+    # Warnings. Some of them also end an attempt or block a restart when the problem gets worse.
+
+    NO_PROGRESS = Entry(
+        "NoProgress",
+        Severity.WARNING,
+        Text("Training is making no progress.", "训练停滞。"),
+        effect=Text(
+            "Stack traces of the ranks are saved. Nothing has been restarted yet.", "已保存各 rank 的调用栈，暂不重启。"
+        ),
+        remedy=_READ_STACKS,
+        command=_DIAGNOSTICS,
+        alert=Alerting.PER_ATTEMPT,
+    )
+    SLOW_RANK = Entry(
+        "SlowRank",
+        Severity.WARNING,
+        Text("A straggler rank is slowing down training.", "检测到慢节点（straggler）。"),
+        effect=Text("Training continues at the speed of the slowest rank.", "任务以最慢 rank 的速度继续训练。"),
+        remedy=Text(
+            "Move the pod to another node, or set watchdog.replaceStragglers.",
+            "请将 Pod 迁移到其他节点，或设置 watchdog.replaceStragglers。",
+        ),
+        command="kubectl deepseek avoid-node {job} {node} {n}",
+        alert=Alerting.PER_ATTEMPT,
+    )
+    AGENT_UNREACHABLE = Entry(
+        "AgentUnreachable",
+        Severity.WARNING,
+        Text("The agent of a running pod has sent no heartbeat for a minute.", "Pod 的 agent 心跳中断超过一分钟。"),
+        effect=Text(
+            "Running ranks are not restarted, but hangs cannot be detected. A pod that blocks a restart may be replaced.",
+            "运行中的 rank 不会重启，但无法检测训练卡死；若阻塞重启，该 Pod 可能被替换。",
+        ),
+        remedy=_CHECK_FIREWALL,
+        command=_ALL_LOGS,
+        alert=Alerting.PER_ATTEMPT,
+        blocks=True,
+    )
+    NETWORK_PARTITION = Entry(
+        "NetworkPartition",
+        Severity.WARNING,
+        Text("Pods can reach the operator but not each other.", "Pod 可连接 Operator，但彼此网络不通。"),
+        effect=Text(
+            "The ranks are restarted only if training stalls. A single isolated pod then moves to another node.",
+            "仅在训练停滞时重启；若仅一个 Pod 被隔离，该 Pod 将重新调度。",
+        ),
+        remedy=_CHECK_FIREWALL,
+        command=_NODE,
+        alert=Alerting.PER_ATTEMPT,
+    )
+    GPU_FAULT = Entry(
+        "GpuFault",
+        Severity.WARNING,
+        Text("The NVIDIA driver reports a faulty GPU or is unresponsive.", "NVIDIA 驱动报告 GPU 故障或无响应。"),
+        effect=Text(
+            "The ranks are restarted only if they fail or stall. The pod then moves to another node, if one is free.",
+            "仅在训练进程失败或停滞时重启；有可用节点时 Pod 将重新调度。",
+        ),
+        remedy=Text("Reset the GPU or reboot the node.", "请重置 GPU 或重启节点。"),
+        command=_NODE,
+        alert=Alerting.ONCE,
+        blocks=True,
+    )
+    LOG_RULE_TRIGGERED = Entry(
+        "LogRuleTriggered",
+        Severity.WARNING,
+        Text("A rule in watchdog.logRules was triggered.", "触发了 watchdog.logRules 中的日志规则。"),
+        effect=Text(
+            "The job continues, unless the rule's action is Restart or Fail.",
+            "除非规则的 action 为 Restart 或 Fail，否则任务继续运行。",
+        ),
+        remedy=Text("Read the rank's log.", "请查看该 rank 的日志。"),
+        command="kubectl deepseek logs {job} {n} --rank {rank} --tail 40",
+        alert=Alerting.ONCE,
+    )
+    RESOURCE_PRESSURE = Entry(
+        "ResourcePressure",
+        Severity.WARNING,
+        Text("A pod is running out of memory or disk space.", "Pod 的内存或磁盘即将耗尽。"),
+        effect=Text(
+            "Training continues, but the pod may be OOM-killed or evicted.",
+            "训练继续，但 Pod 可能因 OOM 被终止或被驱逐。",
+        ),
+        remedy=Text("Raise the limit in podTemplate, or use less.", "请调大 podTemplate 中的上限，或减少用量。"),
+        command=_DESCRIBE,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    CHECKPOINT_STALE = Entry(
+        "CheckpointStale",
+        Severity.WARNING,
+        Text("Checkpoint uploads are failing or slow.", "检查点上传失败或过慢。"),
+        effect=Text("Training continues, and failed uploads are retried.", "训练继续，上传会不断重试。"),
+        remedy=Text(
+            "Check the store and the network. If uploads are only slow, save checkpoints less often.",
+            "请检查存储和网络；若只是上传过慢，请降低保存频率。",
+        ),
+        command=_ALL_LOGS,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    REPLICATION_LAGGING = Entry(
+        "ReplicationLagging",
+        Severity.WARNING,
+        Text("Snapshots have not reached a peer pod for a minute.", "快照超过一分钟未能复制到相邻 Pod。"),
+        effect=Text(
+            "Training continues, but losing a pod would lose all steps since the last uploaded checkpoint.",
+            "训练继续，但此时若丢失 Pod，将丢失上次上传检查点之后的全部进度。",
+        ),
+        remedy=Text(
+            "Raise checkpoint.memory.everySteps, or check the network between the pods.",
+            "请调大 checkpoint.memory.everySteps，或检查 Pod 之间的网络。",
+        ),
+        command=_ALL_LOGS,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    CHECKPOINT_NOT_DETECTED = Entry(
+        "CheckpointNotDetected",
+        Severity.INFO,
+        Text("The script has saved no checkpoint yet.", "脚本尚未保存检查点。"),
+        effect=Text("This is normal while the script starts.", "脚本启动期间属正常现象。"),
+        alert=Alerting.ON_REQUEST,
+    )
+    CHECKPOINT_UNUSED = Entry(
+        "CheckpointUnused",
+        Severity.WARNING,
+        Text("The script saves no checkpoints that the job can restore.", "脚本没有保存可用于故障恢复的检查点。"),
+        effect=Text("The job is not stopped, but its progress is not protected.", "任务不会停止，但训练进度不受保护。"),
+        remedy=Text("Save checkpoints in checkpoint.directory.", "请将检查点保存到 checkpoint.directory。"),
+        command=_ALL_LOGS,
+        alert=Alerting.ONCE,
+    )
+    CHECKPOINT_IGNORED = Entry(
+        "CheckpointIgnored",
+        Severity.WARNING,
+        Text("The script ignored the restored checkpoint.", "脚本未加载已恢复的检查点。"),
+        effect=Text(
+            "Training continues from step 0. The restored checkpoint is kept.",
+            "训练从第 0 步继续，已恢复的检查点会保留。",
+        ),
+        remedy=Text("Make the script load the restored checkpoint.", "请让脚本加载已恢复的检查点。"),
+        command=_ALL_LOGS,
+        alert=Alerting.ONCE,
+    )
+    GRACE_PERIOD_TOO_SHORT = Entry(
+        "GracePeriodTooShort",
+        Severity.WARNING,
+        Text("The grace period is too short for a final checkpoint.", "Pod 的终止宽限期不足以保存最终检查点。"),
+        effect=Text("Training continues, but a drain may lose steps.", "训练继续，但 Pod 被驱逐时可能丢失训练进度。"),
+        remedy=Text(
+            "Raise podTemplate.spec.terminationGracePeriodSeconds.",
+            "请调大 podTemplate.spec.terminationGracePeriodSeconds。",
+        ),
+        command=_EDIT,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    SPARE_NOT_READY = Entry(
+        "SpareNotReady",
+        Severity.WARNING,
+        Text("A spare pod cannot be created, scheduled or used.", "备用 Pod 无法创建、调度或使用。"),
+        effect=Text(
+            "Training continues, but replacing a lost pod will take longer.", "训练继续，但替换丢失的 Pod 将耗时更长。"
+        ),
+        remedy=Text(
+            "Make room for the spare, or lower watchdog.spares.", "请为备用 Pod 腾出资源，或调小 watchdog.spares。"
+        ),
+        command=_DESCRIBE,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    TRANSPORT_DEGRADED = Entry(
+        "TransportDegraded",
+        Severity.WARNING,
+        Text("The job requested RDMA, but its pods use TCP sockets.", "任务申请了 RDMA，但 Pod 之间通过 TCP 通信。"),
+        effect=Text(
+            "Training is probably much slower. With network.rdma.require, the job fails.",
+            "训练速度可能明显下降；若设置了 network.rdma.require，任务将失败。",
+        ),
+        remedy=Text("Check the RDMA devices and libraries in the pods.", "请检查 Pod 中的 RDMA 设备和库。"),
+        command=_DOCTOR,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    PREFLIGHT_WARNING = Entry(
+        "PreflightWarning",
+        Severity.WARNING,
+        Text("A preflight check found a problem.", "预检发现问题。"),
+        effect=Text("The problem does not prevent training.", "该问题不影响训练启动。"),
+        remedy=Text("Read the results of the checks.", "请查看预检结果。"),
+        command=_DOCTOR,
+        alert=Alerting.ONCE,
+    )
+    STEPS_SKIPPED = Entry(
+        "StepsSkipped",
+        Severity.WARNING,
+        Text(
+            "The trainer recently skipped an anomalous step or lowered the learning rate.",
+            "近期有异常训练步被跳过或学习率被降低。",
+        ),
+        effect=Text("Training continues.", "训练继续。"),
+        remedy=Text(
+            "If this recurs, check the data or lower training.learningRate.peak.",
+            "如果反复出现，请检查数据或调低 training.learningRate.peak。",
+        ),
+        alert=Alerting.ON_REQUEST,
+    )
+    PRECISION_UNAVAILABLE = Entry(
+        "PrecisionUnavailable",
+        Severity.WARNING,
+        Text("The devices do not support the requested precision.", "设备不支持指定的训练精度。"),
+        effect=Text("Training continues in another precision.", "任务改用其他精度继续训练。"),
+        remedy=Text("Suspend the job if that is not acceptable.", "如不可接受，请暂停任务。"),
+        alert=Alerting.ONCE,
+    )
+    RECORDS_TOO_LONG = Entry(
+        "RecordsTooLong",
+        Severity.WARNING,
+        Text(
+            "Some conversations have more tokens than training.sequenceLength.",
+            "部分对话的长度超过 training.sequenceLength。",
+        ),
+        effect=Text("They are truncated or skipped.", "这些对话将被截断或跳过。"),
+        remedy=Text(
+            "Raise training.sequenceLength, or shorten the conversations.",
+            "请调大 training.sequenceLength，或缩短对话。",
+        ),
+        alert=Alerting.ONCE,
+    )
+    SPEC_IGNORED = Entry(
+        "SpecIgnored",
+        Severity.WARNING,
+        Text("Part of the spec or an annotation is not applied.", "部分 spec 或注解未生效。"),
+        effect=Text("The job continues without it.", "任务继续运行。"),
+        remedy=Text("Correct or remove the setting.", "请修正或删除该配置。"),
+        command=_EDIT,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    UNKNOWN_RECEIVER = Entry(
+        "UnknownReceiver",
+        Severity.WARNING,
+        Text(
+            "spec.alerts names a receiver that this namespace cannot use.",
+            "spec.alerts 指定的接收方不存在，或不允许此命名空间使用。",
+        ),
+        effect=Text("That receiver gets no alerts.", "该接收方不会收到告警。"),
+        remedy=Text(
+            "Correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers.",
+            "请修正名称，或请管理员在 chart 的 alerts.receivers 中允许此命名空间。",
+        ),
+        command=_EDIT,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    OPERATOR_MISMATCH = Entry(
+        "OperatorMismatch",
+        Severity.WARNING,
+        Text("The pods connect to another installation of the operator.", "Pod 连接的是另一套 Operator。"),
+        effect=Text("Training continues, but failures cannot be detected.", "训练继续，但无法检测故障。"),
+        remedy=Text(
+            "Suspend and resume the job to move it to this installation.", "暂停并恢复任务即可由当前 Operator 接管。"
+        ),
+        command="kubectl deepseek suspend {job} {n}",
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+
+
+WARNINGS = {reason: reason.entry.alert for reason in Reason if reason.entry.alert is not None}
+"""The reasons that can appear in `status.warnings`, each with its alert behavior."""
 
 HARDWARE_REASONS = frozenset({Reason.GPU_FAULT})
 """Restarts with these reasons are counted as hardware restarts."""
+
+
+def suggest_command(
+    reason: str, namespace: str, job: str, node: str | None = None, rank: int | None = None, options: str = ""
+) -> str | None:
+    """Return the command to run next for a job with this reason, or None if there is none.
+
+    `options`, such as ` --context prod`, go last, because kubectl accepts none before a plugin's name.
+    """
+    template = Reason.parse(reason).entry.command
+    if template is None:
+        return None
+    if "{node}" in template and node is None:  # The problem is not attributed to a single node.
+        template = _PODS
+    # The namespace is always explicit, because the reader's current one may differ.
+    command = template.format(n=f"-n {namespace}", job=job, node=node, rank="all" if rank is None else rank)
+    return " && ".join(f"{part}{options}" for part in command.split(" && "))

@@ -7,12 +7,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from ciuic_api.status.goodput import STAGES, Stages
-from ciuic_api.status.job import Condition, FailureRecord, JobStatus, RestartCounts, SlowRank, State
+from ciuic_api.status.job import FailureRecord, JobStatus, RestartCounts, SlowRank, State
 from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_operator.core.model import Agent
 from ciuic_operator.telemetry.gpu_metrics import GpuSeries
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support import ROOT, builders
+from tests.support.builders import warning
 
 DOCS = ROOT / "docs/metrics.md"
 CHART_FILES = ROOT / "charts/deepseekjob/files"
@@ -49,11 +50,7 @@ def make_metrics() -> Metrics:
         failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500, kill=1000)}),),
         restarts=RestartCounts(total=3, software=2, disruption=1, false_positive=1),
         rollbacks=1,
-        conditions=(
-            Condition(type="StepsSkipped", status="True", reason="StepsSkipped", last_transition_time=""),
-            Condition(type="SlowRank", status="False", reason="SlowRank", last_transition_time=""),
-            Condition(type="Running", status="True", reason="Training", last_transition_time=""),
-        ),
+        warnings=(warning("StepsSkipped"),),
         slow_rank=SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True),
     )
     jobs = [replace(builders.job(), status=running), replace(builders.job(), name="other")]
@@ -115,7 +112,7 @@ def test_job_metrics_reflect_the_job_status() -> None:
         f"deepseekjob_job_skipped_steps{{{labels}}} 2.0",
         f'deepseekjob_job_recovery_seconds{{{labels},stage="kill"}} 1.0',
         f"deepseekjob_job_rollbacks_total{{{labels}}} 1.0",
-        f'deepseekjob_job_warning{{condition="StepsSkipped",{labels}}} 1.0',
+        f'deepseekjob_job_warning{{{labels},reason="StepsSkipped"}} 1.0',
         f'deepseekjob_job_restarts_total{{class="software",{labels}}} 2.0',
         f'deepseekjob_job_restarts_total{{class="disruption",{labels}}} 1.0',
         f"deepseekjob_job_false_positive_restarts_total{{{labels}}} 1.0",

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import pytest
 
-from tests.support import CHART, ROOT
+from tests.support import CHART
 from tests.support.cluster import cleanup, jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.cleanup import fresh_namespace

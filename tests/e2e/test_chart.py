@@ -105,10 +105,8 @@ def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, re
     job.wait_step(2)
     uids = job.uids()
     request.getfixturevalue("moved")
-    mismatched = job.wait(
-        "the mismatch is reported", lambda status: condition(status, "OperatorMismatch")["status"] == "True"
-    )
-    assert "Suspend and resume" in condition(mismatched, "OperatorMismatch")["message"]
+    mismatched = job.wait("the mismatch is reported", lambda status: bool(find_mismatch(status)))
+    assert "Suspend and resume" in find_mismatch(mismatched)["remedy"]
     assert mismatched["attempt"] == 1 and mismatched["restarts"]["total"] == 0 and job.uids() == uids
     job.patch({"runPolicy": {"suspend": True}})
     job.wait_state("Suspended")
@@ -117,9 +115,8 @@ def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, re
     assert status["checkpoints"]["restored"]["step"] >= mismatched["progress"]["highestStep"], (
         "suspending must not lose steps"
     )
-    assert status["ready"] == "2/2" and condition(status, "OperatorMismatch")["status"] == "False"
+    assert status["ready"] == "2/2" and not find_mismatch(status)
 
 
-def condition(status: dict[str, Any], kind: str) -> dict[str, Any]:
-    matches = [item for item in status.get("conditions", []) if item["type"] == kind]
-    return matches[0] if matches else {"status": "Unknown"}
+def find_mismatch(status: dict[str, Any]) -> dict[str, Any]:
+    return next((item for item in status.get("warnings", ()) if item["reason"] == "OperatorMismatch"), {})

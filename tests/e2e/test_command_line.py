@@ -70,8 +70,8 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     uids = job.uids()
     deepseek("chaos", "disk", "target", "--rank", "1", "-n", namespace)
     # The condition can already be set if the host's disk is nearly full.
-    status = job.wait("/dev/shm is reported", lambda status: "left in /dev/shm" in str(status.get("conditions")))
-    (short,) = (item["message"] for item in status["conditions"] if item["type"] == "ResourcePressure")
+    status = job.wait("/dev/shm is reported", lambda status: "left in /dev/shm" in str(status.get("warnings")))
+    (short,) = (item["cause"] for item in status["warnings"] if item["reason"] == "ResourcePressure")
     assert " of 64 MiB left in /dev/shm; raise memory.shm" in short and job.pod_name(1) in short
     output = deepseek("chaos", "memory", "target", "--rank", "1", "-n", namespace).stdout
     assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
@@ -116,7 +116,7 @@ def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Com
     job = apply(script("beats", BEAT, watchdog={"logRules": RULES}))
     job.wait_state("Running")
     uids = job.uids()
-    job.wait("the Notify rule triggers", lambda status: _has_condition(status, "LogRuleTriggered"))
+    job.wait("the Notify rule triggers", lambda status: _has_warning(status, "LogRuleTriggered"))
     status = job.wait("attempt 3", partial(_is_running_attempt, 3))
     assert job.uids() == uids and status["restarts"] == restarts(software=2)
     first, second = (entry["fingerprint"] for entry in status["failureHistory"])
@@ -128,8 +128,8 @@ def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Com
     assert "2 ranks from 2 pods: stored in the pods" in output, output
 
 
-def _has_condition(status: dict[str, Any], kind: str) -> bool:
-    return any((item["type"], item["status"]) == (kind, "True") for item in status.get("conditions", ()))
+def _has_warning(status: dict[str, Any], kind: str) -> bool:
+    return any(item["reason"] == kind for item in status.get("warnings", ()))
 
 
 def test_missing_job_is_reported(deepseek: Command, chart: None) -> None:

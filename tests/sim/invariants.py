@@ -87,7 +87,7 @@ class InvariantChecker:
         before, after = cluster.status, plan.status
         if after.attempt < before.attempt or after.next_incarnation < before.next_incarnation:
             raise Violation(f"a counter decreased: {before.attempt}->{after.attempt}")
-        is_retry = before.state is State.FAILED and plan.reason is Reason.RETRYING
+        is_retry = before.state is State.FAILED and plan.reason is Reason.RESUMED
         if before.state in TERMINAL and after.state is not before.state and not is_retry:
             raise Violation(f"the job left terminal state {before.state} for {after.state}")
         if after.restarts.total > before.restarts.total:

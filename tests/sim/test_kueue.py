@@ -7,12 +7,11 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.scheduling import QueueRequest
 from ciuic_api.status.job import State
 from ciuic_operator.core.groups import Readiness
-from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.core.status import find_warning
 from ciuic_operator.planner.placement import quota
 from tests.sim.cluster import make_spec
 from tests.sim.invariants import Violation
@@ -99,8 +98,8 @@ def test_added_spares_wait_for_the_next_admission() -> None:
     cluster = start_training()
     edit_spec(cluster, watchdog={"spares": 2})
     advance_clock(cluster, 10)
-    ignored = find_active_condition(cluster.status, ConditionKind.SPEC_IGNORED)
-    assert ignored is not None and "watchdog.spares is 2, but Kueue admitted 0 spares" in ignored.message
+    ignored = find_warning(cluster.status, Reason.SPEC_IGNORED)
+    assert ignored is not None and "watchdog.spares is 2, but Kueue admitted 0 spares" in ignored.cause
     assert (len(cluster.pods), cluster.status.next_incarnation, cluster.status.attempt) == (2, 2, 1)
     cluster.suspended = True
     wait_until(cluster, lambda: cluster.workload is None)

@@ -4,11 +4,10 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Tier
-from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.core.status import find_warning
 from ciuic_operator.planner.placement import moves
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
@@ -88,8 +87,8 @@ def test_loss_from_a_shortened_grace_period_is_reported() -> None:
 
 @pytest.mark.parametrize(("upload_seconds", "warns"), [(90, False), (200, True)])
 def test_uploads_that_do_not_fit_the_grace_period_are_reported(upload_seconds: int, warns: bool) -> None:
-    condition = find_active_condition(start_training(0, upload_seconds).status, ConditionKind.GRACE_PERIOD_TOO_SHORT)
-    assert (condition is not None and "terminationGracePeriodSeconds to 800" in condition.message) == warns
+    condition = find_warning(start_training(0, upload_seconds).status, Reason.GRACE_PERIOD_TOO_SHORT)
+    assert (condition is not None and "terminationGracePeriodSeconds to 800" in condition.describe()) == warns
 
 
 @pytest.mark.parametrize("request_move", [avoid, taint])
@@ -106,7 +105,7 @@ def test_avoided_node_keeps_training_until_there_is_capacity() -> None:
     cluster = start_training(spare_nodes=0)
     avoid(cluster, "node1")
     advance_clock(cluster, 70)
-    assert has_reached_step(cluster, 100) and find_active_condition(cluster.status, ConditionKind.SPARE_NOT_READY)
+    assert has_reached_step(cluster, 100) and find_warning(cluster.status, Reason.SPARE_NOT_READY)
     cluster.spare_nodes = 1
     assert_resumes_without_loss(cluster)
 

@@ -2,10 +2,9 @@
 
 import pytest
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.core.status import find_warning
 from tests.sim.cluster import Cluster
 from tests.sim.test_moves import start_training
 from tests.sim.test_scenarios import advance_clock, delete_pod, kill_rank, slot, wait_until
@@ -20,8 +19,8 @@ def wait_for_image(cluster: Cluster, image: str | None) -> None:
 
 
 def get_ignored_message(cluster: Cluster) -> str:
-    condition = find_active_condition(cluster.status, ConditionKind.SPEC_IGNORED)
-    return condition.message if condition else ""
+    condition = find_warning(cluster.status, Reason.SPEC_IGNORED)
+    return condition.cause if condition else ""
 
 
 @pytest.mark.parametrize("crash", [None, "after-persist", "after-act"])

@@ -7,6 +7,7 @@ from typing import Any
 from ciuic.protocol.phases import Phase
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink, ObservedCheckpoint, State
+from ciuic_api.status.problems import JobWarning
 from ciuic_api.status.waits import Stop, StopCause
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
@@ -155,6 +156,15 @@ def as_kind(base: World, kind: str) -> World:
         checkpoint = None
     changes = {"training": None, "elastic": None, "command": other.command, "checkpoint": checkpoint}
     return replace(base, job=replace(base.job, spec=base.job.spec.model_copy(update=changes)))
+
+
+def warning(reason: str, cause: str = "", **fields: Any) -> JobWarning:
+    return JobWarning(reason=reason, cause=cause, since="2026-11-30T11:59:00Z", **fields)
+
+
+def get_warning_text(status: JobStatus, reason: str) -> str:
+    """Return the cause, location and remedy of a warning, or an empty string if the job does not have it."""
+    return next((entry.describe() for entry in status.warnings if entry.reason == reason), "")
 
 
 def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool = True, **fields: Any) -> JobStatus:

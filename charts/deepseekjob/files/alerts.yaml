@@ -4,7 +4,7 @@ groups:
   - name: deepseekjob
     rules:
       - alert: DeepSeekJobNotProgressing
-        expr: max by (namespace, name) (deepseekjob_job_warning{condition="Stalled"}) == 1
+        expr: max by (namespace, name) (deepseekjob_job_warning{reason="NoProgress"}) == 1
         for: 5m
         labels:
           severity: critical
@@ -31,7 +31,7 @@ groups:
             Run: kubectl deepseek history {{ $labels.name }} -n {{ $labels.namespace }}
 
       - alert: DeepSeekJobCheckpointsBehind
-        expr: max by (namespace, name) (deepseekjob_job_warning{condition="CheckpointStale"}) == 1
+        expr: max by (namespace, name) (deepseekjob_job_warning{reason="CheckpointStale"}) == 1
         for: 10m
         labels:
           severity: warning
@@ -42,7 +42,7 @@ groups:
             lose more steps than usual. Run: kubectl deepseek status {{ $labels.name }} -n {{ $labels.namespace }}
 
       - alert: DeepSeekJobNotUsingRdma
-        expr: max by (namespace, name) (deepseekjob_job_warning{condition="TransportDegraded"}) == 1
+        expr: max by (namespace, name) (deepseekjob_job_warning{reason="TransportDegraded"}) == 1
         for: 5m
         labels:
           severity: warning

@@ -1869,7 +1869,7 @@ spec:
                     receiver:
                       type: string
                       description: Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted
-                        to other namespaces, it gets no alerts and the job has the condition `UnknownReceiver`.
+                        to other namespaces, it gets no alerts and the job has the warning `UnknownReceiver`.
                       maxLength: 40
                       x-kubernetes-validations:
                       - message: alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from
@@ -1877,9 +1877,10 @@ spec:
                         rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     when:
                       type: array
-                      description: The kinds of alerts to send to this receiver. Defaults to all kinds.
+                      description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
+                        jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 21
+                      maxItems: 29
                       items:
                         type: string
                         enum:
@@ -1887,23 +1888,31 @@ spec:
                         - Recovered
                         - NoCheckpointYet
                         - Waiting
-                        - CheckpointStale
-                        - CheckpointUnused
-                        - CheckpointIgnored
-                        - TransportDegraded
-                        - GracePeriodTooShort
-                        - Stalled
-                        - LogRuleTriggered
-                        - GpuFault
-                        - SlowRank
-                        - ResourcePressure
-                        - PrecisionUnavailable
-                        - SpareNotReady
-                        - AgentUnreachable
-                        - OperatorMismatch
-                        - NetworkPartition
                         - Failed
                         - Complete
+                        - InvalidSpec
+                        - NoProgress
+                        - SlowRank
+                        - AgentUnreachable
+                        - NetworkPartition
+                        - GpuFault
+                        - LogRuleTriggered
+                        - ResourcePressure
+                        - CheckpointStale
+                        - ReplicationLagging
+                        - CheckpointNotDetected
+                        - CheckpointUnused
+                        - CheckpointIgnored
+                        - GracePeriodTooShort
+                        - SpareNotReady
+                        - TransportDegraded
+                        - PreflightWarning
+                        - StepsSkipped
+                        - PrecisionUnavailable
+                        - RecordsTooLong
+                        - SpecIgnored
+                        - UnknownReceiver
+                        - OperatorMismatch
               podTemplate:
                 type: object
                 description: 'Customizes the training pods. The metadata and pod spec are merged into the pods that the operator
@@ -2617,7 +2626,7 @@ spec:
                     description: The rank's compute time per micro-step, as a percentage of that of the other ranks.
                   sustained:
                     type: boolean
-                    description: Whether the rank has been slow for at least a minute, which sets the SlowRank condition.
+                    description: Whether the rank has been slow for at least a minute, which raises the SlowRank warning.
                   loadPercent:
                     type: integer
                     description: The node's load average per CPU, in percent, when the straggler was reported.
@@ -2641,10 +2650,60 @@ spec:
               completionTime:
                 type: string
                 description: When the job completed or failed, in RFC 3339 format.
+              warnings:
+                type: array
+                description: The current problems that do not change the job's state, with at most one entry for each reason.
+                maxItems: 23
+                items:
+                  type: object
+                  description: A problem that does not change the job's state. It is removed when it clears.
+                  required:
+                  - reason
+                  - cause
+                  - since
+                  properties:
+                    reason:
+                      type: string
+                      description: The machine-readable name of the problem. See docs/reasons.md.
+                    cause:
+                      type: string
+                      description: What happened. It begins with the most specific information, such as the exception.
+                      maxLength: 2048
+                    remedy:
+                      type: string
+                      description: What to do about it. Absent if no action is needed.
+                      maxLength: 512
+                    rank:
+                      type: integer
+                      description: The global rank that has the problem, if known.
+                    slot:
+                      type: integer
+                      description: The index of the first pod that has the problem, if known.
+                    pod:
+                      type: string
+                      description: The name of that pod, if known.
+                      maxLength: 253
+                    node:
+                      type: string
+                      description: The node that has the problem, if known.
+                    diagnosticsURI:
+                      type: string
+                      description: The location in the store of the ranks' stack traces and last log lines, with one JSON
+                        file per pod.
+                      maxLength: 1280
+                    since:
+                      type: string
+                      description: When the warning appeared, in RFC 3339 format.
+                    findings:
+                      type: array
+                      description: Stable identifiers of the separate problems in `cause`. Only a new one repeats the alert.
+                      maxItems: 4
+                      items:
+                        type: string
               conditions:
                 type: array
-                description: The conditions of the job. See docs/reasons.md.
-                maxItems: 24
+                description: The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reasons.md.
+                maxItems: 6
                 items:
                   type: object
                   required:
@@ -2662,26 +2721,6 @@ spec:
                     message:
                       type: string
                       maxLength: 2048
-                    slot:
-                      type: integer
-                      description: The index of the first affected pod. Absent if the condition applies to the whole job.
-                    rank:
-                      type: integer
-                      description: The first rank affected by the condition, if any.
-                    node:
-                      type: string
-                      description: The first node affected by the condition, if any.
-                    diagnosticsURI:
-                      type: string
-                      description: The S3 location of the stack traces of stalled ranks.
-                      maxLength: 1280
-                    findings:
-                      type: array
-                      description: Stable identifiers of the problems in the message. They prevent repeated alerts for the
-                        same problem.
-                      maxItems: 4
-                      items:
-                        type: string
                     lastTransitionTime:
                       type: string
                     observedGeneration:
@@ -3066,6 +3105,8 @@ spec:
                         maxItems: 128
                         items:
                           type: string
+            default:
+              observedGeneration: 0
         x-kubernetes-validations:
         - rule: self.metadata.name.size() <= 50
           message: 'metadata.name must not be longer than 50 characters: pod names are derived from it; shorten it'

@@ -10,7 +10,6 @@ from datetime import datetime
 from typing import Any
 
 from ciuic_api.capabilities import Capabilities, read_capabilities
-from ciuic_api.conditions import WARNINGS, ConditionKind
 from ciuic_api.names import (
     ANNOTATION_AVOID,
     ANNOTATION_RESTART,
@@ -50,8 +49,6 @@ class Failure:
 
 @dataclass(frozen=True, kw_only=True)
 class WarningCondition:
-    """A status condition that reports a problem in addition to the job's state."""
-
     kind: str
     message: str
     rank: int | None
@@ -132,7 +129,7 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
     spec, status, metadata = job.get("spec", {}), job.get("status") or {}, job["metadata"]
     progress, checkpoints, internal = (status.get(key, {}) for key in ("progress", "checkpoints", "internal"))
     counts, restored = status.get("restarts") or {}, checkpoints.get("restored")
-    planned_steps = (spec.get("training") or {}).get("steps") if status else None
+    planned_steps = (spec.get("training") or {}).get("steps") if "state" in status else None
     start_times = [_parse_time(status.get("startTime")), _parse_time((internal.get("goodput") or {}).get("since"))]
     return JobSummary(
         namespace=metadata["namespace"],
@@ -182,7 +179,7 @@ def _is_retry_pending(job: Json) -> bool:
         return False
     if metadata.get("generation", 0) > status.get("observedGeneration", math.inf):
         return True
-    if any(warning.kind == ConditionKind.SPEC_IGNORED for warning in _parse_warnings(status)):
+    if any(warning.kind == Reason.SPEC_IGNORED for warning in _parse_warnings(status)):
         return False  # The operator has refused the retry.
     internal, request = status.get("internal", {}), (metadata.get("annotations") or {}).get(ANNOTATION_RESTART, "")
     return (
@@ -251,15 +248,14 @@ def _parse_failure(value: Json | None) -> Failure | None:
 
 
 def _parse_warnings(status: Json) -> Iterable[WarningCondition]:
-    for entry in status.get("conditions") or ():
-        if entry["type"] in WARNINGS and entry["status"] == "True":
-            yield WarningCondition(
-                kind=entry["type"],
-                message=entry.get("message", ""),
-                rank=entry.get("rank"),
-                node=entry.get("node"),
-                since=_parse_time(entry.get("lastTransitionTime")),
-            )
+    for entry in status.get("warnings") or ():
+        yield WarningCondition(
+            kind=entry["reason"],
+            message=entry["cause"],
+            rank=entry.get("rank"),
+            node=entry.get("node"),
+            since=_parse_time(entry.get("since")),
+        )
 
 
 def _parse_pod(body: Json) -> Pod:

@@ -12,7 +12,6 @@ from rich.padding import Padding
 from rich.text import Text
 
 from ciuic.protocol.units import format_bytes
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.plurals import format_count
@@ -136,9 +135,9 @@ def list_failures(job: Json) -> list[Json]:
     Raises CliError if the job has had no failure.
     """
     status: Json = job.get("status") or {}
-    if status.get("reason") == Reason.STALLED:
-        conditions = {entry["type"]: entry for entry in status.get("conditions", ())}
-        uri = conditions.get(ConditionKind.STALLED, {}).get("diagnosticsURI")
+    if status.get("reason") == Reason.NO_PROGRESS:
+        warnings = {entry["reason"]: entry for entry in status.get("warnings", ())}
+        uri = warnings.get(Reason.NO_PROGRESS, {}).get("diagnosticsURI")
         return [{**{name: status[name] for name in ("reason", "message", "attempt")}, "diagnosticsURI": uri}]
     failure: Json | None = status.get("lastFailure")
     if not failure:
@@ -158,7 +157,7 @@ print(max(directory.glob("diagnostics/a{attempt}-*.json"), key=os.path.getmtime)
 
 def explain_missing(job: Json, failure: Json) -> str:
     """Explain why neither S3 nor the pods have diagnostics for a failure."""
-    if failure["reason"] == Reason.STALLED:
+    if failure["reason"] == Reason.NO_PROGRESS:
         return "the pods have not collected diagnostics for the stall yet; try again in a few seconds"
     path = (job["spec"].get("checkpoint") or {}).get("path")
     stored = path or ANNOTATION_CHECKPOINT_PATH in (job["metadata"].get("annotations") or {})

@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 
 from ciuic_api.names import NODE_NAME
-from ciuic_api.reasons import Reason
+from ciuic_api.reasons import Reason, suggest_command
 from ciuic_api.records import Incident, RankTable
-from ciuic_api.remediation import find_remediation
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Json
 
@@ -47,8 +46,5 @@ def suggest_for_incident(
 def _build_step(
     kind: str, job: JobSummary, reason: str, options: str, node: str | None, rank: int | None
 ) -> Json | None:
-    remediation = find_remediation(reason, job.namespace, job.name, node, rank)
-    if remediation is None:
-        return None
-    command = remediation.with_options(options).command
-    return {"kind": kind, "reason": Reason.parse(reason), "command": command, "prerequisite": remediation.prerequisite}
+    command = suggest_command(reason, job.namespace, job.name, node, rank, options)
+    return None if command is None else {"kind": kind, "reason": Reason.parse(reason), "command": command}

@@ -40,7 +40,7 @@ def merge_incidents(status: Json, recorded: Iterable[Incident]) -> list[Incident
         message = last["message"] if last and last.get("attempt", 0) == attempt else known.message
         by_attempt[attempt] = replace(known, failure=entry, message=message)
     attempt = status.get("attempt", 0)
-    if status.get("reason") == Reason.STALLED and attempt not in entries:
+    if status.get("reason") == Reason.NO_PROGRESS and attempt not in entries:
         known = by_attempt.get(attempt) or _build_incident(attempt, _find_stall_start(status), status)
         by_attempt[attempt] = replace(known, message=status.get("message", ""))
     return [by_attempt[attempt] for attempt in sorted(by_attempt)]
@@ -57,7 +57,9 @@ def _find_stall_start(status: Json) -> str:
 
 def find_outcome(incident: Incident, job: JobSummary) -> Outcome:
     if incident.failure is None:
-        return Outcome.STALLED if (job.reason, job.attempt) == (Reason.STALLED, incident.attempt) else Outcome.RESUMED
+        return (
+            Outcome.STALLED if (job.reason, job.attempt) == (Reason.NO_PROGRESS, incident.attempt) else Outcome.RESUMED
+        )
     if incident.failure.get("recovered"):
         return Outcome.RECOVERED
     if job.state == State.FAILED and job.attempt == incident.attempt:

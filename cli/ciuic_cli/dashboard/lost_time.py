@@ -27,7 +27,7 @@ def break_down_time(status: Json, incidents: Iterable[Incident], now: datetime) 
         return None
     first, first_step, last = goodput["marks"][0], goodput["marks"][1], goodput["marks"][-1]
     productive, elapsed = last["productiveMilliseconds"] / 1000, last["elapsedMilliseconds"] / 1000
-    is_training = status.get("state") in (State.RUNNING, State.COMPLETE) and status.get("reason") != Reason.STALLED
+    is_training = status.get("state") in (State.RUNNING, State.COMPLETE) and status.get("reason") != Reason.NO_PROGRESS
     end = goodput.get("suspendedSince") or status.get("completionTime")
     if not is_training:
         duration = (datetime.fromisoformat(end) if end else now) - datetime.fromisoformat(goodput["since"])

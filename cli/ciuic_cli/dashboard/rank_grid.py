@@ -40,7 +40,7 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
     rows = [row for pod in table.pods for row in pod.ranks]
     compute_seconds = [row.compute_seconds for row in rows if row.compute_seconds]
     median = statistics.median_low(compute_seconds) if len(compute_seconds) > 1 else None
-    is_stalled = job.reason == Reason.STALLED
+    is_stalled = job.reason == Reason.NO_PROGRESS
     conditions = Counter(map(_get_condition, rows))
     suspect = None
     if incidents and find_outcome(incidents[-1], job) in (Outcome.STALLED, Outcome.RECOVERING, Outcome.FATAL):

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime
+from functools import partial
 
 from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
@@ -11,7 +12,7 @@ from rich.text import Text
 
 from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
-from ciuic_api.remediation import find_remediation
+from ciuic_api.reasons import suggest_command
 from ciuic_api.wire.messages import Tier
 from ciuic_cli.client.job_summary import Checkpoint, Failure, JobSummary, WarningCondition
 
@@ -205,11 +206,12 @@ def _render_advice(job: JobSummary, now: datetime, options: str) -> list[Rendera
     # Take the command's node and rank from the condition or failure with the same reason. Others may concern other nodes.
     locations = {failure.reason: (failure.node, failure.rank)} if failure else {}
     locations |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
-    remediation = find_remediation(job.reason, job.namespace, job.name, *locations.get(job.reason, (None, None)))
+    suggest = partial(suggest_command, options=options)
+    remediation = suggest(job.reason, job.namespace, job.name, *locations.get(job.reason, (None, None)))
     for warning in warnings:
-        remediation = remediation or find_remediation(warning.kind, job.namespace, job.name, warning.node, warning.rank)
+        remediation = remediation or suggest(warning.kind, job.namespace, job.name, warning.node, warning.rank)
     if remediation is None and failure and job.state != "Complete":
-        remediation = find_remediation(failure.reason, job.namespace, job.name, failure.node, failure.rank)
+        remediation = suggest(failure.reason, job.namespace, job.name, failure.node, failure.rank)
     parts: list[RenderableType] = []
     if problems.row_count or remediation:
         parts.append(Text())
@@ -219,7 +221,7 @@ def _render_advice(job: JobSummary, now: datetime, options: str) -> list[Rendera
         parts.append(
             Text.assemble(
                 ("next".ljust(LABEL_WIDTH + 2), "dim"),
-                (str(remediation.with_options(options)), "bold cyan"),
+                (remediation, "bold cyan"),
                 no_wrap=True,
                 overflow="ignore",
             )

@@ -24,6 +24,9 @@ NUMERIC_BOUNDS = ("minimum", "maximum")
 message."""
 EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING)
 
+UNOBSERVED_STATUS = {"observedGeneration": 0}
+"""The status of a job that the operator has not seen yet. Helm and Flux take an object without a status to be healthy."""
+
 COLUMNS = (
     ("State", "string", ".status.state", 0),
     ("Reason", "string", ".status.reason", 0),
@@ -100,8 +103,8 @@ def custom_resource_definition() -> dict[str, Any]:
             "kind": {"type": "string"},
             "metadata": {"type": "object", "properties": {"name": {"type": "string", "maxLength": 253}}},
             "spec": remove_keywords(model_schema(JobSpec), *NUMERIC_BOUNDS),
-            # Only the operator writes the status, so the API server must not fill in defaults.
-            "status": remove_keywords(model_schema(JobStatus), "default"),
+            # Only the operator writes the status, so its fields have no defaults.
+            "status": remove_keywords(model_schema(JobStatus), "default") | {"default": UNOBSERVED_STATUS},
         },
         "x-kubernetes-validations": [name_rule, *TRANSITIONS],
     }

@@ -3,12 +3,13 @@
 import enum
 from typing import Annotated, Any
 
-from pydantic import Field, GetJsonSchemaHandler, model_validator
+from pydantic import GetJsonSchemaHandler, model_validator
 from pydantic.alias_generators import to_camel
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import MAX_RESTART_REQUEST_CHARACTERS
+from ciuic_api.reasons import WARNINGS
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.spec.scheduling import Scheduler
 from ciuic_api.spec.watchdog import MAX_RESTARTS
@@ -16,17 +17,15 @@ from ciuic_api.wire.messages import FailureKind, Tier, Transport
 
 from .goodput import Goodput, Stages
 from .preflight import PreflightStatus
+from .problems import MESSAGE_MAX, DiagnosticsURI, JobWarning
 from .waits import Stop, Wait
 
 MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED, MAX_SKIPS = 16, 8, 8, 8
 MAX_EXCLUDED_NODES, MAX_TERMINATING_NODES = 8, 24
 """These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
-MAX_FINDINGS = 4
 MAX_FAILURE_HISTORY = 20
 """The failure history holds the RECENT_FAILURES newest failures plus older ones that still count toward a limit."""
-MESSAGE_MAX, FINGERPRINT_MAX = 2048, 200
-
-DiagnosticsURI = Annotated[str | None, Field(alias="diagnosticsURI"), Truncated(1280)]
+FINGERPRINT_MAX = 200
 
 
 class State(enum.StrEnum):
@@ -288,11 +287,33 @@ class SlowRank(Schema):
     percent: int
     """The rank's compute time per micro-step, as a percentage of that of the other ranks."""
     sustained: bool = False
-    """Whether the rank has been slow for at least a minute, which sets the SlowRank condition."""
+    """Whether the rank has been slow for at least a minute, which raises the SlowRank warning."""
     load_percent: int = 0
     """The node's load average per CPU, in percent, when the straggler was reported."""
     gpu: Annotated[str | None, Truncated(256)] = None
     """The metrics of the rank's GPU compared with the other GPUs, when the straggler was reported."""
+
+
+class ConditionType(enum.StrEnum):
+    """The conditions summarize `state` for generic tools. Helm and Flux read the last two, as defined by kstatus."""
+
+    RUNNING = "Running"
+    SUSPENDED = "Suspended"
+    COMPLETE = "Complete"
+    FAILED = "Failed"
+    RECONCILING = "Reconciling"
+    STALLED = "Stalled"
+
+
+CONDITION_STATES = {
+    ConditionType.RUNNING: (State.RUNNING,),
+    ConditionType.SUSPENDED: (State.SUSPENDED,),
+    ConditionType.COMPLETE: (State.COMPLETE,),
+    ConditionType.FAILED: (State.FAILED,),
+    ConditionType.RECONCILING: (State.PENDING, State.STARTING, State.RESTARTING, State.SUSPENDING),
+    ConditionType.STALLED: (State.FAILED,),
+}
+"""Each condition is True in these states, and False in all others."""
 
 
 class Condition(Schema):
@@ -300,16 +321,6 @@ class Condition(Schema):
     status: str
     reason: str
     message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
-    slot: int | None = None
-    """The index of the first affected pod. Absent if the condition applies to the whole job."""
-    rank: int | None = None
-    """The first rank affected by the condition, if any."""
-    node: str | None = None
-    """The first node affected by the condition, if any."""
-    diagnostics_uri: DiagnosticsURI = None
-    """The S3 location of the stack traces of stalled ranks."""
-    findings: Annotated[tuple[str, ...], Truncated(MAX_FINDINGS)] = ()
-    """Stable identifiers of the problems in the message. They prevent repeated alerts for the same problem."""
     last_transition_time: str
     observed_generation: int = 0
 
@@ -498,8 +509,10 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """When the job was started, or last resumed, updated or retried, in RFC 3339 format."""
     completion_time: str | None = None
     """When the job completed or failed, in RFC 3339 format."""
-    conditions: Annotated[tuple[Condition, ...], Truncated(24)] = ()
-    """The conditions of the job. See docs/reasons.md."""
+    warnings: Annotated[tuple[JobWarning, ...], Truncated(len(WARNINGS))] = ()
+    """The current problems that do not change the job's state, with at most one entry for each reason."""
+    conditions: Annotated[tuple[Condition, ...], Truncated(len(ConditionType))] = ()
+    """The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reasons.md."""
 
     @property
     def previous_attempt(self) -> int:
@@ -518,7 +531,6 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
         for group in STATUS_GROUPS:
             if isinstance(fields.get(group), dict):
                 fields.update(fields.pop(group))
-        fields.pop("podTemplateHash", None)  # Earlier versions wrote this field.
         return fields
 
     @classmethod

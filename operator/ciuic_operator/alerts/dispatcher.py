@@ -50,7 +50,7 @@ class AlertDispatcher:
                 for name in {route.receiver for route in job.spec.alerts or () if route.accepts(alert.kind)}:
                     sender = self._senders.get(name)
                     if sender is None or not sender.receiver.allows(job.namespace):
-                        continue  # The job's UnknownReceiver condition reports this.
+                        continue  # The job's UnknownReceiver warning reports this.
                     if not alert.quiet or sender.receiver.type is ReceiverType.ALERTMANAGER:
                         sender.put(alert)
         except Exception:  # A bug in alerting must not block the job's recovery.

@@ -1,24 +1,19 @@
 """Immutable models of an alert and of a message that batches several alerts."""
 
-import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
 from itertools import zip_longest
 
+from ciuic_api.reasons import Alerting, Reason, Severity
 from ciuic_api.spec.alerts import AlertKind
-
-
-class Severity(enum.StrEnum):
-    CRITICAL = "critical"
-    WARNING = "warning"
-    INFO = "info"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Alert:
-    kind: AlertKind
+    kind: AlertKind | Reason
+    """A lifecycle event, or the reason of a warning."""
     resolved: bool = False
     """Whether this alert resolves an earlier alert of the same kind."""
     quiet: bool = False
@@ -28,8 +23,9 @@ class Alert:
     job: str
     at: datetime
     reason: str
-    message: str
-    """The status message. It can contain untrusted text such as exceptions, image names and S3 responses."""
+    cause: str | None
+    """What happened. It can contain untrusted text such as exceptions, image names and S3 responses."""
+    remedy: str | None = None
     attempt: int
     restarts: int
     slot: int | None = None
@@ -48,7 +44,16 @@ class Alert:
     def severity(self) -> Severity:
         if self.resolved or self.kind in (AlertKind.RECOVERED, AlertKind.COMPLETE):
             return Severity.INFO
+        if isinstance(self.kind, Reason):
+            return self.kind.entry.severity
         return Severity.CRITICAL if self.kind is AlertKind.FAILED else Severity.WARNING
+
+    @property
+    def is_resolvable(self) -> bool:
+        """Whether a later alert of the same kind resolves this one."""
+        if isinstance(self.kind, Reason):
+            return self.kind.entry.alert is not Alerting.ONCE
+        return self.kind in (AlertKind.RESTARTING, AlertKind.WAITING, AlertKind.FAILED)
 
     @property
     def lost_steps(self) -> int | None:

@@ -1,126 +1,155 @@
-"""Renders an alert as plain text in English or Chinese.
+"""Renders an alert as plain text in English or Chinese. The texts for each reason come from the problem catalog.
 
-The status message is never translated, because it quotes program output that users search for.
+The cause of an occurrence is never translated, because it quotes program output that users search for.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 from ciuic_api.plurals import format_count
-from ciuic_api.reasons import Reason
-from ciuic_api.remediation import Remediation, find_remediation
+from ciuic_api.reasons import Reason, Severity, Text, suggest_command
 from ciuic_api.spec.alerts import AlertKind
 
-from .model import Alert, Severity
+from .model import Alert
 
+HEADLINES = {
+    AlertKind.RESTARTING: Text("{job}: restarting ({reason})", "{job}：{reason}，正在重启"),
+    AlertKind.RECOVERED: Text("{job}: training resumed after {duration}", "{job}：{duration} 后恢复训练"),
+    AlertKind.NO_CHECKPOINT_YET: Text(
+        "{job}: no checkpoint yet, restarting from step 0", "{job}：尚无检查点，从第 0 步重新开始"
+    ),
+    AlertKind.WAITING: Text("{job}: blocked ({reason})", "{job}：任务阻塞，{reason}"),
+    AlertKind.FAILED: Text("{job}: failed ({reason})", "{job}：任务失败，{reason}"),
+    AlertKind.COMPLETE: Text("{job}: completed", "{job}：训练完成"),
+}
+RESOLVED_HEADLINES = {
+    AlertKind.RESTARTING: Text("{job}: no longer restarting", "{job}：重启已结束"),
+    AlertKind.WAITING: Text("{job}: no longer blocked", "{job}：阻塞已解除"),
+    AlertKind.FAILED: Text("{job}: the failed job was retried or deleted", "{job}：失败的任务已重试或删除"),
+}
+WARNING_HEADLINE = Text("{job}: {cause} ({reason})", "{job}：{cause}（{reason}）")
+RESOLVED_WARNING_HEADLINE = Text("{job}: {reason} is resolved", "{job}：{reason} 告警已解除")
+ACTIONS = {
+    AlertKind.RESTARTING: Text(
+        "Starting attempt {attempt} (restart {restarts} of this job).",
+        "正在启动第 {attempt} 次尝试（本任务第 {restarts} 次重启）。",
+    ),
+    AlertKind.RECOVERED: Text(
+        "Attempt {attempt} is training (restart {restarts} of this job).",
+        "第 {attempt} 次尝试已在训练（本任务第 {restarts} 次重启）。",
+    ),
+    AlertKind.NO_CHECKPOINT_YET: Text("Attempt {attempt} starts at step 0.", "第 {attempt} 次尝试从第 0 步开始。"),
+    AlertKind.WAITING: Text(
+        "The operator keeps retrying until the problem is fixed.", "在问题解决之前，Operator 会不断重试。"
+    ),
+    AlertKind.FAILED: Text("The job has stopped and will not be restarted.", "任务已停止，不再重启。"),
+}
 
-@dataclass(frozen=True, kw_only=True)
-class Locale:
-    """The labels and `str.format` templates for alerts in one language."""
+CAUSE = Text("Cause", "原因")
+MEANING = Text("Meaning", "说明")
+LOCATION = Text("Location", "位置")
+SLOT, RANK, NODE = Text("slot {}", "槽位 {}"), Text("rank {}", "rank {}"), Text("node {}", "节点 {}")
+SEPARATOR = Text(", ", "，")
+ACTION = Text("Operator action", "处理措施")
+DURATION = Text("Duration", "耗时")
+RECOVERED_IN = Text("{} from the failure to the next completed step", "从故障到下一个完成的训练步共 {}")
+RAN_FOR = Text("{} since the job started", "自启动起共 {}")
+IMPACT = Text("Impact", "影响")
+LOST = Text(
+    "{steps} lost (resumed from step {checkpoint} after reaching step {step}).",
+    "丢失 {lost} 步（从第 {step} 步回退到第 {checkpoint} 步）。",
+)
+NOT_UPLOADED = Text(
+    "{steps} not saved in the store (current step {step}, latest checkpoint at step {checkpoint}).",
+    "{lost} 步尚未写入存储（当前第 {step} 步，存储中最新检查点为第 {checkpoint} 步）。",
+)
+NOTHING_LOST = Text("No steps were lost.", "训练进度无损失。")
+DIAGNOSTICS = Text("Diagnostics", "诊断信息")
+REMEDY = Text("Remedy", "处理建议")
+NEXT = Text("Next step", "下一步")
 
-    headlines: Mapping[AlertKind, str]
-    resolved_headlines: Mapping[AlertKind, str]
-    """The headline templates for resolved alerts."""
-    actions: Mapping[AlertKind, str]
-    """Descriptions of the action that the operator takes for each kind of alert."""
-    reason: str
-    location: str
-    slot: str
-    rank: str
-    node: str
-    separator: str
-    """The separator between the slot, rank and node in an alert's location."""
-    action: str
-    duration: str
-    recovered_in: str
-    ran_for: str
-    impact: str
-    lost: str
-    not_uploaded: str
-    """The template for completed steps that no checkpoint in S3 covers yet."""
-    nothing_lost: str
-    diagnostics: str
-    details: str
-    next: str
-    then: str
-    """The text that joins a manual prerequisite to the suggested command."""
-    many: str
-    more: str
-    dropped: str
-    meanings: Mapping[Reason, str]
-    prerequisites: Mapping[Reason, str]
-    """Translations of the manual steps that users must complete before running a suggested command."""
-
-    def describe_reason(self, reason: str) -> str:
-        return next((text for known, text in self.meanings.items() if known == reason), "")
+Row = tuple[str, str]
+"""A label and its text."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RenderedAlert:
-    """The parts of an alert as localized, unescaped plain text."""
+    """The parts of an alert as localized, unescaped plain text, in the order in which they are shown."""
 
     severity: Severity
     headline: str
-    lines: tuple[tuple[str, str], ...] = ()
-    """The lines below the alert's headline, as (label, text) pairs."""
-    details: tuple[str, str] | None = None
-    """The status message as a (label, text) pair. It is truncated first if the alert is too long."""
-    next: tuple[str, str, str] | None = None
-    """The suggested next step, as (label, manual prerequisite, command)."""
+    cause: Row | None = None
+    lines: tuple[Row, ...] = ()
+    remedy: Row | None = None
+    command: Row | None = None
 
     def without_details(self) -> "RenderedAlert":
-        return replace(self, lines=(), details=None, next=None)
+        return RenderedAlert(severity=self.severity, headline=self.headline)
 
 
-def render_alert(alert: Alert, locale: Locale) -> RenderedAlert:
-    name = f"{alert.namespace}/{alert.job}"
-    headline = (locale.resolved_headlines if alert.resolved else locale.headlines)[alert.kind]
+def render_alert(alert: Alert, language: str) -> RenderedAlert:
+    command, remedy = None, None
+    if not alert.resolved and alert.kind not in (AlertKind.RECOVERED, AlertKind.COMPLETE):
+        command = suggest_command(alert.reason, alert.namespace, alert.job, alert.node, alert.rank)
+        remedy = _render_remedy(alert, language)
     return RenderedAlert(
         severity=alert.severity,
-        headline=headline.format(job=name, reason=alert.reason, duration=format_duration(alert.seconds or 0)),
-        lines=tuple(_render_lines(alert, locale)),
-        details=(locale.details, alert.message) if alert.message else None,
-        next=(locale.next, *_render_remediation(alert, locale)),
+        headline=_render_headline(alert, language),
+        cause=(CAUSE.translate(language), alert.cause) if alert.cause else None,
+        lines=tuple((label.translate(language), text) for label, text in _render_lines(alert, language)),
+        remedy=(REMEDY.translate(language), remedy) if remedy else None,
+        command=(NEXT.translate(language), command or f"kubectl deepseek status {alert.job} -n {alert.namespace}"),
     )
 
 
-def _render_lines(alert: Alert, locale: Locale) -> list[tuple[str, str]]:
-    lines: list[tuple[str, str]] = []
-    meaning = locale.describe_reason(alert.reason)
-    if meaning and alert.kind not in (AlertKind.COMPLETE, AlertKind.NO_CHECKPOINT_YET):
-        lines.append((locale.reason, f"{alert.reason}: {meaning}"))
-    locations = ((locale.slot, alert.slot), (locale.rank, alert.rank), (locale.node, alert.node))
-    location = locale.separator.join(text.format(value) for text, value in locations if value is not None)
-    if location:
-        lines.append((locale.location, location))
-    if not alert.resolved and (action := locale.actions.get(alert.kind)):
-        lines.append((locale.action, action.format(attempt=alert.attempt, restarts=alert.restarts)))
+def _render_headline(alert: Alert, language: str) -> str:
+    job = f"{alert.namespace}/{alert.job}"
+    if isinstance(alert.kind, Reason):
+        template = RESOLVED_WARNING_HEADLINE if alert.resolved else WARNING_HEADLINE
+        cause = alert.kind.entry.cause.translate(language).rstrip(".。")
+        return template.translate(language).format(job=job, cause=cause, reason=alert.kind)
+    template = (RESOLVED_HEADLINES if alert.resolved else HEADLINES)[alert.kind]
+    duration = format_duration(alert.seconds or 0)
+    return template.translate(language).format(job=job, reason=alert.reason, duration=duration)
+
+
+def _render_lines(alert: Alert, language: str) -> Iterator[tuple[Text, str]]:
+    parts = ((RANK, alert.rank), (SLOT, alert.slot), (NODE, alert.node))
+    if location := [text.translate(language).format(value) for text, value in parts if value is not None]:
+        yield LOCATION, SEPARATOR.translate(language).join(location)
+    reason = Reason.parse(alert.reason)
+    if isinstance(alert.kind, Reason):
+        action = reason.entry.effect
+    else:
+        action = ACTIONS.get(alert.kind)
+        if reason is not Reason.UNKNOWN and alert.kind not in (AlertKind.COMPLETE, AlertKind.NO_CHECKPOINT_YET):
+            yield MEANING, f"{reason}: {reason.entry.cause.translate(language)}"
+    if action is not None and not alert.resolved:
+        yield ACTION, action.translate(language).format(attempt=alert.attempt, restarts=alert.restarts)
     if alert.seconds is not None:
-        template = locale.recovered_in if alert.kind is AlertKind.RECOVERED else locale.ran_for
-        lines.append((locale.duration, template.format(duration=format_duration(alert.seconds))))
+        template = RECOVERED_IN if alert.kind is AlertKind.RECOVERED else RAN_FOR
+        yield DURATION, template.translate(language).format(format_duration(alert.seconds))
     if (lost := alert.lost_steps) is not None:
-        text = locale.lost if alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET) else locale.not_uploaded
-        cost = text.format(
-            lost=lost, steps=format_count(lost, "step"), step=alert.step, checkpoint=alert.checkpoint_step
-        )
-        lines.append((locale.impact, cost if lost else locale.nothing_lost))
+        template = LOST if alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET) else NOT_UPLOADED
+        values = {
+            "lost": lost,
+            "steps": format_count(lost, "step"),
+            "step": alert.step,
+            "checkpoint": alert.checkpoint_step,
+        }
+        yield IMPACT, (template if lost else NOTHING_LOST).translate(language).format(**values)
     if alert.diagnostics_uri:
-        lines.append((locale.diagnostics, alert.diagnostics_uri))
-    return lines
+        yield DIAGNOSTICS, alert.diagnostics_uri
 
 
-def _render_remediation(alert: Alert, locale: Locale) -> tuple[str, str]:
-    """Return the manual prerequisite and suggested command for an alert. The default command shows the job's status."""
-    show_status = Remediation(f"kubectl deepseek status {alert.job} -n {alert.namespace}")
-    step = show_status
-    if not alert.resolved and alert.kind not in (AlertKind.RECOVERED, AlertKind.COMPLETE):
-        step = find_remediation(alert.reason, alert.namespace, alert.job, alert.node, alert.rank) or show_status
-    if not step.prerequisite:
-        return "", step.command
-    prerequisite = next(
-        (text for known, text in locale.prerequisites.items() if known == alert.reason), step.prerequisite
-    )
-    return prerequisite, step.command
+def _render_remedy(alert: Alert, language: str) -> str | None:
+    """Return the remedy. A detector's own remedy exists only in English, so other languages get the general one first."""
+    general = Reason.parse(alert.reason).entry.remedy
+    if general is None:
+        return alert.remedy
+    if alert.remedy in (None, general.en):
+        return general.translate(language)
+    return alert.remedy if language == "en" else f"{general.translate(language)} {alert.remedy}"
 
 
 def format_duration(seconds: int) -> str:

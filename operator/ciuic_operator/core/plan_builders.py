@@ -4,18 +4,19 @@ A plan either takes a step (`make_plan`), reports training (`make_running_plan`)
 followed by another pass at once, so a rule cannot wait without naming a kind of wait, which has a deadline.
 """
 
+import enum
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime
 from typing import NamedTuple
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MESSAGE_MAX, JobStatus, State
+from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.problems import MESSAGE_MAX, REMEDY_MAX, JobWarning, Problem
 from ciuic_api.status.waits import WaitKind
 
 from .model import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, Waiting, World
-from .status import find_active_condition, remove_condition, set_state, timestamp, transition_condition, update_status
+from .status import find_warning, replace_warning, set_state, timestamp, update_status
 
 TRANSIENT_REASONS = frozenset(
     {Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.SELECTING_CHECKPOINT}
@@ -103,40 +104,63 @@ def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after:
 
 
 class Notice(NamedTuple):
-    """The content of a warning condition. An empty message means that there is nothing to report."""
+    """What a detector knows about one occurrence of a problem."""
 
-    message: str = ""
+    cause: str
+    """What happened, without the location and the remedy. Each change emits an event, so it must not contain counters."""
     slot: int | None = None
     rank: int | None = None
+    remedy: str | None = None
+    """A remedy that is more specific than the one in the catalog."""
     findings: tuple[str, ...] = ()
+    """Stable identifiers of the separate problems in `cause`. A new one repeats the alert."""
 
 
-def with_warning(world: World, plan: Plan, kind: ConditionKind, notice: Notice) -> Plan:
-    """Set or clear a warning condition. An event is emitted when the warning appears and when its content changes."""
-    status, current = plan.status, find_active_condition(plan.status, kind)
-    if current is not None and world.reconnecting:
-        return plan
-    if not notice.message:
-        if current is None:
-            return plan
-        return replace(plan, status=transition_condition(status, kind, False, "Resolved", "", world.now))
-    if current is not None:
-        if (current.message, current.findings) == (notice.message[:MESSAGE_MAX], notice.findings):
-            return plan
-        status = remove_condition(status, current)
+class Keep(enum.Enum):
+    KEEP = enum.auto()
+
+
+KEEP = Keep.KEEP
+Detection = Notice | Keep | None
+"""A Notice raises or updates a warning, and None clears it. KEEP leaves it as it is, for example for lack of evidence."""
+
+
+def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
+    """Complete a notice with the name and node of its pod, and with the catalog's remedy if it has none."""
     pod = world.current_pods.get(notice.slot) if notice.slot is not None else None
-    location = {"slot": notice.slot, "rank": notice.rank, "node": pod.node if pod is not None else None}
-    status = transition_condition(
-        status, kind, True, kind, notice.message, world.now, findings=notice.findings, **location
+    remedy = notice.remedy
+    if remedy is None and reason.entry.remedy is not None:
+        remedy = reason.entry.remedy.en
+    return Problem(
+        reason=str(reason),
+        cause=notice.cause[:MESSAGE_MAX],  # It is compared with the persisted text.
+        remedy=remedy and remedy[:REMEDY_MAX],
+        rank=notice.rank,
+        slot=notice.slot,
+        pod=pod.name if pod is not None else None,
+        node=pod.node if pod is not None else None,
     )
-    event = EmitEvent(reason=Reason.parse(kind), message=notice.message, warning=True)
-    return replace(plan, status=status, actions=(*plan.actions, event))
+
+
+def set_warning(world: World, status: JobStatus, reason: Reason, detection: Detection) -> JobStatus:
+    """Raise, update or clear a warning. Its event and its alert follow from the change in the status."""
+    current = find_warning(status, reason)
+    if detection is KEEP or (detection is None and current is None):
+        return status
+    if detection is None:
+        return replace_warning(status, reason, None)
+    assert reason.entry.alert is not None, f"the catalog entry of {reason} needs an `alert` to be a warning"
+    fields = dict(build_problem(world, reason, detection), findings=detection.findings)
+    if current is None:
+        return replace_warning(status, reason, JobWarning(**fields, since=timestamp(world.now)))
+    fields["diagnostics_uri"] = current.diagnostics_uri
+    return replace_warning(status, reason, current.model_copy(update=fields))
 
 
 def clear_stall(world: World, status: JobStatus) -> JobStatus:
-    """Clear the Stalled condition, the diagnostics request and the backoff after ranks have made progress or exited."""
+    """Clear the NoProgress warning, the diagnostics request and the backoff after ranks have made progress or exited."""
     status = update_status(status, diagnostics_request_time=None, backoff=None)
-    return transition_condition(status, ConditionKind.STALLED, False, "Progressing", "", world.now)
+    return set_warning(world, status, Reason.NO_PROGRESS, None)
 
 
 def fail_job(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:

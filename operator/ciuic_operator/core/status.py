@@ -1,12 +1,12 @@
-"""These pure helpers read and update a job's status, including its conditions and timestamps."""
+"""These pure helpers read and update a job's status, including its conditions, warnings and timestamps."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from typing import Any, Concatenate, ParamSpec
+from typing import Concatenate, ParamSpec
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import (
+    CONDITION_STATES,
     MAX_LINEAGE_LINKS,
     MAX_SKIPS,
     Condition,
@@ -16,6 +16,7 @@ from ciuic_api.status.job import (
     LineageLink,
     State,
 )
+from ciuic_api.status.problems import JobWarning
 from ciuic_api.status.waits import Wait
 
 
@@ -68,49 +69,27 @@ def set_state(
         announces_restart=False,
         observed_generation=generation,
     )
-    desired = {
-        ConditionKind.RUNNING: state is State.RUNNING,
-        ConditionKind.RESTARTING: state is State.RESTARTING,
-        ConditionKind.SUSPENDED: state is State.SUSPENDED,
-        ConditionKind.COMPLETE: state is State.COMPLETE,
-        ConditionKind.FAILED: state is State.FAILED,
-    }
-    current = {condition.type: (condition.status, condition.reason) for condition in status.conditions}
-    for kind, active in desired.items():
-        # Messages contain counters. Following each change would turn every progress update into an immediate write.
-        if current.get(kind) != (str(active), reason):
-            status = set_condition(status, kind, active, str(reason), message if active else "", now)
-    return status
+    return update_status(status, conditions=tuple(_build_conditions(status, now)))
 
 
-def transition_condition(
-    status: JobStatus, kind: ConditionKind, active: bool, reason: str, message: str, now: datetime, **details: Any
-) -> JobStatus:
-    """Set a condition only if its value changes, so that it keeps the reason and message of its last transition."""
-    if any(condition.type == kind and condition.status == str(active) for condition in status.conditions):
-        return status
-    return set_condition(status, kind, active, reason, message if active else "", now, **details)
-
-
-def set_condition(
-    status: JobStatus, kind: ConditionKind, active: bool, reason: str, message: str, now: datetime, **details: Any
-) -> JobStatus:
-    """Replace a condition. Its lastTransitionTime is kept unless its value changes."""
-    conditions = {condition.type: condition for condition in status.conditions}
-    previous = conditions.get(kind)
-    since = timestamp(now)
-    if previous is not None and previous.status == str(active):
-        since = previous.last_transition_time
-    conditions[kind] = Condition(
-        type=str(kind),
-        status=str(active),
-        reason=reason,
-        message=message,
-        **details,
-        last_transition_time=since,
-        observed_generation=status.observed_generation,
-    )
-    return update_status(status, conditions=tuple(conditions[name] for name in sorted(conditions)))
+def _build_conditions(status: JobStatus, now: datetime) -> Iterator[Condition]:
+    existing = {condition.type: condition for condition in status.conditions}
+    for kind, states in CONDITION_STATES.items():
+        is_true, previous, since = status.state in states, existing.get(kind), timestamp(now)
+        if previous is not None and previous.status == str(is_true):
+            # Messages contain counters. Following each change would turn every progress update into an immediate write.
+            if previous.reason == status.reason:
+                yield previous
+                continue
+            since = previous.last_transition_time
+        yield Condition(
+            type=str(kind),
+            status=str(is_true),
+            reason=status.reason,
+            message=status.message if is_true else "",
+            last_transition_time=since,
+            observed_generation=status.observed_generation,
+        )
 
 
 def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:
@@ -121,18 +100,16 @@ def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:
     return update_status(status, observed_generation=generation, conditions=conditions)
 
 
-def find_active_condition(status: JobStatus, kind: str) -> Condition | None:
-    """Return the condition of the given type if its status is True, otherwise None."""
-    return next(
-        (existing for existing in status.conditions if existing.type == kind and existing.status == "True"), None
-    )
+def find_warning(status: JobStatus, reason: str) -> JobWarning | None:
+    return next((warning for warning in status.warnings if warning.reason == reason), None)
 
 
-def remove_condition(status: JobStatus, condition: Condition) -> JobStatus:
-    """Return a copy of the job status without the given condition, so that it can be set again with new content."""
-    return update_status(
-        status, conditions=tuple(existing for existing in status.conditions if existing is not condition)
-    )
+def replace_warning(status: JobStatus, reason: str, warning: JobWarning | None) -> JobStatus:
+    """Add or replace the warning with this reason, or remove it if `warning` is None. The list stays sorted by reason."""
+    warnings = [other for other in status.warnings if other.reason != reason]
+    if warning is not None:
+        warnings.append(warning)
+    return update_status(status, warnings=tuple(sorted(warnings, key=lambda entry: entry.reason)))
 
 
 def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:

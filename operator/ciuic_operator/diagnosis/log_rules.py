@@ -6,11 +6,12 @@ One report proves that a line was printed. Proving that an expected line is miss
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction, LogRule, find_rule_errors
 from ciuic_api.spec.watchdog import WatchdogMode
 from ciuic_api.wire.messages import AgentState, FailureKind, LogObservation, Report
 from ciuic_operator.core.model import Job, World
+from ciuic_operator.core.status import find_warning
 
 MIN_STALL_SECONDS = 20.0
 """A built-in log rule triggers only if the rank has stalled for this many seconds after printing the matching line."""
@@ -53,11 +54,10 @@ def requires_action(job: Job, finding: Finding) -> bool:
 
 
 def find_matches(world: World) -> Iterator[Finding]:
-    """Yield one matching log line per rule: the one already reported in the job's condition, or else the oldest."""
+    """Yield one matching log line per rule: the one already reported in the job's warning, or else the oldest."""
     reports = _select_reports(world, AgentState.RUNNING, AgentState.EXITED)
-    reported = next(
-        (item.findings for item in world.job.status.conditions if item.type == ConditionKind.LOG_RULE_TRIGGERED), ()
-    )
+    warning = find_warning(world.job.status, Reason.LOG_RULE_TRIGGERED)
+    reported = warning.findings if warning is not None else ()
     for rule in get_active_rules(world.job) if reports else ():
         if rule.expects_line:
             continue

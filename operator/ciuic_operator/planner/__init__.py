@@ -12,7 +12,6 @@ from ciuic_api.status.job import TERMINAL, State
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.status_limits import fit_to_schema
 from ciuic_operator.planner.lifecycle.directives import add_measurements, build_directives
-from ciuic_operator.planner.reporting.conditions import update_warnings
 
 from . import stop, waits
 from .lifecycle import admission, capacity, completion, elastic, running, startup, suspend, update, validation
@@ -27,7 +26,7 @@ from .recovery import (
     lost_pod,
     rollback,
 )
-from .reporting import grace_period, progress, recovery_times, transport
+from .reporting import grace_period, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]
 
@@ -154,9 +153,9 @@ def plan(world: World) -> Plan:
     result = spares.reconcile_spares(observed, result)
     result = quota.limit_to_quota(observed, result)
     result = admission.reconcile_groups(observed, result)
-    result = validation.update_spec_valid_condition(observed, result)
+    result = transport.update_transport(observed, result)
     # These steps detect changes since the persisted status, so they get the original world.
-    result = update_warnings(world, result, update.describe_deferred_update(world))
+    result = warnings.update_warnings(world, result)
     result = recovery_times.update_accounting(world, result)
     result = grace_period.report_drain_loss(world, result)
     result = replace(result, status=update.record_revision(observed.job, result.status))

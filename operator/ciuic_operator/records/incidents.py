@@ -7,14 +7,13 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.records import Evidence, Failures, Incident, RankLines, StackGroup
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS, MAX_OUTPUT_LINES, Diagnostics, Stack
 from ciuic_operator.core.goodput import parse_timestamp
 from ciuic_operator.core.model import Agent
-from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.core.status import find_warning
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 
 MAX_INCIDENTS = 200
@@ -45,14 +44,14 @@ def list_incidents(status: JobStatus) -> list[Incident]:
                 failure=entry.to_json() if entry is not None else {},
             )
         )
-    stall = find_active_condition(status, ConditionKind.STALLED)
+    stall = find_warning(status, Reason.NO_PROGRESS)
     if stall is not None and (failure is None or failure.attempt < status.attempt):
         incidents.append(
             Incident(
                 attempt=status.attempt,
-                time=parse_timestamp(stall.last_transition_time).timestamp(),
-                reason=Reason.STALLED,
-                message=stall.message,
+                time=parse_timestamp(stall.since).timestamp(),
+                reason=Reason.NO_PROGRESS,
+                message=stall.cause,
                 rank=stall.rank,
                 slot=stall.slot,
                 node=stall.node,
@@ -63,7 +62,7 @@ def list_incidents(status: JobStatus) -> list[Incident]:
 
 def select_diagnostics(incident: Incident, request_id: int, agents: Iterable[Agent]) -> list[Diagnostics]:
     """Return the diagnostics that concern an incident. Those of a stall that ended before a crash do not."""
-    was_stalled = incident.reason in (*INFERRED_REASONS, Reason.GPU_FAULT, Reason.STALLED)
+    was_stalled = incident.reason in (*INFERRED_REASONS, Reason.GPU_FAULT, Reason.NO_PROGRESS)
     request_ids = (0, request_id) if was_stalled else (0,)
     return [
         bundle

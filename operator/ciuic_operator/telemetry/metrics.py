@@ -12,7 +12,6 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from ciuic_api.conditions import WARNINGS
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_operator.core.model import Job, get_current_step
@@ -112,13 +111,12 @@ class _JobSeries(Collector):
             yield family
         warnings = GaugeMetricFamily(
             "deepseekjob_job_warning",
-            "Set to 1 for each active warning condition of a job.",
-            labels=(*JOB_LABELS, "condition"),
+            "Set to 1 for each active warning of a job.",
+            labels=(*JOB_LABELS, "reason"),
         )
         for job in (candidate for candidate in jobs if candidate.status.state not in (*TERMINAL, State.SUSPENDED)):
-            for condition in job.status.conditions:
-                if condition.type in WARNINGS and condition.status == "True":
-                    warnings.add_metric([job.namespace, job.name, condition.type], 1)
+            for warning in job.status.warnings:
+                warnings.add_metric([job.namespace, job.name, warning.reason], 1)
         yield warnings
         recovery = GaugeMetricFamily(
             "deepseekjob_job_recovery_seconds",

@@ -22,10 +22,10 @@ from typing import Any
 from rich.progress import Progress
 
 from ciuic.protocol.chaos import Chaos
-from ciuic_api.conditions import WARNINGS, ConditionKind
+from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.goodput import STAGES
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
-from tests.benchmarks.fault_matrix.cases import RANK, Case, get_true_conditions, make_injector
+from tests.benchmarks.fault_matrix.cases import RANK, Case, get_warnings, make_injector
 from tests.benchmarks.fault_matrix.environments import (
     fake_gpus,
     restart_operator,
@@ -55,7 +55,7 @@ MAX_INJECTIONS_PER_JOB = {
 """The injection limit per job in environments where repeated faults change the recovery policy."""
 MOSTLY_IDLE = (three_ranks, three_ranks_with_data_timeout, two_ranks_for_partitions)
 """Jobs in these environments are mostly idle, so two can run concurrently."""
-OUTAGE_WARNINGS = {*WARNINGS} - {ConditionKind.STEPS_SKIPPED}
+OUTAGE_WARNINGS = {*WARNINGS} - {Reason.STEPS_SKIPPED}
 """The warnings that an outage can cause. The tiny model also skips steps without any fault."""
 RECOVERY_SECONDS = 300
 
@@ -65,21 +65,19 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
     last = attempt + case.restarts - 1
     try:
         at, slot = case.inject(job)
-        if case.condition is None:
+        if case.warning is None:
             status = job.wait("the job recovers", lambda status: _has_recovered(status, last), RECOVERY_SECONDS)
     finally:
         case.after()
-    base = Injection(failure=case.name, reason=case.condition or "", target=slot)
-    if (condition := case.condition) is not None:
-        status = job.wait(
-            f"{condition} is reported", lambda status: condition in get_true_conditions(status), RECOVERY_SECONDS
-        )
+    base = Injection(failure=case.name, reason=case.warning or "", target=slot)
+    if (warning := case.warning) is not None:
+        status = job.wait(f"{warning} is reported", lambda status: warning in get_warnings(status), RECOVERY_SECONDS)
         assert at is not None
-        seen, message = time.time() - at, get_true_conditions(status)[condition]
+        seen, message = time.time() - at, get_warnings(status)[warning]
         make_injector(Chaos.KILL)(job)  # Restarting the rank clears the fault.
         job.wait(
-            "the condition clears",
-            lambda status: _has_recovered(status, attempt) and condition not in get_true_conditions(status),
+            "the warning clears",
+            lambda status: _has_recovered(status, attempt) and warning not in get_warnings(status),
             RECOVERY_SECONDS,
         )
         blamed = slot if job.pod_name(RANK) in message else None
@@ -106,35 +104,31 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
 
 def inject_outage(job: jobs.TrainingJob, outage: Outage) -> Injection:
     """Inject an outage and observe the job until it reports new steps afterward."""
-    attempt, uids, condition = int(job.status()["attempt"]), job.uids(), outage.condition
+    attempt, uids, warning = int(job.status()["attempt"]), job.uids(), outage.warning
 
     def is_noticed(status: dict[str, Any]) -> bool:
-        return condition in get_true_conditions(status) or int(status["attempt"]) > attempt
+        return warning in get_warnings(status) or int(status["attempt"]) > attempt
 
-    conditions: dict[str, str] = {}
+    reported: dict[str, str] = {}
     with outage.inject(job):
         started_at = time.monotonic()
-        if condition is None:
+        if warning is None:
             jobs.wait_until("the outage period ends", lambda: time.monotonic() > started_at + outage.seconds)
         else:
-            conditions = get_true_conditions(job.wait(f"{condition} or a restart", is_noticed, RECOVERY_SECONDS))
+            reported = get_warnings(job.wait(f"{warning} or a restart", is_noticed, RECOVERY_SECONDS))
         seen = time.monotonic() - started_at
     warnings = {
-        item: message
-        for item, message in (conditions or get_true_conditions(job.status())).items()
-        if item in OUTAGE_WARNINGS
+        item: message for item, message in (reported or get_warnings(job.status())).items() if item in OUTAGE_WARNINGS
     }
     job.wait_step(job.reach(0) + STEPS_BETWEEN[True])
-    status = job.wait(
-        "the warnings clear", lambda status: not {*warnings} & {*get_true_conditions(status)}, RECOVERY_SECONDS
-    )
+    status = job.wait("the warnings clear", lambda status: not {*warnings} & {*get_warnings(status)}, RECOVERY_SECONDS)
     replaced = sum(uids[slot] != uid for slot, uid in job.uids().items())
     return Injection(
         failure=outage.name,
         reason=", ".join(warnings),
         target=outage.slot,
         blamed=outage.slot if job.pod_name(RANK) in "".join(warnings.values()) else None,
-        detected=round(seen, 3) if condition is not None else 0.0,
+        detected=round(seen, 3) if warning is not None else 0.0,
         replaced=replaced,
         wrong=int(status["attempt"]) - attempt + replaced,
     )

@@ -9,7 +9,7 @@ from signal import Signals
 from typing import Any, NamedTuple
 
 from ciuic.protocol.chaos import Chaos
-from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.benchmarks.fault_matrix.environments import (
@@ -85,8 +85,8 @@ class Case:
     replaces: bool = False
     """Whether recovery must replace the pod."""
     after: Callable[[], object] = lambda: None
-    condition: ConditionKind | None = None
-    """The expected condition, for faults that are reported without a restart."""
+    warning: Reason | None = None
+    """The expected warning, for faults that are reported without a restart."""
     restarts: int = 1
     """The expected number of restarts."""
     detection_target_seconds: float = 3.0
@@ -97,9 +97,9 @@ class Case:
     """Whether recovery waits for an unavailable resource, in which case no restart target applies."""
 
 
-def get_true_conditions(status: dict[str, Any]) -> dict[str, str]:
-    """Return the messages of all true conditions, by type."""
-    return {item["type"]: item["message"] for item in status["conditions"] if item["status"] == "True"}
+def get_warnings(status: dict[str, Any]) -> dict[str, str]:
+    """Return the causes of all warnings, by reason."""
+    return {item["reason"]: item["cause"] for item in status.get("warnings", ())}
 
 
 def make_injector(action: Chaos, slot: int | None = RANK) -> Callable[[jobs.TrainingJob], InjectedFault]:
@@ -156,7 +156,7 @@ def node_lost(job: jobs.TrainingJob) -> InjectedFault:
 def restart_nodes() -> None:
     for node in OTHER_NODES:
         localcluster("start", node)
-    kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=120s")
+    kubectl("wait", "--for=warning=Ready", "node", "--all", "--timeout=120s")
 
 
 def killed_without_s3(job: jobs.TrainingJob) -> InjectedFault:
@@ -213,7 +213,7 @@ def gpu_broken(job: jobs.TrainingJob) -> InjectedFault:
     """Inject a permanent GPU fault, then kill the other pod's rank as a failed collective would."""
     now = time.time()
     set_gpu_response(job.pods()[RANK]["spec"]["nodeName"], "0 95")
-    job.wait("the GPU fault is reported", lambda status: ConditionKind.GPU_FAULT in get_true_conditions(status))
+    job.wait("the GPU fault is reported", lambda status: Reason.GPU_FAULT in get_warnings(status))
     job.signal_ranks(0)
     return InjectedFault(now)
 
@@ -275,7 +275,7 @@ CASES = (
         "/dev/shm of a pod is full",
         make_injector(Chaos.DISK),
         two_ranks,
-        condition=ConditionKind.RESOURCE_PRESSURE,
+        warning=Reason.RESOURCE_PRESSURE,
     ),
     Case(
         "spare",
@@ -336,7 +336,7 @@ CASES = (
         "a straggler runs 20% of the time",
         make_injector(Chaos.SLOW),
         two_ranks,
-        condition=ConditionKind.SLOW_RANK,
+        warning=Reason.SLOW_RANK,
     ),
     Case(
         "lose-node",

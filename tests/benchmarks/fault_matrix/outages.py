@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
 from ciuic_operator.kube.informer import IDLE_TIMEOUT_SECONDS
 from localcluster.layout import BRIDGE_IP, S3_PORT
 from tests.benchmarks.fault_matrix.cases import RANK
@@ -32,12 +32,12 @@ class Outage:
     description: str
     inject: Callable[[jobs.TrainingJob], AbstractContextManager[None]]
     environment: Callable[[], AbstractContextManager[dict[str, Any]]]
-    condition: ConditionKind | None = None
-    """If set, the outage lasts until this condition is reported, which takes about a minute."""
+    warning: Reason | None = None
+    """If set, the outage lasts until this warning is reported, which takes about a minute."""
     slot: int | None = None
-    """The slot whose pod the condition must name."""
+    """The slot whose pod the warning must name."""
     seconds: float = 30.0
-    """The duration of the outage if no condition is expected."""
+    """The duration of the outage if no warning is expected."""
 
 
 def pod_cut_off(job: jobs.TrainingJob) -> AbstractContextManager[None]:
@@ -77,10 +77,10 @@ OUTAGES = (
         "an agent cannot reach the operator",
         pod_cut_off,
         three_ranks,
-        ConditionKind.AGENT_UNREACHABLE,
+        Reason.AGENT_UNREACHABLE,
         slot=RANK,
     ),
-    Outage("s3-503", "S3 returns 503", s3_overloaded, two_ranks, ConditionKind.CHECKPOINT_STALE),
+    Outage("s3-503", "S3 returns 503", s3_overloaded, two_ranks, Reason.CHECKPOINT_STALE),
     Outage("s3-slow", "S3 runs 5% of the time", lambda job: throttled("s3"), two_ranks),
     Outage("api-server", "the API server does not respond", api_server_stopped, two_ranks),
     Outage(

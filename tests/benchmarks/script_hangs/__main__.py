@@ -58,7 +58,7 @@ async def measure(api: ApiServer, directory: Path, scenario: str) -> str:
 def describe_result(job: LiveJob, status: dict[str, Any], log: str) -> str:
     failure = status.get("lastFailure")
     if failure is None:
-        stalls = sum(reason == "Stalled" for reason, _ in job.events())
+        stalls = sum(reason == "NoProgress" for reason, _ in job.events())
         return f"Complete with {status['restarts']['total']} restarts and {stalls} Stalled events"
     hang = re.search(r"hanging at ([\d.]+)", log)
     if hang is None:

@@ -5,15 +5,15 @@ tests:
   - name: warning conditions fire only if they last, also across a change of leader
     interval: 1m
     input_series:
-      - series: deepseekjob_job_warning{namespace="team", name="hung", condition="Stalled", pod="a"}
+      - series: deepseekjob_job_warning{namespace="team", name="hung", reason="NoProgress", pod="a"}
         values: 1x2 stale
-      - series: deepseekjob_job_warning{namespace="team", name="hung", condition="Stalled", pod="b"}
+      - series: deepseekjob_job_warning{namespace="team", name="hung", reason="NoProgress", pod="b"}
         values: _x3 1x8 stale
-      - series: deepseekjob_job_warning{namespace="team", name="restarted", condition="Stalled", pod="a"}
+      - series: deepseekjob_job_warning{namespace="team", name="restarted", reason="NoProgress", pod="a"}
         values: 1x2 stale
-      - series: deepseekjob_job_warning{namespace="team", name="no-store", condition="CheckpointStale", pod="a"}
+      - series: deepseekjob_job_warning{namespace="team", name="no-store", reason="CheckpointStale", pod="a"}
         values: 1x20
-      - series: deepseekjob_job_warning{namespace="team", name="tcp", condition="TransportDegraded", pod="a"}
+      - series: deepseekjob_job_warning{namespace="team", name="tcp", reason="TransportDegraded", pod="a"}
         values: 1x20
     alert_rule_test:
       - {eval_time: 4m, alertname: DeepSeekJobNotProgressing}

@@ -49,9 +49,10 @@ async def test_failed_gpu_is_blamed_for_a_rank_exit_in_another_pod(
         pods.start()
         await job.wait_for_status("it runs", state="Running", attempt=1)
         set_driver_state(tmp_path / "tiny-1-1", "0 95")
-        expected = {"type": "GpuFault", "status": "True"}
+        expected = {"reason": "GpuFault"}
         await eventually(
-            "the fault is reported", lambda: [c for c in job.status()["conditions"] if expected.items() <= c.items()]
+            "the fault is reported",
+            lambda: [c for c in job.status().get("warnings", ()) if expected.items() <= c.items()],
         )
         (rank,) = await eventually("a rank is running", pods.agents["tiny-0-0"].ranks)
         os.kill(rank, signal.SIGKILL)

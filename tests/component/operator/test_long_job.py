@@ -91,7 +91,7 @@ async def test_long_phases_are_not_detected_as_hangs(
         await eventually("a checkpoint is in S3 and both agents are connected", is_healthy, 600.0)
         status = read_status()
         assert status["attempt"] == 1 and status["restarts"]["total"] == 0
-        stall_events = [message for reason, message in job.events() if reason == "Stalled"]
+        stall_events = [message for reason, message in job.events() if reason == "NoProgress"]
         print(f"{minutes} minutes, {status['progress']['step']} steps, {len(stall_events)} times stalled, no restart")
         assert not stall_events
     finally:

@@ -116,14 +116,14 @@ class SampleCluster(Cluster):
         message = f"{hang} Rank {SUSPECT} (slot 64, node gpu-064) is blocking the other ranks: it has not reached"
         message += " all_gather 8812, where the other ranks are waiting."
         slow = f"Rank {STRAGGLER} (node gpu-100) takes 1.6 times as long to compute as the other ranks."
-        warning = {"type": "SlowRank", "status": "True", "message": slow, "rank": STRAGGLER, "node": "gpu-100"}
+        warning = {"reason": "SlowRank", "since": stamp(end), "cause": slow, "rank": STRAGGLER, "node": "gpu-100"}
         elapsed = round(1000 * (end - start))
         marks = [(0, 0, 0), (1, 180_000, 0), (step, elapsed, elapsed - 180_000 - 190_000 * len(failures))]
         keys = ("step", "elapsedMilliseconds", "productiveMilliseconds")
         training = {} if stalled else {"tokensPerSecond": 1_320_000, "etaSeconds": 492_000, "lostSteps": 12}
         status: Json = {
             "state": "Running",
-            "reason": "Stalled" if stalled else "Training",
+            "reason": "NoProgress" if stalled else "Training",
             "message": "No rank has made progress for 240 s. Stack traces show no suspect rank." if stalled else "",
             "attempt": len(failures) + 1,
             "progress": {
@@ -137,7 +137,7 @@ class SampleCluster(Cluster):
             "restarts": {"total": len(failures)},
             "failureHistory": failures,
             "lastFailure": failures and failures[-1] | {"message": message},
-            "conditions": [] if stalled else [warning],
+            "warnings": [] if stalled else [warning],
             "internal": {"goodput": {"since": stamp(start), "marks": [dict(zip(keys, m, strict=True)) for m in marks]}},
             "preflight": _build_preflight(),
         }

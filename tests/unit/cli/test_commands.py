@@ -132,7 +132,7 @@ def test_watch_exits_when_the_job_finishes(
         ({}, {}, True),
         ({"generation": 2}, {}, False),
         ({"generation": 2}, {"observedGeneration": 2}, False),
-        ({"generation": 2}, {"observedGeneration": 2, "conditions": [{"type": "SpecIgnored", "status": "True"}]}, True),
+        ({"generation": 2}, {"observedGeneration": 2, "warnings": [{"reason": "SpecIgnored", "cause": ""}]}, True),
         ({"annotations": {"ciuic.io/restarted-at": "new"}}, {}, False),
         ({"annotations": {"ciuic.io/restarted-at": "old"}}, {}, True),
         ({"labels": {"ciuic.io/watchdog": "true"}}, {"reason": "WatchdogOff"}, False),
@@ -345,14 +345,16 @@ def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> N
         "No rank has made progress for 700 s. The job is not restarted because the watchdog's mode for hangs is Notify."
     )
     failed = load_recording("restarting")["job"]["status"]["lastFailure"]
-    stalled = FakeApi(responses("running", reason="Stalled", message=message, attempt=7, lastFailure=failed))
+    stalled = FakeApi(responses("running", reason="NoProgress", message=message, attempt=7, lastFailure=failed))
     early = run(monkeypatch, stalled, "diagnostics", "tiny")
     assert str(early.exception).startswith("the pods have not collected diagnostics for the stall yet")
     content = json.dumps(
         {"number": 1, "slot": 0, "ranks": [{"rank": 0, "stacks": [[{"frames": ["reader.py:7 read"]}]]}]}
     )
     result = run(monkeypatch, stalled, "diagnostics", "tiny")
-    assert f"Stalled, attempt 7: {message}" in " ".join(result.stdout.split()) and "reader.py:7 read" in result.stdout
+    assert (
+        f"NoProgress, attempt 7: {message}" in " ".join(result.stdout.split()) and "reader.py:7 read" in result.stdout
+    )
 
 
 def test_missing_diagnostics_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:

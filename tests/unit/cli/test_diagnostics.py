@@ -184,10 +184,10 @@ def test_earlier_failures_with_diagnostics_are_candidates() -> None:
     ]
     job["status"] |= {"failureHistory": history, "lastFailure": {"reason": "PodDeleted", "attempt": 5}}
     assert [entry["reason"] for entry in list_failures(job)] == ["PodDeleted", "RankFailed"]
-    stalled = {"type": "Stalled", "status": "True", "diagnosticsURI": "s3://b/a5/y"}
-    job["status"] |= {"reason": "Stalled", "message": "stands", "attempt": 5, "conditions": [stalled]}
+    stalled = {"reason": "NoProgress", "cause": "stands", "diagnosticsURI": "s3://b/a5/y"}
+    job["status"] |= {"reason": "NoProgress", "message": "stands", "attempt": 5, "warnings": [stalled]}
     assert list_failures(job) == [
-        {"reason": "Stalled", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}
+        {"reason": "NoProgress", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}
     ]
 
 

@@ -118,15 +118,13 @@ def test_custom_script_without_progress_hides_steps() -> None:
     assert "attempt 3" in format_job_line(job) and "step" not in format_job_line(job)
 
 
-def test_warning_conditions_are_shown() -> None:
+def test_warnings_are_shown() -> None:
     message = "The agents of tiny-0-0 are bound to another installation of the operator at other:9443"
     at = "2026-11-30T23:34:12Z"
-    condition = {"type": "OperatorMismatch", "status": "True", "message": message, "lastTransitionTime": at}
-    text = render(load_summary("running", conditions=[condition]))
+    warning = {"reason": "OperatorMismatch", "cause": message, "since": at}
+    text = render(load_summary("running", warnings=[warning]))
     assert "warning      OperatorMismatch, for 1m 00s" in text and f"{message}." in text
     assert "next         kubectl deepseek suspend tiny -n cli-rec" in text
-    assert "warning" not in render(load_summary("running", conditions=[condition | {"status": "False"}]))
-    assert "warning" not in render(load_summary("running", conditions=[condition | {"type": "Running"}]))
 
 
 @pytest.mark.parametrize(
@@ -143,16 +141,16 @@ def test_warning_conditions_are_shown() -> None:
     ],
 )
 def test_command_for_a_warning_uses_its_node_or_rank(kind: str, location: dict[str, object], command: str) -> None:
-    condition = {"type": kind, "status": "True", "message": "m", **location}
-    assert render(load_summary("running", conditions=[condition])).splitlines()[-1] == f"next         {command}"
+    warning = {"reason": kind, "cause": "m", **location}
+    assert render(load_summary("running", warnings=[warning])).splitlines()[-1] == f"next         {command}"
 
 
 def test_command_for_a_state_uses_the_matching_node() -> None:
     lost = {"reason": "NodeLost", "message": "m", "slot": 1, "node": "node8", "at": "2026-11-30T23:34:12Z"}
     text = render(load_summary("restarting", reason="NodeLost", lastFailure=lost))
     assert text.splitlines()[-1] == "next         kubectl describe node node8"
-    broken = {"type": "GpuFault", "status": "True", "message": "m", "slot": 0, "node": "node3"}
-    text = render(load_summary("restarting", reason="GpuFault", lastFailure=lost, conditions=[broken]))
+    broken = {"reason": "GpuFault", "cause": "m", "slot": 0, "node": "node3"}
+    text = render(load_summary("restarting", reason="GpuFault", lastFailure=lost, warnings=[broken]))
     assert text.splitlines()[-1] == "next         kubectl describe node node3", (
         "the earlier failure's node must not be used"
     )

@@ -24,6 +24,7 @@ from tests.support.builders import (
     State,
     checkpoint,
     exited_report,
+    get_warning_text,
     job,
     quiesced_report,
     replace,
@@ -58,7 +59,7 @@ def plan_for(*reports: Report, target: Job | None = None, free: tuple[str, ...] 
 def plan_after_diagnostics(*reports: Report, target: Job | None = None, free: tuple[str, ...] = ()) -> Plan:
     """Return the plan after every agent has uploaded the requested diagnostics."""
     first = plan_for(*reports, target=target, free=free)
-    assert (first.reason, first.status.attempt) == (Reason.STALLED, 1)
+    assert (first.reason, first.status.attempt) == (Reason.NO_PROGRESS, 1)
     assert {directive.diagnostics_request_id for directive in first.directives.values()} == {1}
     uploaded = [
         replace_struct(item, diagnostics=Diagnostics(attempt=1, request_id=1, uri="s3://b/stacks.json"))
@@ -70,7 +71,7 @@ def plan_after_diagnostics(*reports: Report, target: Job | None = None, free: tu
 
 
 def get_warning(plan: Plan) -> str:
-    return next((c.message for c in plan.status.conditions if c.type == "GpuFault" and c.status == "True"), "")
+    return get_warning_text(plan.status, "GpuFault")
 
 
 @pytest.mark.parametrize("xid", [46, 48, 62, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 158])
@@ -103,7 +104,7 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
         (
             GpuFault(gpu=0, unresponsive=True),
             29.0,
-            "The NVIDIA driver is not responding; reboot the node if this persists (pod tiny-1-1",
+            "The NVIDIA driver is not responding; reboot the node if this persists (slot 1, pod tiny-1-1",
         ),
         (ILLEGAL_ACCESS, 29.0, ""),
     ],

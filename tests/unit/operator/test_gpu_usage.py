@@ -59,13 +59,13 @@ AMBIGUOUS = {
 @pytest.mark.parametrize("case", AMBIGUOUS)
 def test_ambiguous_utilization_does_not_confirm_a_hang(case: str) -> None:
     assert stall(1, *AMBIGUOUS[case]).reason is Reason.TRAINING
-    assert stall(TIMEOUT_SECONDS, *AMBIGUOUS[case]).reason is Reason.STALLED
+    assert stall(TIMEOUT_SECONDS, *AMBIGUOUS[case]).reason is Reason.NO_PROGRESS
 
 
 def test_sleeping_script_with_a_busy_gpu_gets_the_full_timeout() -> None:
     stacks = tuple(Stack(rank=rank, **(WAITING if rank else ASLEEP)) for rank in range(4))
     assert stall(100, IDLE, BUSY, BUSY, BUSY, script=True, stacks=stacks).reason is Reason.HANG
-    assert stall(100, BUSY, BUSY, BUSY, BUSY, script=True, stacks=stacks).reason is Reason.STALLED
+    assert stall(100, BUSY, BUSY, BUSY, BUSY, script=True, stacks=stacks).reason is Reason.NO_PROGRESS
     assert stall(TIMEOUT_SECONDS, BUSY, BUSY, BUSY, BUSY, script=True, stacks=stacks).reason is Reason.HANG
 
 

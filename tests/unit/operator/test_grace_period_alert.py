@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from ciuic_api.spec.alerts import AlertKind
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.planner import plan
@@ -18,6 +18,6 @@ def test_alert_is_resolved_only_by_a_faster_upload() -> None:
         )
         after = plan(current).status
         alerts = detect_alerts(job(after), before, current.now)
-        resolved.append([alert.resolved for alert in alerts if alert.kind is AlertKind.GRACE_PERIOD_TOO_SHORT])
+        resolved.append([alert.resolved for alert in alerts if alert.kind is Reason.GRACE_PERIOD_TOO_SHORT])
         before = after
     assert resolved == [[False], [], [True]]

@@ -11,7 +11,7 @@ from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Sever
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.core.status import find_warning
 from ciuic_operator.pods.builder import build_rank_pod
 from tests.component.operator.test_parse_job import body
 from tests.support.builders import NOW, PATH, PODS, job, status, training_report, world
@@ -101,11 +101,11 @@ def observe(before: JobStatus, rdma: Json, *uses: TransportUse | None) -> tuple[
 
 def test_sockets_alert_once_until_all_pods_use_rdma() -> None:
     degraded, alerts = observe(status(), SHARED, None, SOCKET)
-    condition = find_active_condition(degraded, "TransportDegraded")
-    assert condition and condition.slot == 1 and "mlx5_0:1 is down" in condition.message
+    condition = find_warning(degraded, "TransportDegraded")
+    assert condition and condition.slot == 1 and "mlx5_0:1 is down" in condition.cause
     assert degraded.transport is Transport.SOCKET and alerts == [("TransportDegraded", False)]
     for uses in ((SOCKET, SOCKET), (None, None), (RDMA, None)):
-        assert find_active_condition(observe(degraded, SHARED, *uses)[0], "TransportDegraded") == condition
+        assert find_warning(observe(degraded, SHARED, *uses)[0], "TransportDegraded") == condition
     healthy, alerts = observe(degraded, SHARED, RDMA, RDMA)
     assert healthy.transport is Transport.RDMA and alerts == [("TransportDegraded", True)]
 

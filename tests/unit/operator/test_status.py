@@ -7,9 +7,8 @@ import pytest
 from pydantic import ValidationError
 
 from ciuic_api.codegen.crd import model_schema
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MAX_QUARANTINED, Condition, Quarantined, RestartCounts
+from ciuic_api.status.job import MAX_QUARANTINED, Quarantined, RestartCounts
 from ciuic_api.wire.messages import Diagnostics
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
@@ -58,10 +57,6 @@ def test_finished_job_keeps_an_unknown_reason() -> None:
     assert (plan.reason, plan.status.reason) == (Reason.UNKNOWN, "NewName")
 
 
-def get_condition(of: JobStatus, kind: ConditionKind) -> Condition:
-    return next(condition for condition in of.conditions if condition.type == kind)
-
-
 @pytest.mark.parametrize("state", [State.RUNNING, State.COMPLETE])
 def test_spec_edit_changes_only_the_observed_generation_of_conditions(state: State) -> None:
     before = update_status(planner.plan(HEALTHY).status, state=state)
@@ -71,15 +66,19 @@ def test_spec_edit_changes_only_the_observed_generation_of_conditions(state: Sta
 
 
 @pytest.mark.parametrize("suspend", [False, True])
-def test_spec_valid_condition_follows_the_current_error(suspend: bool) -> None:
+def test_invalid_spec_report_follows_the_current_error(suspend: bool) -> None:
     current = JobStatus()
     for problem in ((Reason.MEMORY_TIER_TOO_SMALL, "a"), (Reason.INVALID_SPEC, "b"), (Reason.INVALID_SPEC, "c")):
         current = planner.plan(world(job(current, problems=(problem,), runPolicy={"suspend": suspend}))).status
-        admitted = get_condition(current, ConditionKind.SPEC_VALID)
-        assert (admitted.status, admitted.reason, admitted.message) == ("False", *problem)
+        reported = (
+            (current.warnings[0].reason, current.warnings[0].cause) if suspend else (current.reason, current.message)
+        )
+        assert (
+            reported == (Reason.INVALID_SPEC if suspend else problem[0], problem[1])
+            and len(current.warnings) == suspend
+        )
     corrected = planner.plan(world(job(current))).status
-    assert get_condition(corrected, ConditionKind.SPEC_VALID).status == "True"
-    assert get_condition(corrected, ConditionKind.RUNNING).reason == corrected.reason
+    assert not corrected.warnings and {condition.reason for condition in corrected.conditions} == {corrected.reason}
 
 
 def test_oversized_agent_values_are_cut_to_the_crd_limits() -> None:

@@ -15,7 +15,7 @@ from ciuic_operator import planner
 from ciuic_operator.core.model import CreatePod, EmitEvent, Plan
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
 from ciuic_operator.planner.placement.node_exclusion import exclude_node
-from tests.support.builders import NOW, PODS, JobStatus, job, status, training_report, world
+from tests.support.builders import NOW, PODS, JobStatus, get_warning_text, job, status, training_report, world
 
 
 def make_report(slot: int, *seconds: float, load: float = 0.5) -> Report:
@@ -45,7 +45,7 @@ class Scenario:
 
     @property
     def warning(self) -> str:
-        return next((c.message for c in self.status.conditions if c.type == "SlowRank" and c.status == "True"), "")
+        return get_warning_text(self.status, "SlowRank")
 
 
 def test_sustained_straggler_is_reported_once() -> None:
@@ -56,8 +56,8 @@ def test_sustained_straggler_is_reported_once() -> None:
     assert scenario.warning == ""
     plan = scenario.at(SUSTAINED_SECONDS, normal, slow)
     assert scenario.warning.startswith(
-        "Rank 3 (slot 1, pod tiny-1-1, node node1) takes 1.8 times as long to compute as the other ranks and slows down the job;"
-        " its node has 2.3 runnable processes per CPU. Stragglers are not replaced automatically"
+        "Rank 3 takes 1.8 times as long to compute as the other ranks and slows down the job;"
+        " its node has 2.3 runnable processes per CPU (rank 3, slot 1, pod tiny-1-1, node node1). Stragglers are not replaced"
     )
     assert [action.reason for action in plan.actions if isinstance(action, EmitEvent)] == [Reason.SLOW_RANK]
     assert scenario.at(SUSTAINED_SECONDS + 60, normal, make_report(1, 0.10, 0.25)).actions == ()

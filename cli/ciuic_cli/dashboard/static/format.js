@@ -15,7 +15,7 @@ export function t(key, values = {}) {
     .replace(/\(s\)/g, () => (String(values.count) === "1" ? "" : "s"));
 }
 
-export const explain = (reason) => state.reasons[reason]?.[state.language] ?? "";
+export const explain = (reason) => state.reasons[reason]?.cause[state.language] ?? "";
 export const toSeconds = (time) => (typeof time === "string" ? Date.parse(time) / 1000 : time);
 export const integer = optional((value) => Math.round(value).toLocaleString("en-US"));
 export const percent = optional((ratio) => `${(100 * ratio).toFixed(1)}%`);

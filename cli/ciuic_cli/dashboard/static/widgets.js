@@ -8,7 +8,7 @@ const STATE_TONES = { Running: "good", Complete: "neutral", Failed: "bad", Resta
 export const OUTCOME_TONES = { stalled: "bad", fatal: "bad", recovering: "warn", recovered: "good", resumed: "good", interrupted: "neutral" };
 
 export const jobLink = (job, ...rest) => `#/${["jobs", job.namespace, job.name, ...rest].map(encodeURIComponent).join("/")}`;
-export const isStalled = (job) => job.reason === "Stalled";
+export const isStalled = (job) => job.reason === "NoProgress";
 export const isActive = (job) => !["Complete", "Failed", "Suspended"].includes(job.state);
 export const jobTone = (job) => (isStalled(job) ? "bad" : (STATE_TONES[job.state] ?? "neutral"));
 export const listWarnings = (job) => (job.state === "Complete" ? [] : job.warnings.filter(({ kind }) => kind !== job.reason));
@@ -63,8 +63,7 @@ export function command(text) {
 /** A suggested command, after the manual step that must come first. */
 export function suggestion(step) {
   if (!step?.command) return null;
-  const translated = state.language === "zh" && state.reasons[step.reason]?.zhPrerequisite;
-  return [step.prerequisite && h("p", t("prerequisite", { text: translated || step.prerequisite })), command(step.command)];
+  return [h("p", state.reasons[step.reason]?.remedy?.[state.language]), command(step.command)];
 }
 
 export function formatLocation({ rank, slot, node }) {

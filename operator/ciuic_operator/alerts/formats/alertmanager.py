@@ -5,17 +5,22 @@ from datetime import datetime, timedelta
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
-from ciuic_operator.alerts.model import Alert, Message, Severity
+from ciuic_api.reasons import Severity
+from ciuic_operator.alerts.model import Alert, Message
 from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.alerts.render import render_alert
 
 from .http import DeliveryResult, Request, Response, check_http_status, encode_json
-from .truncation import LOCALES, escape_markdown
+from .truncation import escape_markdown
 
 PATH = "/api/v2/alerts"
 RESOLVABLE_LIFETIME = timedelta(hours=24)
 """Firing alerts are never resent, so those that are resolved explicitly need a long expiry time."""
-ONE_SHOT_LIFETIMES = {Severity.WARNING: timedelta(hours=1), Severity.INFO: timedelta(minutes=15)}
+ONE_SHOT_LIFETIMES = {
+    Severity.CRITICAL: timedelta(hours=1),
+    Severity.WARNING: timedelta(hours=1),
+    Severity.INFO: timedelta(minutes=15),
+}
 """Alerts without a resolution expire after these times, which exceed Alertmanager's default 5-minute group interval."""
 
 
@@ -33,13 +38,15 @@ def build_api_url(url: str) -> str:
 
 def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, Any]:
     """Convert an alert to Alertmanager's format. Its lifetime starts at delivery, so a delayed alert still fires."""
-    locale = LOCALES[language]
-    text = render_alert(alert, locale)
-    annotations = {"summary": text.headline, "description": alert.message, "reason": alert.reason}
-    annotations |= {"details": "; ".join(f"{label}: {line.removesuffix('.')}" for label, line in text.lines)}
+    text = render_alert(alert, language)
+    annotations = {"summary": text.headline, "description": alert.cause or "", "reason": alert.reason}
+    if text.remedy is not None:
+        annotations["remedy"] = text.remedy[1]
+    annotations |= {"details": "; ".join(f"{label}: {line.rstrip('.。')}" for label, line in text.lines)}
     # Alertmanager templates copy annotations into chat messages without escaping them.
     annotations = {name: escape_markdown(value) for name, value in annotations.items()}
-    _, annotations["first"], annotations["next"] = text.next or ("", "", "")
+    if text.command is not None:
+        annotations["next"] = text.command[1]
     firing = replace(alert, resolved=False)
     labels = {
         "alertname": f"DeepSeekJob{alert.kind}",
@@ -48,7 +55,7 @@ def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, An
         "deepseekjob": alert.job,
         "severity": str(firing.severity),
     }
-    lifetime = RESOLVABLE_LIFETIME if alert.kind in locale.resolved_headlines else ONE_SHOT_LIFETIMES[alert.severity]
+    lifetime = RESOLVABLE_LIFETIME if alert.is_resolvable else ONE_SHOT_LIFETIMES[alert.severity]
     time_format = "%Y-%m-%dT%H:%M:%SZ"
     return {
         "labels": labels,

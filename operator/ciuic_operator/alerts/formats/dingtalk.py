@@ -40,13 +40,13 @@ def sign_url(secrets: Secrets, now: datetime) -> str:
 
 
 def render_markdown(content: Content) -> str:
-    parts = [_render_block(alert, content.then) for alert in content.alerts]
+    parts = [_render_block(alert) for alert in content.alerts]
     parts += [escape_markdown(note) for note in content.notes]
     return "\n\n".join(parts)
 
 
-def _render_block(alert: RenderedAlert, then: str) -> str:
-    lines = [f"- **{label}**: {text}" for label, text in format_rows(alert, then, escape_markdown, format_code)]
+def _render_block(alert: RenderedAlert) -> str:
+    lines = [f"- **{label}**: {text}" for label, text in format_rows(alert, escape_markdown, format_code)]
     return "\n\n".join([f"#### {escape_markdown(alert.headline)}", "\n".join(lines)]).rstrip()
 
 

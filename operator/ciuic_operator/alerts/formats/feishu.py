@@ -41,7 +41,7 @@ def render_post(content: Content) -> dict[str, Any]:
     is_single = len(content.alerts) == 1
     for alert in content.alerts:
         lines += [] if is_single else [defang(alert.headline)]
-        lines += [f"{label}: {text}" for label, text in format_rows(alert, content.then, defang, str)]
+        lines += [f"{label}: {text}" for label, text in format_rows(alert, defang, str)]
     lines += content.notes
     return {
         "title": escape_tags(defang(content.title)),

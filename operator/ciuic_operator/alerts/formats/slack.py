@@ -3,7 +3,8 @@
 from datetime import datetime
 from typing import Any
 
-from ciuic_operator.alerts.model import Message, Severity
+from ciuic_api.reasons import Severity
+from ciuic_operator.alerts.model import Message
 from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.alerts.render import RenderedAlert
 
@@ -34,14 +35,14 @@ def _measure_content(content: Content) -> int:
 
 
 def render_blocks(content: Content) -> list[dict[str, Any]]:
-    sections = [_render_section(alert, content.then) for alert in content.alerts]
+    sections = [_render_section(alert) for alert in content.alerts]
     sections += [f"_{escape_text(note)}_" for note in content.notes]
     return [{"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": True}} for text in sections]
 
 
-def _render_section(alert: RenderedAlert, then: str) -> str:
+def _render_section(alert: RenderedAlert) -> str:
     lines = [f"{ICONS[alert.severity]} *{escape_text(alert.headline)}*"]
-    lines += [f"*{label}*: {text}" for label, text in format_rows(alert, then, escape_text, _format_code)]
+    lines += [f"*{label}*: {text}" for label, text in format_rows(alert, escape_text, _format_code)]
     return "\n".join(lines)
 
 

@@ -9,16 +9,17 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from ciuic_operator.alerts.locale_en import ENGLISH
-from ciuic_operator.alerts.locale_zh import CHINESE
+from ciuic_api.reasons import Text
 from ciuic_operator.alerts.model import Message
-from ciuic_operator.alerts.render import Locale, RenderedAlert, render_alert
+from ciuic_operator.alerts.render import RenderedAlert, Row, render_alert
 
-LOCALES = {"en": ENGLISH, "zh": CHINESE}
+MANY = Text("{count} alerts", "{count} 条告警")
+MORE = Text("and {count} more: {kinds}", "另有 {count} 条：{kinds}")
+DROPPED = Text("{count} earlier alerts could not be delivered.", "此前有 {count} 条告警未能送达。")
 MAX_DETAILED_ALERTS = 5
 """A message shows details for at most this many alerts, and only headlines for the rest."""
 DETAILS_BYTES = (1200, 400, 120)
-"""An alert's details are truncated to each of these sizes in turn until the message fits."""
+"""An alert's cause and remedy are truncated to each of these sizes in turn until the message fits."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,18 +28,16 @@ class Content:
     alerts: tuple[RenderedAlert, ...]
     notes: tuple[str, ...] = ()
     """Notes about alerts that were omitted from the message or dropped earlier."""
-    then: str
 
 
 def fit_message(message: Message, size: Callable[[Content], int], limit: int) -> Content:
     """Return as much of the message as fits, so that `size(content)` is at most `limit`."""
-    locale = LOCALES[message.language]
     alerts = message.display_order
-    texts = [render_alert(alert, locale) for alert in alerts]
+    texts = [render_alert(alert, message.language) for alert in alerts]
 
     def fit_prefix(entries: list[RenderedAlert], minimum: int) -> Content | None:
         def prefix(count: int) -> Content:
-            return _build_content(message, locale, entries[:count], count)
+            return _build_content(message, entries[:count], count)
 
         counts = range(minimum, len(entries) + 1)
         fitting = bisect_right(counts, limit, key=lambda count: size(prefix(count)))
@@ -54,7 +53,7 @@ def fit_message(message: Message, size: Callable[[Content], int], limit: int) ->
             ]
             if content := fit_prefix(entries, required):
                 return content
-    return fit_prefix([text.without_details() for text in texts], 1) or _build_content(message, locale, [], 0)
+    return fit_prefix([text.without_details() for text in texts], 1) or _build_content(message, [], 0)
 
 
 def _select_detailed(message: Message) -> list[int]:
@@ -68,37 +67,33 @@ def _select_detailed(message: Message) -> list[int]:
     return [index for index, alert in enumerate(message.display_order) if alert.namespace in selected]
 
 
-def _build_content(message: Message, locale: Locale, shown: list[RenderedAlert], count: int) -> Content:
+def _build_content(message: Message, shown: list[RenderedAlert], count: int) -> Content:
     alerts = message.display_order
+    language = message.language
     omitted = Counter(str(alert.kind) for alert in alerts[count:])
     kinds = ", ".join(f"{number} {kind}" for kind, number in omitted.most_common())
-    notes = [locale.more.format(count=len(alerts) - count, kinds=kinds)] if omitted else []
+    notes = [MORE.translate(language).format(count=len(alerts) - count, kinds=kinds)] if omitted else []
     if message.dropped:
-        notes.append(locale.dropped.format(count=message.dropped))
-    first = render_alert(alerts[0], locale).headline
-    title = first if len(alerts) == 1 else f"{locale.many.format(count=len(alerts))}: {first}"
-    return Content(title=title, alerts=tuple(shown), notes=tuple(notes), then=locale.then)
+        notes.append(DROPPED.translate(language).format(count=message.dropped))
+    first = render_alert(alerts[0], language).headline
+    title = first if len(alerts) == 1 else f"{MANY.translate(language).format(count=len(alerts))}: {first}"
+    return Content(title=title, alerts=tuple(shown), notes=tuple(notes))
 
 
-def format_rows(
-    alert: RenderedAlert, then: str, escape: Callable[[str], str], code: Callable[[str], str]
-) -> list[tuple[str, str]]:
+def format_rows(alert: RenderedAlert, escape: Callable[[str], str], code: Callable[[str], str]) -> list[Row]:
     """Return the label and escaped text of each line below an alert's headline."""
-    result = [(label, escape(text)) for label, text in alert.lines]
-    if alert.details is not None:
-        label, text = alert.details
-        result.append((label, escape(text)))
-    if alert.next is not None:
-        label, first, command = alert.next
-        result.append((label, f"{escape(first)}{then if first else ''}{code(command)}"))
-    return result
+    rows = [(row[0], escape(row[1])) for row in (alert.cause, *alert.lines, alert.remedy) if row is not None]
+    if alert.command is not None:
+        label, command = alert.command
+        rows.append((label, code(command)))
+    return rows
 
 
 def _truncate_details(alert: RenderedAlert, limit_bytes: int) -> RenderedAlert:
-    if alert.details is None:
-        return alert
-    label, text = alert.details
-    return replace(alert, details=(label, truncate_utf8(text, limit_bytes)))
+    def truncate(row: Row | None) -> Row | None:
+        return None if row is None else (row[0], truncate_utf8(row[1], limit_bytes))
+
+    return replace(alert, cause=truncate(alert.cause), remedy=truncate(alert.remedy))
 
 
 def truncate_utf8(text: str, limit_bytes: int) -> str:

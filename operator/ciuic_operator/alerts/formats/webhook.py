@@ -7,22 +7,20 @@ from typing import Any
 
 from ciuic_operator.alerts.model import Alert, Message
 from ciuic_operator.alerts.redaction import Secrets
-from ciuic_operator.alerts.render import Locale, render_alert
+from ciuic_operator.alerts.render import render_alert
 
 from .http import DeliveryResult, Request, Response, check_http_status, encode_json
-from .truncation import LOCALES
 
 VERSION = 1
 
 
 def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
-    locale = LOCALES[message.language]
     body = encode_json(
         {
             "version": VERSION,
             "receiver": message.receiver,
             "dropped": message.dropped,
-            "alerts": [_serialize_alert(alert, locale) for alert in message.alerts],
+            "alerts": [_serialize_alert(alert, message.language) for alert in message.alerts],
         }
     )
     headers = {}
@@ -33,10 +31,9 @@ def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
     return Request(url=secrets.url, body=body, headers=headers)
 
 
-def _serialize_alert(alert: Alert, locale: Locale) -> dict[str, Any]:
+def _serialize_alert(alert: Alert, language: str) -> dict[str, Any]:
     """Convert an alert to the webhook's JSON format, omitting fields that have no value."""
-    text = render_alert(alert, locale)
-    _, first, command = text.next or ("", "", "")
+    text = render_alert(alert, language)
     fields = {
         "kind": alert.kind,
         "resolved": alert.resolved,
@@ -46,7 +43,8 @@ def _serialize_alert(alert: Alert, locale: Locale) -> dict[str, Any]:
         "jobUid": alert.job_uid,
         "at": alert.at.strftime("%Y-%m-%dT%H:%M:%SZ"),
         "reason": alert.reason,
-        "message": alert.message,
+        "cause": alert.cause,
+        "remedy": text.remedy and text.remedy[1],
         "attempt": alert.attempt,
         "restarts": alert.restarts,
         "slot": alert.slot,
@@ -58,8 +56,7 @@ def _serialize_alert(alert: Alert, locale: Locale) -> dict[str, Any]:
         "seconds": alert.seconds,
         "title": text.headline,
         "lines": [f"{label}: {line}" for label, line in text.lines],
-        "first": first or None,
-        "next": command or None,
+        "next": text.command and text.command[1],
     }
     return {name: value for name, value in fields.items() if value is not None}
 

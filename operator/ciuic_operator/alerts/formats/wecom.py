@@ -2,7 +2,8 @@
 
 from datetime import datetime
 
-from ciuic_operator.alerts.model import Message, Severity
+from ciuic_api.reasons import Severity
+from ciuic_operator.alerts.model import Message
 from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.alerts.render import RenderedAlert
 
@@ -23,14 +24,14 @@ def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
 
 
 def render_markdown(content: Content) -> str:
-    parts = [_render_block(alert, content.then) for alert in content.alerts]
+    parts = [_render_block(alert) for alert in content.alerts]
     parts += [f'<font color="comment">{escape_markdown(note)}</font>' for note in content.notes]
     return "\n\n".join(parts)
 
 
-def _render_block(alert: RenderedAlert, then: str) -> str:
+def _render_block(alert: RenderedAlert) -> str:
     lines = [f'<font color="{COLORS[alert.severity]}">{escape_markdown(alert.headline)}</font>']
-    lines += [f"> {label}: {text}" for label, text in format_rows(alert, then, escape_markdown, format_code)]
+    lines += [f"> {label}: {text}" for label, text in format_rows(alert, escape_markdown, format_code)]
     return "\n".join(lines)
 
 

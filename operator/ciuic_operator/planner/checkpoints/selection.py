@@ -149,11 +149,11 @@ def select_checkpoint(
     if not has_store:
         verb = "Restarting" if status.parent is not None else "Starting"
         message = f"{verb} the custom script. The operator does not manage its checkpoints."
-        return Selection(verdict=Verdict.START, reason=Reason.SCRIPT_STARTED, message=message)
+        return Selection(verdict=Verdict.START, reason=Reason.STARTED, message=message)
     if status.parent is not None:
         message = "No checkpoint is available in the store or in memory yet. Restarting from step 0."
         return Selection(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
-    return Selection(verdict=Verdict.START, reason=Reason.FIRST_START, message="Starting a new run from step 0.")
+    return Selection(verdict=Verdict.START, reason=Reason.STARTED, message="Starting a new run from step 0.")
 
 
 def _is_on_lineage(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence[Attempt]) -> bool:

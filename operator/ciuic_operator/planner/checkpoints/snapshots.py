@@ -7,15 +7,16 @@ stop protocol ends its wait when any of them has succeeded. See decision 0045.
 An upload is requested as soon as a pod is at risk, even before a stop is recorded, because it never does harm.
 """
 
+import enum
 from collections.abc import Collection, Mapping
 
-from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import Escalation
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import AgentState, Handoff, Report, Tier
 from ciuic_operator.core.model import Agent, Job, Pod, World
-from ciuic_operator.core.status import is_overdue, seconds_since
+from ciuic_operator.core.status import find_warning, is_overdue, seconds_since
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
@@ -128,6 +129,13 @@ def _may_lose_pod(world: World) -> bool:
     return any(describe_unusable_pod(report) for report in world.reports.values())
 
 
+class UploadHealth(enum.StrEnum):
+    """The findings of the CheckpointStale warning."""
+
+    SLOW = "UploadsSlow"
+    FAILING = "UploadsFailing"
+
+
 def list_pods_to_move(world: World) -> list[Pod]:
     """Return the pods whose nodes are excluded or about to be terminated."""
     nodes = {*world.job.excluded_nodes, *(name for name, node in world.nodes.items() if node.termination_taint)}
@@ -136,10 +144,7 @@ def list_pods_to_move(world: World) -> list[Pod]:
 
 def is_store_stale(world: World) -> bool:
     """Return whether the job uses checkpoints but S3 has none yet, or its uploads are slow or failing."""
-    stale = any(
-        condition.type == ConditionKind.CHECKPOINT_STALE and condition.status == "True"
-        for condition in world.job.status.conditions
-    )
+    stale = find_warning(world.job.status, Reason.CHECKPOINT_STALE) is not None
     return world.job.spec.checkpoint is not None and (world.job.status.last_committed is None or stale)
 
 

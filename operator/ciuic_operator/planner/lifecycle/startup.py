@@ -88,7 +88,7 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
             f" To take the run over after that job is deleted, annotate this job with ciuic.io/take-over-run: {owner.uid}."
             " This job's checkpoint.keep then applies to the existing checkpoints."
         )
-        return make_blocked_plan(world, Reason.RUN_OWNERSHIP_CONFLICT, message)
+        return make_blocked_plan(world, Reason.RUN_OWNED, message)
     if world.owner_alive is None:
         message = "Checking whether the job that owns this checkpoint run still exists."
         return make_wait_plan(world, WaitKind.OPERATOR, Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)

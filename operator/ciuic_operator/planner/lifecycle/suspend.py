@@ -64,7 +64,7 @@ def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | 
     )
 
 
-def resume_job(world: World, reason: Reason = Reason.RESUMED, cause: str = "") -> Plan:
+def resume_job(world: World, cause: str = "") -> Plan:
     """Resume a job with a new attempt, because a stopped attempt is never started again. `cause` begins the message."""
     status = world.job.status
     if status.state is State.SUSPENDING and status.ranks_started and len(world.current_pods) < world.job.nodes:
@@ -78,4 +78,4 @@ def resume_job(world: World, reason: Reason = Reason.RESUMED, cause: str = "") -
         status, start_time=timestamp(world.now), image=None, agent_image=None, budget=None, stop=None
     )
     message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
-    return make_plan(world, status, State.PENDING, reason, f"{cause} {message}".lstrip(), urgent=True)
+    return make_plan(world, status, State.PENDING, Reason.RESUMED, f"{cause} {message}".lstrip(), urgent=True)

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from ciuic_api.conditions import ConditionKind, UploadHealth
 from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.mutability import REPLACES_PODS
@@ -12,7 +11,8 @@ from ciuic_operator.core.goodput import record_suspension
 from ciuic_operator.core.model import DeletePod, Job, Plan, World
 from ciuic_operator.core.plan_builders import keep_state
 from ciuic_operator.core.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
-from ciuic_operator.core.status import find_active_condition, parse_time, update_status
+from ciuic_operator.core.status import find_warning, parse_time, update_status
+from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.stop import Outcome, assess_checkpoint
 
@@ -32,7 +32,7 @@ def apply_update(world: World) -> Plan | None:
         return plan
     if find_spec_problem(world.job) is not None:
         return None  # The job is refused until the edit is corrected or undone.
-    return _adopt_spec(world, resume_job(world, Reason.UPDATED, f"Applied the change to {names}."))
+    return _adopt_spec(world, resume_job(world, f"Applied the change to {names}."))
 
 
 def retry_failed_job(world: World) -> Plan | None:
@@ -55,7 +55,7 @@ def retry_failed_job(world: World) -> Plan | None:
         )
     if status.reason == Reason.CHECKPOINTS_LOST:  # The user may have repaired the files.
         status = update_status(status, quarantined=())
-    plan = resume_job(world.with_status(status), Reason.RETRYING, f"Retrying the failed job because {cause}.")
+    plan = resume_job(world.with_status(status), f"Retrying the failed job because {cause}.")
     return _adopt_spec(world, plan) if plan.status.state is State.PENDING else keep_state(world)
 
 
@@ -101,8 +101,8 @@ def _can_keep_pods(world: World) -> bool:
 def _describe_obstacle(job: Job) -> str:
     if (problem := find_spec_problem(job)) is not None:
         return f"the spec is invalid: {problem[1]}"
-    stale = find_active_condition(job.status, ConditionKind.CHECKPOINT_STALE)
-    if stale is not None and stale.reason == UploadHealth.FAILING:
+    stale = find_warning(job.status, Reason.CHECKPOINT_STALE)
+    if stale is not None and UploadHealth.FAILING in stale.findings:
         return (
             "checkpoint uploads are failing. It is applied when they recover. To apply it now and lose the steps since"
             " the last upload, suspend and resume the job"

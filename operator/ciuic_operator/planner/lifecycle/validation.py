@@ -2,16 +2,15 @@
 
 from dataclasses import replace
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import State
+from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_operator.core.model import Job, Plan, World
-from ciuic_operator.core.plan_builders import make_wait_plan
+from ciuic_operator.core.plan_builders import Notice, make_wait_plan
 from ciuic_operator.core.revision import list_outdated_fields
-from ciuic_operator.core.status import set_condition, transition_condition, update_status
+from ciuic_operator.core.status import update_status
 from ciuic_operator.pods.builder import find_memory_tier_error
 
 MISSING_PATH_MESSAGE = (
@@ -33,15 +32,12 @@ def reject_invalid_spec(world: World) -> Plan | None:
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start once the job can run.
 
 
-def update_spec_valid_condition(world: World, plan: Plan) -> Plan:
-    """Report in the SpecValid condition whether the spec can run. This also covers jobs that are created suspended."""
+def check_spec(world: World, status: JobStatus) -> Notice | None:
+    """Warn about an invalid spec that the job's state does not show yet, because the job is suspended or queued."""
     error = find_spec_error(world)
-    if error is None:
-        status = transition_condition(plan.status, ConditionKind.SPEC_VALID, True, "Valid", "", world.now)
-    else:
-        reason, message = error
-        status = set_condition(plan.status, ConditionKind.SPEC_VALID, False, reason, message, world.now)
-    return replace(plan, status=status)
+    if error is None or status.reason == error[0] or status.state in TERMINAL:
+        return None
+    return Notice(error[1])
 
 
 def find_spec_error(world: World) -> tuple[Reason, str] | None:

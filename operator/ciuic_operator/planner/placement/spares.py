@@ -5,15 +5,14 @@ A ready spare has pulled the image, imported the training libraries and passed p
 
 from dataclasses import replace
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.names import SPARE
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, PromoteSpare, World
-from ciuic_operator.core.plan_builders import Notice, make_plan, starting_state
+from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, make_plan, starting_state
 from ciuic_operator.core.revision import list_outdated_fields
-from ciuic_operator.core.status import find_active_condition, update_status
+from ciuic_operator.core.status import find_warning, update_status
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.planner.messages import join_sentences
 
@@ -104,26 +103,26 @@ def count_expected_spares(world: World) -> int:
     return starting + max(0, count_replacements(world) - len(usable))
 
 
-def check_spares(world: World, status: JobStatus) -> Notice:
+def check_spares(world: World, status: JobStatus) -> Detection:
     """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
     if status.state in INACTIVE_STATES:
-        return Notice()
+        return None
     if world.pod_rejection and len(world.spares) < _count_missing_nodes(world) + max(
         world.job.watchdog_config.spares, len(list_planned_moves(world))
     ):
         return Notice(join_sentences(f"Cannot create a spare pod: {world.pod_rejection}"))
     pod = next((pod for pod in world.spares if _describe_problem(world, pod)), None)
     if pod is None:
-        return Notice()
-    message = join_sentences(f"A spare is not ready: {_describe_problem(world, pod)}")
+        return None
+    cause = join_sentences(f"A spare is not ready: {_describe_problem(world, pod)}")
     if not pod.unschedulable:
-        return Notice(message)
+        return Notice(cause)
     # The scheduler's message contains node counts. Keeping the first one avoids an event for each change.
     findings = (f"{pod.name}/{Reason.UNSCHEDULABLE}",)
-    reported = find_active_condition(status, ConditionKind.SPARE_NOT_READY)
+    reported = find_warning(status, Reason.SPARE_NOT_READY)
     if reported is not None and reported.findings == findings:
-        message = reported.message
-    return Notice(message, findings=findings)
+        return KEEP
+    return Notice(cause, findings=findings)
 
 
 def _describe_problem(world: World, pod: Pod) -> str:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.preflight import PreflightStatus
+from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.preflight import Interface, PreflightMode, Severity
 from ciuic_operator.core.model import Plan, World
@@ -46,12 +47,15 @@ def get_selected_interface(status: JobStatus) -> Interface | None:
     return Interface(name=selected.name, address=selected.address, has_pod_ip=selected.pod_network)
 
 
-def describe_warnings(world: World, status: JobStatus) -> Notice:
-    """Return the content of the PreflightWarning condition."""
+def check_preflight(world: World, status: JobStatus) -> Notice | None:
+    """Report the findings that do not prevent training."""
     if status.preflight is None or world.job.spec.preflight.mode is PreflightMode.OFF:
-        return Notice()
+        return None
     warnings = [finding for finding in status.preflight.findings if finding.severity is Severity.WARNING]
-    return Notice(join_sentences(*(f"{finding.code}: {finding.message}" for finding in warnings)))
+    if not warnings:
+        return None
+    codes = tuple(dict.fromkeys(str(finding.code) for finding in warnings))[:MAX_FINDINGS]
+    return Notice(join_sentences(*(f"{finding.code}: {finding.message}" for finding in warnings)), findings=codes)
 
 
 def _hash_pods(world: World) -> str:

@@ -9,20 +9,17 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from ciuic.protocol.phases import Phase
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import make_wait_plan
+from ciuic_operator.core.plan_builders import Notice, make_wait_plan, set_warning
 from ciuic_operator.core.status import (
-    find_active_condition,
-    remove_condition,
+    find_warning,
     seconds_since,
     timestamp,
-    transition_condition,
     update_status,
 )
 from ciuic_operator.diagnosis import gpu_faults, gpu_usage, hang_attribution
@@ -153,23 +150,27 @@ def wait_for_diagnostics(world: World, status: JobStatus, summary: str) -> Plan:
     is_new = status.diagnostics_request_id != world.job.status.diagnostics_request_id
     message = join_sentences(summary, "Collecting stack traces.")
     return make_wait_plan(
-        world, WaitKind.PROGRESS, Reason.STALLED, message, status=status, urgent=is_new, warning=True, recheck_after=1.0
+        world,
+        WaitKind.PROGRESS,
+        Reason.NO_PROGRESS,
+        message,
+        status=status,
+        urgent=is_new,
+        warning=True,
+        recheck_after=1.0,
     )
 
 
 def _report_stall(world: World, status: JobStatus, message: str, fault: Fault | None = None) -> Plan:
-    """Set the Stalled condition without restarting the job. `fault` identifies the cause if it is known."""
-    reason, details = Reason.STALLED, {}
+    """Raise the NoProgress warning without restarting the job. `fault` identifies the cause if it is known."""
+    notice = Notice(message)
     if fault is not None:
-        reason, details = fault.reason, {"slot": fault.slot, "rank": fault.rank, "node": fault.node}
-        previous = find_active_condition(status, ConditionKind.STALLED)
-        if previous is not None and previous.reason == Reason.STALLED:  # The cause is now known, so report it again.
-            status, details = (
-                remove_condition(status, previous),
-                details | {"diagnostics_uri": previous.diagnostics_uri},
-            )
-    status = transition_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **details)
-    return make_wait_plan(world, WaitKind.PROGRESS, Reason.STALLED, message, status=status, warning=True)
+        notice = Notice(message, fault.slot, fault.rank, findings=(str(fault.reason),))
+    # The message contains counters, so the warning changes only once more, when the cause becomes known.
+    previous = find_warning(status, Reason.NO_PROGRESS)
+    if previous is None or (notice.findings and not previous.findings):
+        status = set_warning(world, status, Reason.NO_PROGRESS, notice)
+    return make_wait_plan(world, WaitKind.PROGRESS, Reason.NO_PROGRESS, message, status=status, warning=True)
 
 
 def _describe_stall(world: World, stall: Stall) -> str:

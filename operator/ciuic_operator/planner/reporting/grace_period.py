@@ -2,13 +2,12 @@
 
 from dataclasses import replace
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, DrainDeadline, JobStatus, State
 from ciuic_operator.core.model import EmitEvent, Plan, World
-from ciuic_operator.core.plan_builders import Notice
-from ciuic_operator.core.status import find_active_condition, update_status
+from ciuic_operator.core.plan_builders import KEEP, Detection, Notice
+from ciuic_operator.core.status import find_warning, update_status
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
@@ -20,26 +19,26 @@ CLEAR_FRACTION = 0.8
 """The warning stays until the uploads fit in this part of the grace period, so that it does not flap."""
 
 
-def check_grace_period(world: World, status: JobStatus) -> Notice:
+def check_grace_period(world: World, status: JobStatus) -> Detection:
     """Report steps or uploads that are too slow for a drain. The first message is kept, so that new measurements emit no events."""
     if status.state in INACTIVE_STATES:
-        return Notice()
+        return None
     seconds = max((report.upload.duration_seconds for report in world.reports.values()), default=0.0)
     step_seconds, period_seconds = get_step_seconds(world), termination_grace_seconds(world.job)
     needed_seconds = step_seconds + UPLOADS_PER_DRAIN * seconds
     is_step_too_long = step_seconds > rank_grace_seconds(world)
-    before = find_active_condition(status, ConditionKind.GRACE_PERIOD_TOO_SHORT)
+    before = find_warning(status, Reason.GRACE_PERIOD_TOO_SHORT)
     # Missing measurements, as after a restart of the operator or the ranks, do not resolve the warning.
     is_unknown = not seconds or status.state is not State.RUNNING or bool(world.unreported_pods)
     if before is not None and (is_unknown or is_step_too_long or needed_seconds > CLEAR_FRACTION * period_seconds):
-        return Notice(before.message)
+        return KEEP
     if not seconds or (needed_seconds <= period_seconds and not is_step_too_long):
-        return Notice()
+        return None
     suggested_seconds = max(TERMINATION_GRACE_SECONDS, 2 * (needed_seconds + step_seconds))
     return Notice(
         f"A drain may lose steps. It must finish a step ({step_seconds:.0f} s) within {rank_grace_seconds(world)} s, and up to"
-        f" {UPLOADS_PER_DRAIN} uploads ({seconds:.0f} s each) within the grace period of {period_seconds} s. To avoid this,"
-        f" set {FIELD} to {suggested_seconds:.0f}."
+        f" {UPLOADS_PER_DRAIN} uploads ({seconds:.0f} s each) within the grace period of {period_seconds} s.",
+        remedy=f"Set {FIELD} to {suggested_seconds:.0f}.",
     )
 
 

@@ -2,11 +2,10 @@
 
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
-from datetime import datetime
 
-from ciuic_api.conditions import ConditionKind, UploadHealth
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, Condition, Failure, JobStatus, ObservedCheckpoint, State
+from ciuic_api.status.job import TERMINAL, Failure, JobStatus, ObservedCheckpoint, State
+from ciuic_api.status.problems import JobWarning
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Report, Tier
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
@@ -16,18 +15,18 @@ from ciuic_operator.core.phase_timeouts import (
     update_longest_pause,
     update_phase_durations,
 )
+from ciuic_operator.core.plan_builders import Notice, set_warning
 from ciuic_operator.core.status import (
-    find_active_condition,
-    set_condition,
+    find_warning,
+    replace_warning,
     set_observed_generation,
     timestamp,
-    transition_condition,
     update_status,
 )
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.stragglers import detect_straggler
 from ciuic_operator.planner.checkpoints.selection import find_usable_snapshots, merge_attempts
-from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, find_terminating_agents
+from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHealth, find_terminating_agents
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import refresh_exclusions
 from ciuic_operator.planner.placement.stragglers import update_straggler_exclusions
@@ -65,57 +64,56 @@ def aggregate_reports(world: World) -> JobStatus:
     all_connected = connected == world.job.nodes
     if not all_connected and world.server_uptime_seconds < RECONNECT_SECONDS:
         return status  # Agents are still reconnecting after an operator restart.
-    if reports:  # Without reports, upload health is unknown.
-        status = _update_upload_condition(status, *_assess_uploads(world, status, reports.values()), world.now)
-    reason = "AgentsConnected" if all_connected else "AgentsMissing"
-    return transition_condition(
-        status, ConditionKind.PODS_READY, all_connected, reason, "All agents are connected.", world.now
-    )
+    if not reports:
+        return status  # Upload health is unknown.
+    return _update_upload_warning(world, status, _assess_uploads(world, status, reports.values()))
 
 
-def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tuple[UploadHealth, str]:
-    """Classify checkpoint uploads as healthy, slow or failing, with a message for the CheckpointStale condition."""
+def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> Notice | None:
+    """Describe checkpoint uploads that are slow or failing."""
+    stale = find_warning(status, Reason.CHECKPOINT_STALE)
+    was_slow = stale is not None and UploadHealth.SLOW in stale.findings
     uploads = [report.upload for report in reports]
     failing = {
         slot: entry.upload for slot, entry in world.reports.items() if entry.upload.failing_seconds > STALE_SECONDS
     }
     if failing:
         slot = max(failing, key=lambda slot: failing[slot].failing_seconds)
-        scope = ""
-        if 2 * len(failing) <= len(uploads):
-            scope = f" in {len(failing)} of {len(uploads)} pods ({world.current_pods[slot].location})"
-        message = f"Checkpoint uploads have been failing{scope} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
-        return UploadHealth.FAILING, join_sentences(message)
+        is_local = 2 * len(failing) <= len(uploads)
+        scope = f" in {len(failing)} of {len(uploads)} pods" if is_local else ""
+        upload = failing[slot]
+        cause = f"Checkpoint uploads have been failing{scope} for {int(upload.failing_seconds)} s: {upload.message}"
+        return Notice(join_sentences(cause), slot if is_local else None, findings=(UploadHealth.FAILING,))
     if world.job.capabilities.has_checkpoint_directory:  # Only the script knows its checkpoint interval.
-        was_slow = any(entry.reason == UploadHealth.SLOW for entry in status.conditions)
         if any(upload.pending > 1 and (was_slow or upload.waiting_seconds > STALE_SECONDS) for upload in uploads):
-            return UploadHealth.SLOW, "The script saves checkpoints faster than they are uploaded to the store."
-        return UploadHealth.HEALTHY, ""
+            cause = "The script saves checkpoints faster than they are uploaded to the store."
+            return Notice(cause, findings=(UploadHealth.SLOW,))
+        return None
     checkpoint, committed = world.job.spec.checkpoint, status.last_committed
     steps_behind = (status.step or 0) - (committed.step if committed is not None else 0)
     # One late upload does not clear the warning. S3 must have the newest checkpoint or be less than a minute behind.
     metrics = world.reports[0].metrics if 0 in world.reports else None
     steps_per_second = (metrics.steps_per_second if metrics is not None else None) or 0.0
-    slow = steps_behind >= STALE_SECONDS * steps_per_second and any(
-        entry.reason == UploadHealth.SLOW for entry in status.conditions
-    )
+    slow = was_slow and steps_behind >= STALE_SECONDS * steps_per_second
     if checkpoint is None or steps_behind < (1 if slow else 2) * checkpoint.every_steps:
-        return UploadHealth.HEALTHY, ""
+        return None
     waiting = max([upload.waiting_seconds for upload in uploads], default=0.0)
     if waiting > STALE_SECONDS or slow:
         message = f"The newest stored checkpoint is {steps_behind} steps old, and no upload has finished for {int(waiting)} s."
-        return UploadHealth.SLOW, message
-    return UploadHealth.HEALTHY, ""
+        return Notice(message, findings=(UploadHealth.SLOW,))
+    return None
 
 
-def _update_upload_condition(status: JobStatus, reason: UploadHealth, message: str, now: datetime) -> JobStatus:
-    """Update the CheckpointStale condition. If slow uploads start to fail, it gets the new reason and message."""
-    stale = find_active_condition(status, ConditionKind.CHECKPOINT_STALE)
-    if stale is not None and stale.reason == UploadHealth.SLOW and reason == UploadHealth.FAILING:
-        return set_condition(status, ConditionKind.CHECKPOINT_STALE, True, reason, message, now)
-    return transition_condition(
-        status, ConditionKind.CHECKPOINT_STALE, reason != UploadHealth.HEALTHY, reason, message, now
-    )
+def _update_upload_warning(world: World, status: JobStatus, notice: Notice | None) -> JobStatus:
+    """Update CheckpointStale, which the rules read. Its text has counters, so it changes only if slow uploads start to fail."""
+    stale = find_warning(status, Reason.CHECKPOINT_STALE)
+    if (
+        stale is not None
+        and notice is not None
+        and (UploadHealth.FAILING in stale.findings or stale.findings == notice.findings)
+    ):
+        return status
+    return set_warning(world, status, Reason.CHECKPOINT_STALE, notice)
 
 
 def _update_metrics(status: JobStatus, leader: Report, total: int | None) -> JobStatus:
@@ -137,7 +135,7 @@ def _update_metrics(status: JobStatus, leader: Report, total: int | None) -> Job
 def clear_stale_metrics(plan: Plan) -> Plan:
     """Clear throughput and ETA while the job is not training, and the straggler once it is finished or suspended."""
     status = plan.status
-    if status.state is State.RUNNING and plan.reason is not Reason.STALLED:
+    if status.state is State.RUNNING and plan.reason is not Reason.NO_PROGRESS:
         return plan
     slow = None if status.state in (*TERMINAL, State.SUSPENDED) else status.slow_rank
     return replace(plan, status=update_status(status, tokens_per_second=None, eta_seconds=None, slow_rank=slow))
@@ -205,10 +203,10 @@ def _update_phase_durations(world: World, status: JobStatus, reports: list[Repor
 
 
 def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:
-    """Attach diagnostics URIs to the last failure and the Stalled condition, ignoring those from earlier stalls."""
+    """Attach diagnostics URIs to the last failure and the NoProgress warning, ignoring those from earlier stalls."""
     failure, stalled, number = (
         status.last_failure,
-        find_active_condition(status, ConditionKind.STALLED),
+        find_warning(status, Reason.NO_PROGRESS),
         status.diagnostics_request_id,
     )
     if failure is not None:
@@ -217,14 +215,12 @@ def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -
             status = update_status(status, last_failure=failure.model_copy(update={"diagnostics_uri": uri}))
     if stalled is not None and (uri := _find_diagnostics_uri(reports, stalled, status.attempt, {number})):
         updated = stalled.model_copy(update={"diagnostics_uri": uri})
-        status = update_status(
-            status, conditions=tuple(updated if condition is stalled else condition for condition in status.conditions)
-        )
+        status = replace_warning(status, Reason.NO_PROGRESS, updated)
     return status
 
 
 def _find_diagnostics_uri(
-    reports: Mapping[int, Report], subject: Failure | Condition, attempt: int, numbers: Set[int]
+    reports: Mapping[int, Report], subject: Failure | JobWarning, attempt: int, numbers: Set[int]
 ) -> str | None:
     """Find a diagnostics URI for a failure or stall. Only the suspect slot's URI can replace one that is already recorded."""
     bundles = {

@@ -2,14 +2,13 @@
 
 from dataclasses import replace
 
-from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.pod.settings import RdmaMode
-from ciuic_api.status.job import INACTIVE_STATES
+from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.wire.messages import Transport, TransportUse
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import Notice, fail_job, with_warning
-from ciuic_operator.core.status import find_active_condition, update_status
+from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, fail_job
+from ciuic_operator.core.status import find_warning, update_status
 from ciuic_operator.planner.messages import join_sentences
 
 
@@ -23,28 +22,31 @@ def enforce_required_rdma(world: World) -> Plan | None:
     transports = _collect_transports(world)
     if sum(use.transport is Transport.SOCKET for use in transports.values()) < world.job.nodes:
         return None
-    notice = _describe_sockets(world, transports)
-    message = f"{notice.message} The job failed because network.rdma.require is true."
+    notice = _describe_sockets(transports)
+    assert notice is not None
+    message = f"{notice.cause} The job failed because network.rdma.require is true."
     return fail_job(world, world.job.status, Reason.TRANSPORT_DEGRADED, message)
 
 
 def update_transport(world: World, plan: Plan) -> Plan:
-    """Set status.transport and TransportDegraded. Both are kept across a restart until the new transport is known."""
-    kind, transports = ConditionKind.TRANSPORT_DEGRADED, _collect_transports(world)
-    notice = _describe_sockets(world, transports)
-    transport = plan.status.transport
-    if notice.message:
-        transport = Transport.SOCKET
-    elif len(transports) == world.job.nodes:
-        transport = Transport.RDMA
-    if transport is not plan.status.transport:
-        plan = replace(plan, status=update_status(plan.status, transport=transport))
+    """Set status.transport. It is kept across a restart until the new transport is known."""
+    transports = _collect_transports(world)
+    if any(use.transport is Transport.SOCKET for use in transports.values()):
+        return replace(plan, status=update_status(plan.status, transport=Transport.SOCKET))
+    if len(transports) == world.job.nodes:
+        return replace(plan, status=update_status(plan.status, transport=Transport.RDMA))
+    return plan
+
+
+def check_transport(world: World, status: JobStatus) -> Detection:
+    """Report a job that requested RDMA and uses sockets."""
     if world.job.spec.network.rdma.mode is RdmaMode.NONE:
-        return plan
-    if transport is Transport.RDMA or plan.status.state in INACTIVE_STATES:
-        return with_warning(world, plan, kind, Notice())
-    # Pods report one after another, and naming a different one would emit another event.
-    return plan if find_active_condition(plan.status, kind) else with_warning(world, plan, kind, notice)
+        return None
+    if status.transport is Transport.RDMA or status.state in INACTIVE_STATES:
+        return None
+    if find_warning(status, Reason.TRANSPORT_DEGRADED) is not None:
+        return KEEP  # Pods report one after another, and naming a different one would emit another event.
+    return _describe_sockets(_collect_transports(world))
 
 
 def _collect_transports(world: World) -> dict[int, TransportUse]:
@@ -55,9 +57,8 @@ def _collect_transports(world: World) -> dict[int, TransportUse]:
     }
 
 
-def _describe_sockets(world: World, transports: dict[int, TransportUse]) -> Notice:
+def _describe_sockets(transports: dict[int, TransportUse]) -> Notice | None:
     for slot, use in transports.items():
         if use.transport is Transport.SOCKET:
-            summary = f"RDMA was requested, but the ranks use TCP sockets ({world.current_pods[slot].location})."
-            return Notice(join_sentences(summary, use.cause), slot)
-    return Notice()
+            return Notice(join_sentences("RDMA was requested, but the ranks use TCP sockets.", use.cause), slot)
+    return None

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.alerts.model import Alert, Message
 
@@ -19,7 +20,7 @@ RESTARTING = Alert(
     job="tiny",
     at=NOW,
     reason="RankKilled",
-    message=f"rank 3 (slot 1, pod tiny-1-1, node n1) was killed by SIGKILL after step 40: {HOSTILE_TEXT}",
+    cause=f"rank 3 (slot 1, pod tiny-1-1, node n1) was killed by SIGKILL after step 40: {HOSTILE_TEXT}",
     attempt=3,
     restarts=2,
     slot=1,
@@ -29,7 +30,7 @@ RESTARTING = Alert(
     diagnostics_uri="s3://ckpt/runs/team/tiny/diagnostics/2",
 )
 RECOVERED = replace(
-    RESTARTING, kind=AlertKind.RECOVERED, message="", checkpoint_step=36, seconds=4, diagnostics_uri=None
+    RESTARTING, kind=AlertKind.RECOVERED, cause=None, checkpoint_step=36, seconds=4, diagnostics_uri=None
 )
 COMPLETE = replace(
     RECOVERED, kind=AlertKind.COMPLETE, reason="Completed", seconds=8000, slot=None, rank=None, node=None
@@ -38,15 +39,15 @@ FAILED = replace(
     RESTARTING,
     kind=AlertKind.FAILED,
     reason="WatchdogOff",
-    message="m",
+    cause="m",
     checkpoint_step=36,
     seconds=8000,
     rank=None,
     node=None,
 )
-WAITING = replace(RESTARTING, kind=AlertKind.WAITING, reason="Unschedulable", message="0/3 nodes", slot=None, rank=None)
+WAITING = replace(RESTARTING, kind=AlertKind.WAITING, reason="Unschedulable", cause="0/3 nodes", slot=None, rank=None)
 UPLOADS_RECOVERED = replace(
-    RESTARTING, kind=AlertKind.CHECKPOINT_STALE, resolved=True, reason="CheckpointStale", message=""
+    RESTARTING, kind=Reason.CHECKPOINT_STALE, resolved=True, reason="CheckpointStale", cause=None
 )
 
 

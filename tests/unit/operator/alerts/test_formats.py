@@ -18,17 +18,14 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from ciuic_api.reasons import Reason
-from ciuic_api.remediation import REMEDIATIONS
+from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.alerts.formats import FORMATS
 from ciuic_operator.alerts.formats.http import Outcome, Request, Response
 from ciuic_operator.alerts.formats.truncation import escape_markdown, truncate_utf8
-from ciuic_operator.alerts.locale_en import ENGLISH
-from ciuic_operator.alerts.locale_zh import CHINESE
 from ciuic_operator.alerts.model import Message
 from ciuic_operator.alerts.redaction import Secrets, redact, validate_secrets
-from ciuic_operator.alerts.render import Locale, format_duration, render_alert
+from ciuic_operator.alerts.render import format_duration, render_alert
 from ciuic_operator.core.receivers import ReceiverType
 from tests.unit.operator.alerts.samples import (
     COMPLETE,
@@ -74,7 +71,7 @@ class TestLimits:
     @pytest.mark.parametrize("count", [1, 2, 5, 6, 40, 200])
     @pytest.mark.parametrize("language", ["en", "zh"])
     def test_wecom_message_fits_in_4096_bytes(self, count: int, language: str) -> None:
-        long = replace(RESTARTING, message="内存不足 <@all> " * 400)
+        long = replace(RESTARTING, cause="内存不足 <@all> " * 400)
         content = build_body(ReceiverType.WECOM, make_message(*[long] * count, language=language, dropped=7))[
             "markdown"
         ]["content"]
@@ -88,7 +85,7 @@ class TestLimits:
 
     @pytest.mark.parametrize("kind", CHATS)
     def test_many_long_alerts_fit_the_size_limit(self, kind: ReceiverType) -> None:
-        long = replace(RESTARTING, message="Ж" * 2000, job="j" * 50, namespace="n" * 63)
+        long = replace(RESTARTING, cause="Ж" * 2000, job="j" * 50, namespace="n" * 63)
         for count in (1, 5, 200):
             request = build_request(kind, make_message(*[long] * count))
             assert len(request.body) < {ReceiverType.SLACK: 200_000}.get(kind, 20_000)
@@ -148,7 +145,7 @@ class TestEscapes:
     def test_bare_links_and_mentions_are_defanged(self, kind: ReceiverType) -> None:
         hostile = "https://evil.test dingtalk://open www.evil.test evil.test/login 请看evil.com @all <!here>"
         text = build_request(
-            kind, make_message(replace(RESTARTING, message=hostile, diagnostics_uri=hostile))
+            kind, make_message(replace(RESTARTING, cause=hostile, diagnostics_uri=hostile))
         ).body.decode()
         assert "evil" in text and not re.search(r"://|evil\.|@|<!", text)
 
@@ -166,7 +163,7 @@ class TestEscapes:
         )
 
     def test_webhook_message_is_not_escaped(self) -> None:
-        assert build_body(ReceiverType.WEBHOOK, make_message(RESTARTING))["alerts"][0]["message"].endswith(HOSTILE_TEXT)
+        assert build_body(ReceiverType.WEBHOOK, make_message(RESTARTING))["alerts"][0]["cause"].endswith(HOSTILE_TEXT)
 
 
 class TestSignatures:
@@ -216,7 +213,10 @@ class TestAlertmanager:
     )
     def test_resolvable_alerts_do_not_expire_early(self, kind: str, end: str) -> None:
         """An S3 outage can last for hours, so its alert must not expire after one hour."""
-        firing = build_body(ReceiverType.ALERTMANAGER, make_message(replace(FAILED, kind=AlertKind(kind))))[0]
+        firing = build_body(
+            ReceiverType.ALERTMANAGER,
+            make_message(replace(FAILED, kind=Reason.parse(kind) if kind in WARNINGS else AlertKind(kind))),
+        )[0]
         assert firing["endsAt"].startswith(end)
 
     @pytest.mark.parametrize("given", ["http://am:9093", "http://am:9093/", "http://am:9093/api/v2/alerts"])
@@ -263,24 +263,26 @@ def test_response_is_classified(kind: ReceiverType, status: int, text: str, outc
 
 
 class TestLocales:
-    @pytest.mark.parametrize("locale", [ENGLISH, CHINESE], ids=["en", "zh"])
-    def test_every_alert_kind_has_templates(self, locale: Locale) -> None:
-        assert set(locale.headlines) == set(AlertKind) == {*locale.actions, AlertKind.COMPLETE}
-        for kind in AlertKind:
-            text = render_alert(replace(RESTARTING, kind=kind, checkpoint_step=1, seconds=1), locale)
-            assert "{" not in f"{text.headline}{text.lines}" and text.next is not None
-
-    def test_every_reason_has_its_meaning_in_chinese(self) -> None:
-        """A new status reason needs both an English and a Chinese description."""
-        assert set(CHINESE.meanings) == set(Reason)
-
-    def test_every_prerequisite_is_translated(self) -> None:
-        assert set(CHINESE.prerequisites) == {reason for reason, step in REMEDIATIONS.items() if step.prerequisite}
+    @pytest.mark.parametrize("language", ["en", "zh"])
+    def test_every_alert_and_its_resolution_can_be_rendered(self, language: str) -> None:
+        for kind in (*AlertKind, *WARNINGS):
+            reason = kind if isinstance(kind, Reason) else Reason.RANK_KILLED
+            alert = replace(RESTARTING, kind=kind, reason=reason, checkpoint_step=1, seconds=1)
+            for resolved in {False, alert.is_resolvable}:
+                text = render_alert(replace(alert, resolved=resolved), language)
+                assert "{" not in f"{text.headline}{text.lines}{text.command}"
 
     def test_every_alert_suggests_a_command(self) -> None:
         for alert in (RESTARTING, RECOVERED, FAILED, WAITING, UPLOADS_RECOVERED):
-            text = render_alert(alert, ENGLISH)
-            assert text.next is not None and text.next[2].startswith("kubectl ") and "-n team" in text.next[2]
+            text = render_alert(alert, "en")
+            assert text.command is not None and text.command[1].startswith("kubectl ") and "-n team" in text.command[1]
+
+    def test_specific_remedy_follows_the_translated_general_one(self) -> None:
+        alert, general = replace(WAITING, remedy="Add a GPU."), Reason.UNSCHEDULABLE.entry.remedy
+        assert general is not None
+        assert render_alert(alert, "en").remedy == ("Remedy", "Add a GPU.")
+        assert render_alert(alert, "zh").remedy == ("处理建议", f"{general.zh} Add a GPU.")
+        assert render_alert(replace(alert, remedy=general.en), "zh").remedy == ("处理建议", general.zh)
 
     @pytest.mark.parametrize(
         ("seconds", "text"),

@@ -9,10 +9,9 @@ from msgspec.structs import replace as changed
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.names import SPARE
-from ciuic_api.reasons import Reason
-from ciuic_api.remediation import REMEDIATIONS
+from ciuic_api.reasons import Reason, Severity
 from ciuic_api.status.goodput import Goodput, ProgressMark
-from ciuic_api.status.job import Condition, Failure, FailureRecord, RestartCounts, SlowRank
+from ciuic_api.status.job import Failure, FailureRecord, RestartCounts, SlowRank
 from ciuic_api.wire.messages import (
     AgentState,
     Diagnostics,
@@ -26,8 +25,8 @@ from ciuic_api.wire.messages import (
     UploadState,
 )
 from ciuic_operator import planner
-from ciuic_operator.alerts.model import Alert, Severity
-from ciuic_operator.alerts.triggers import NEEDS_INTERVENTION, detect_alerts, is_waiting, resolve_open_alerts
+from ciuic_operator.alerts.model import Alert
+from ciuic_operator.alerts.triggers import detect_alerts, is_waiting, resolve_open_alerts
 from ciuic_operator.core.model import EmitEvent, Pod, World
 from tests.support.builders import (
     KINDS,
@@ -50,6 +49,7 @@ from tests.support.builders import (
     spec,
     status,
     training_report,
+    warning,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent
@@ -57,7 +57,7 @@ from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 KILLED = exited_report(
     1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
 )
-STALE = Condition(type="CheckpointStale", status="True", reason="x", last_transition_time="x")
+STALE = warning("CheckpointStale")
 HISTORY = (
     FailureRecord(at="2026-11-30T11:59:52Z", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=17),
 )
@@ -96,7 +96,7 @@ def test_restart_alert_has_reason_and_location(kind: str) -> None:
     assert get_kinds([alert]) == [("Restarting", False)] and alert.severity is Severity.WARNING
     assert (alert.reason, alert.slot, alert.rank, alert.node) == ("RankKilled", 1, 1, "node1")
     assert (alert.attempt, alert.restarts, alert.step, alert.lost_steps) == (2, 1, 17, None)
-    assert "SIGKILL" in alert.message
+    assert "SIGKILL" in str(alert.cause)
 
 
 def make_recovering_status(**fields: Any) -> JobStatus:
@@ -197,7 +197,7 @@ def test_alerts_have_no_steps_if_a_script_reports_none() -> None:
     again = world(
         job(restarting(2, 1), command=["python", "x.py"]), PODS, {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)}
     )
-    assert planner.plan(again).reason is Reason.SCRIPT_STARTED and get_alerts(again) == []
+    assert planner.plan(again).reason is Reason.STARTED and get_alerts(again) == []
 
 
 def test_without_watchdog_a_failure_ends_the_job() -> None:
@@ -275,7 +275,7 @@ def test_waiting_for_healthy_gpu_is_reported_after_restart() -> None:
         status(), reports={0: training_report(0), 1: exited_report(1, 1, gpu_faults=(GpuFault(gpu=3, recovery=1),))}
     )
     assert ("Waiting", False) not in get_kinds(get_alerts(failed))
-    restarts = planner.plan(failed).status.model_copy(update={"conditions": ()})
+    restarts = planner.plan(failed).status.model_copy(update={"warnings": ()})
     waiting = checked(restarts, GpuFault(gpu=3, recovery=1))
     assert get_kinds(get_alerts(waiting)) == [("Waiting", False), ("GpuFault", False)]
     assert ("Waiting", True) in get_kinds(get_alerts(checked(planner.plan(waiting).status)))
@@ -290,7 +290,9 @@ def test_upload_failure_fires_and_resolves() -> None:
     )
     (alert,) = get_alerts(before)
     assert (
-        get_kinds([alert]) == [("CheckpointStale", False)] and "503 SlowDown" in alert.message and alert.lost_steps == 7
+        get_kinds([alert]) == [("CheckpointStale", False)]
+        and "503 SlowDown" in str(alert.cause)
+        and alert.lost_steps == 7
     )
     after = planner.plan(before).status
     result = get_alerts(make_world(after, (), runPolicy={"suspend": True}))
@@ -312,7 +314,7 @@ def test_blocked_restore_is_not_reported_as_upload_failure() -> None:
     assert get_alerts(at(50.0)) == []
     (alert,) = get_alerts(at(70.0))
     assert (get_kinds([alert]), alert.reason) == ([("Waiting", False)], "WaitingForCheckpoint")
-    assert alert.message.startswith(
+    assert str(alert.cause).startswith(
         "Training has not started yet: checkpoint 10.a1 is waited for: buffers are being read (slot 1, "
     )
     after = planner.plan(at(70.0)).status
@@ -378,10 +380,10 @@ def test_change_from_slow_to_failing_uploads_is_reported() -> None:
         now=NOW + timedelta(seconds=300),
     )
     (alert,) = get_alerts(before)
-    assert get_kinds([alert]) == [("CheckpointStale", False)] and "AccessDenied" in alert.message
+    assert get_kinds([alert]) == [("CheckpointStale", False)] and "AccessDenied" in str(alert.cause)
     after = planner.plan(before).status
-    (stale,) = (item for item in after.conditions if item.type == "CheckpointStale")
-    assert (stale.reason, stale.last_transition_time) == ("UploadsFailing", "2026-11-30T12:00:00Z")
+    (stale,) = (item for item in after.warnings if item.reason == "CheckpointStale")
+    assert (*stale.findings, stale.since) == ("UploadsFailing", "2026-11-30T12:00:00Z")
     assert get_alerts(uploads(after, waiting_seconds=500.0)) == [], "still stale"
 
 
@@ -414,10 +416,10 @@ def test_stall_fires_and_resolves() -> None:
         make_world(planner.plan(collecting).status, reports=make_stalled_reports(711)), now=NOW + timedelta(seconds=11)
     )
     (alert,) = get_alerts(before)
-    assert get_kinds([alert]) == [("Stalled", False)] and "No rank has made progress" in alert.message
+    assert get_kinds([alert]) == [("NoProgress", False)] and "No rank has made progress" in str(alert.cause)
     after = planner.plan(before).status
     assert get_kinds(get_alerts(make_world(after, reports={0: training_report(0), 1: training_report(1)}))) == [
-        ("Stalled", True)
+        ("NoProgress", True)
     ]
     assert get_kinds(get_alerts(make_world(after, reports={0: training_report(0), 1: KILLED}))) == [
         ("Restarting", False)
@@ -439,18 +441,18 @@ def test_hang_without_watchdog_is_reported_once_with_diagnostics() -> None:
     requested = planner.plan(stalled(status(highest_step=17), 0)).status
     unconfirmed = stalled(requested, 11)
     (alert,) = get_alerts(unconfirmed)
-    assert "will be treated as a hang after" in alert.message
+    assert "will be treated as a hang after" in str(alert.cause)
     uploaded = planner.plan(stalled(planner.plan(unconfirmed).status, 15, "", "s3://b/slot-1.json"))
     (event,) = (item for item in uploaded.actions if isinstance(item, EmitEvent))
     assert event.message == "Diagnostics for the stall in attempt 1 were saved to s3://b/slot-1.json"
     confirmed = stalled(uploaded.status, 9999)
     (alert,) = get_alerts(confirmed)
-    assert (
-        get_kinds([alert]) == [("Stalled", False)] and "not restarted because the watchdog is disabled" in alert.message
+    assert get_kinds([alert]) == [("NoProgress", False)] and "not restarted because the watchdog is disabled" in str(
+        alert.cause
     )
     assert (alert.slot, alert.diagnostics_uri) == (None, "s3://b/slot-1.json")
     after = planner.plan(confirmed)
-    assert [item.diagnostics_uri for item in after.status.conditions if item.type == "Stalled"] == [
+    assert [item.diagnostics_uri for item in after.status.warnings if item.reason == "NoProgress"] == [
         "s3://b/slot-1.json"
     ]
     assert get_alerts(stalled(after.status, 10005)) == []
@@ -486,14 +488,14 @@ def test_each_log_rule_is_reported_once() -> None:
     slow = make_match("slow-disk", "read took 40 s")
     before = make_log_world(status(highest_step=17), (slow,), ())
     (alert,) = get_alerts(before)
-    assert get_kinds([alert]) == [("LogRuleTriggered", False)] and "slow-disk: read took 40 s" in alert.message
+    assert get_kinds([alert]) == [("LogRuleTriggered", False)] and "slow-disk: read took 40 s" in str(alert.cause)
     assert (alert.slot, alert.rank, alert.node) == (0, 0, "node0")
     after = planner.plan(before).status
     assert get_alerts(make_log_world(after, (slow,), ())) == [] and get_alerts(make_log_world(after, (), ())) == []
 
     both = make_log_world(after, (slow,), (make_match("loss-nan", "loss is nan", rank=1),))
     (alert,) = get_alerts(both)
-    assert "loss-nan: loss is nan" in alert.message and alert.slot is None, "the old location is omitted"
+    assert "loss-nan: loss is nan" in str(alert.cause) and alert.slot is None, "the old location is omitted"
     after = planner.plan(both).status
     assert get_alerts(make_log_world(after, (), (make_match("loss-nan", "loss is nan", rank=1),))) == [], (
         "a removed finding raises no alert"
@@ -520,7 +522,7 @@ def test_second_gpu_fault_is_reported_and_not_repeated_after_operator_restart() 
     ).status
     reports = {0: training_report(0, gpu_faults=degraded), 1: training_report(1, gpu_faults=lost)}
     (alert,) = get_alerts(make_world(first, reports=reports))
-    assert "it has fallen off the bus" in alert.message and alert.node is None
+    assert "it has fallen off the bus" in str(alert.cause) and alert.node is None
     second = planner.plan(make_world(first, reports=reports)).status
     reconnecting = replace(make_world(second, reports={0: reports[0]}), server_uptime_seconds=2.0)
     assert (
@@ -611,7 +613,7 @@ def test_completion_and_suspension_resolve_alerts_quietly() -> None:
     ("persisted", "policy", "open_kinds"),
     [
         (status(), {}, []),
-        (status(conditions=(STALE,)), {}, ["CheckpointStale"]),
+        (status(warnings=(STALE,)), {}, ["CheckpointStale"]),
         (status(State.PENDING, reason="Unschedulable"), {}, ["Waiting"]),
         (status(State.FAILED, reason="WatchdogOff"), {}, ["Failed"]),
         (status(State.FAILED, reason="WatchdogOff"), {"ttlSecondsAfterFinished": 0}, []),
@@ -627,9 +629,5 @@ def test_merged_status_changes_raise_all_alerts() -> None:
     """If the response to a status write is lost, the dispatcher observes two changes as one."""
     healthy = make_world(status(highest_step=17), reports={0: training_report(0), 1: KILLED})
     failing = planner.plan(healthy).status
-    stale = failing.model_copy(update={"conditions": (STALE,)})
+    stale = failing.model_copy(update={"warnings": (STALE,)})
     assert get_kinds(get_alerts(healthy, stale)) == [("Restarting", False), ("CheckpointStale", False)]
-
-
-def test_reasons_that_need_intervention_have_a_remediation() -> None:
-    assert set(REMEDIATIONS) >= NEEDS_INTERVENTION and Reason.WAITING_FOR_PODS not in NEEDS_INTERVENTION

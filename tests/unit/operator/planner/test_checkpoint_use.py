@@ -1,15 +1,16 @@
-"""Tests of the conditions and alerts for scripts that do not save or load checkpoints."""
+"""Tests of the warnings and alerts for scripts that do not save or load checkpoints."""
 
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from ciuic_api.spec.alerts import AlertRoute
 from ciuic_api.status.job import CheckpointRef
 from ciuic_api.wire.messages import CheckpointUse, RankState
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
-from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.core.status import find_warning
 from tests.support.builders import (
     NOW,
     PODS,
@@ -25,7 +26,7 @@ from tests.support.builders import (
 
 
 def observe(before: JobStatus, step: int = 0, directory: str | None = None, **use: Any) -> tuple[JobStatus, list[str]]:
-    """Return the next status and the kinds of its alerts."""
+    """Return the next status and the kinds of the alerts that a receiver gets by default."""
     fields: dict[str, Any] = {
         "training": None,
         "command": ["python", "train.py"],
@@ -42,7 +43,8 @@ def observe(before: JobStatus, step: int = 0, directory: str | None = None, **us
         for slot in (0, 1)
     }
     after = planner.plan(world(job(before, **fields), PODS, reports)).status
-    return after, [alert.kind for alert in detect_alerts(job(after, **fields), before, NOW)]
+    alerts = detect_alerts(job(after, **fields), before, NOW)
+    return after, [alert.kind for alert in alerts if AlertRoute(receiver="oncall").accepts(alert.kind)]
 
 
 @pytest.mark.parametrize(
@@ -50,10 +52,11 @@ def observe(before: JobStatus, step: int = 0, directory: str | None = None, **us
 )
 def test_unused_path_is_shown_early_and_alerts_once(evidence: dict[str, Any]) -> None:
     early, alerts = observe(status(), running_seconds=10)
-    assert find_active_condition(early, "CheckpointUnused") and alerts == []
+    assert find_warning(early, "CheckpointNotDetected") and alerts == []
     confirmed, alerts = observe(early, **evidence)
+    assert [entry.reason for entry in confirmed.warnings] == ["CheckpointUnused"]
     assert alerts == ["CheckpointUnused"] and observe(confirmed, **evidence)[1] == []
-    assert not find_active_condition(observe(confirmed, detected=True)[0], "CheckpointUnused")
+    assert not find_warning(observe(confirmed, detected=True)[0], "CheckpointUnused")
 
 
 def test_steps_before_the_first_save_to_a_directory_cause_no_alert() -> None:
@@ -62,8 +65,8 @@ def test_steps_before_the_first_save_to_a_directory_cause_no_alert() -> None:
 
 def test_ignored_checkpoint_alerts_with_the_remedy() -> None:
     after, alerts = observe(status(restored=CheckpointRef(step=20, attempt=1)), step=1, ignored=True)
-    condition = find_active_condition(after, "CheckpointIgnored")
-    assert alerts == ["CheckpointIgnored"] and condition and "CIUIC_RESUME_FROM" in condition.message
+    condition = find_warning(after, "CheckpointIgnored")
+    assert alerts == ["CheckpointIgnored"] and condition and "CIUIC_RESUME_FROM" in condition.describe()
 
 
 def test_local_restore_names_the_checkpoint_directory() -> None:

@@ -12,9 +12,9 @@ from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import Diagnostics, Metrics, RankState, Stack
 from ciuic_operator.core.model import Plan
-from ciuic_operator.core.status import find_active_condition, update_status
+from ciuic_operator.core.status import find_warning, update_status
 from ciuic_operator.planner import plan
-from tests.support.builders import NOW, PODS, committed, job, status, training_report, world
+from tests.support.builders import NOW, PODS, committed, get_warning_text, job, status, training_report, world
 
 Fields = dict[str, Any]
 SILENT: Fields = {"phase": Phase.SCRIPT}
@@ -97,7 +97,7 @@ def test_time_until_stall_and_restart(name: str) -> None:
 
     assert decide(stalled_seconds - 1) is Reason.TRAINING
     if restart_seconds != stalled_seconds:
-        assert decide(stalled_seconds) is decide((restart_seconds or 10**6) - 1) is Reason.STALLED
+        assert decide(stalled_seconds) is decide((restart_seconds or 10**6) - 1) is Reason.NO_PROGRESS
     if restart_seconds is not None:
         assert decide(restart_seconds) is Reason.HANG
 
@@ -106,16 +106,15 @@ def test_second_wait_in_the_same_function_gets_the_full_timeout() -> None:
     first = stall(90, STEPPING, STEPPING, stacks=(WAITING, ASLEEP))
     assert first.status.failure_history[-1].rank == 1
     second = stall(599, STEPPING, STEPPING, stacks=(WAITING, ASLEEP), before=restart(first))
-    assert second.reason is Reason.STALLED and "Rank 1 may be blocking" in second.message
+    assert second.reason is Reason.NO_PROGRESS and "Rank 1 may be blocking" in second.message
 
 
 @pytest.mark.parametrize(
     ("rank", "text"),
     [(EXITED, "node1) has exited with code 0"), (SILENT | {"main_thread_ended": True}, "The main thread of rank 1")],
 )
-def test_stalled_condition_names_an_ended_rank(rank: Fields, text: str) -> None:
-    (condition,) = (item for item in stall(90, SILENT, rank).status.conditions if item.type == "Stalled")
-    assert condition.status == "True" and text in condition.message
+def test_stall_warning_names_an_ended_rank(rank: Fields, text: str) -> None:
+    assert text in get_warning_text(stall(90, SILENT, rank).status, "NoProgress")
 
 
 def test_exited_rank_is_not_described_as_training() -> None:
@@ -188,7 +187,7 @@ def test_command_that_outlives_its_workers_is_reported_while_inactive() -> None:
             for slot, seconds in enumerate(idle_seconds)
         }
         current = plan(world(job(current, command=["bash", "run.sh"]), PODS, reports)).status
-        assert (find_active_condition(current, "Stalled") is not None) == is_stalled
+        assert (find_warning(current, "NoProgress") is not None) == is_stalled
         assert "the command" in current.message and not current.failure_history
 
 
@@ -205,5 +204,5 @@ def test_recovery_ends_at_the_first_step_if_the_script_reports_steps(rank: Field
 def test_missing_startup_hook_is_reported_with_the_remedy() -> None:
     reports = {slot: training_report(slot, hook_missing=slot == 1) for slot in (0, 1)}
     result = plan(world(job(status(), command=["bash", "run.sh"]), PODS, reports))
-    condition = find_active_condition(result.status, "SpecIgnored")
-    assert condition is not None and "PYTHONPATH=$PYTHONPATH" in condition.message
+    condition = find_warning(result.status, "SpecIgnored")
+    assert condition is not None and "PYTHONPATH=$PYTHONPATH" in condition.describe()

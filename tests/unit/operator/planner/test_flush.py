@@ -9,7 +9,6 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import (
     BackoffCause,
-    Condition,
     ExcludedNode,
     ExclusionReason,
     ObservedCheckpoint,
@@ -36,12 +35,13 @@ from tests.support.builders import (
     run_state,
     status,
     training_report,
+    warning,
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import creates, deletes, disconnect_agent, drain_pod, make_history
 
 SNAPSHOTS = (checkpoint(90), checkpoint(80))
-STALE = Condition(type="CheckpointStale", status="True", reason="UploadsFailing", last_transition_time="x")
+STALE = warning("CheckpointStale", findings=("UploadsFailing",))
 SUSPECT = ExcludedNode(
     reason=ExclusionReason.REPEATED_FAILURES, node="node1", message="2 failures in a row", until="2026-12-01T00:00:00Z"
 )
@@ -94,7 +94,7 @@ def test_pod_on_an_excluded_node_is_replaced_after_the_flush() -> None:
 @pytest.mark.parametrize("manual", [False, True])
 def test_pod_is_kept_while_uploads_fail(manual: bool) -> None:
     """Reusing the pod is better than restarting from step 0 or from an old checkpoint."""
-    stale = NODE_EXCLUDED.model_copy(update={"conditions": (STALE,), "excluded_nodes": () if manual else (SUSPECT,)})
+    stale = NODE_EXCLUDED.model_copy(update={"warnings": (STALE,), "excluded_nodes": () if manual else (SUSPECT,)})
     fails = UploadState(pending=1, failing_seconds=900.0, message="timeout")
     base = preparing_world(stale, upload=fails)
     base = replace(base, job=replace(base.job, avoid_nodes=("node1",) if manual else ()))
@@ -109,7 +109,7 @@ def test_flush_waits_while_a_large_upload_makes_progress() -> None:
 
 
 def test_unhealthy_pod_waits_for_s3() -> None:
-    stale = NODE_EXCLUDED.model_copy(update={"conditions": (STALE,)})
+    stale = NODE_EXCLUDED.model_copy(update={"warnings": (STALE,)})
     base = preparing_world(
         stale, upload=UploadState(pending=1, failing_seconds=900.0), gpu_faults=(GpuFault(gpu=0, xid=79),)
     )
@@ -148,7 +148,7 @@ def test_drain_during_backoff_flushes_the_snapshot(again: bool) -> None:
 def test_pod_is_not_reused_after_two_failures_without_progress() -> None:
     """A third failure would fail the job although another node is free."""
     twice = NODE_EXCLUDED.model_copy(update={"failure_history": make_history(95, 95)})
-    stale = twice.model_copy(update={"conditions": (STALE,)})
+    stale = twice.model_copy(update={"warnings": (STALE,)})
     plan = planner.plan(preparing_world(stale, upload=UploadState(pending=1, failing_seconds=900.0, message="timeout")))
     assert (
         plan.reason is Reason.WAITING_FOR_STORE
@@ -279,7 +279,7 @@ def test_diverged_model_is_not_flushed(to_step: int | None, reason: Reason) -> N
 
 
 def test_flush_waits_for_slow_uploads() -> None:
-    slow = NODE_EXCLUDED.model_copy(update={"conditions": (STALE,)})
+    slow = NODE_EXCLUDED.model_copy(update={"warnings": (STALE,)})
     plan = planner.plan(preparing_world(slow, upload=UploadState(pending=1, waiting_seconds=90.0)))
     assert plan.reason is Reason.SAVING_CHECKPOINT and requested_uploads(plan) == {SNAPSHOTS[0]}
 
@@ -330,9 +330,11 @@ def test_suspension_waits_for_agents_after_an_operator_restart() -> None:
 
 def test_flush_timeout_restarts_when_s3_recovers() -> None:
     """The outage lasted longer than the flush timeout."""
-    back = STALE.model_copy(update={"status": "False", "last_transition_time": "2026-11-30T11:59:50Z"})
     base = NODE_EXCLUDED.model_copy(
-        update={"conditions": (back,), "state_since": "2026-11-30T11:00:00Z", "failure_history": ()}
+        update={
+            "state_since": "2026-11-30T11:00:00Z",
+            "failure_history": (),
+        }
     )
     assert planner.plan(preparing_world(base)).reason is Reason.SAVING_CHECKPOINT
 

@@ -14,6 +14,7 @@ from ciuic_api.status.job import FailureRecord, JobStatus, PhaseDuration, State
 from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
 from ciuic_operator.core.model import EmitEvent, Node, Plan, World
 from ciuic_operator.core.phase_timeouts import hash_timing_fields
+from ciuic_operator.core.status import find_warning
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
@@ -107,16 +108,16 @@ def test_stale_report_is_not_a_stall() -> None:
 
 def test_stall_requests_stack_traces_first() -> None:
     result = plan(make_hang_world(learned(), stalled_report(0, TIMEOUT + 1), stalled_report(1, TIMEOUT + 2)))
-    assert result.reason is Reason.STALLED
+    assert result.reason is Reason.NO_PROGRESS
     assert result.urgent
     assert (result.status.state, result.status.attempt) == (State.RUNNING, 1)
     assert request_ids(result) == {1}
-    assert "Stalled" not in {c.type for c in result.status.conditions}, "the condition waits for the stack traces"
+    assert not result.status.warnings, "the warning waits for the stack traces"
 
 
 def test_wait_for_stack_traces_is_bounded() -> None:
     reports = (stalled_report(0, 33.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)), stalled_report(1, 33.0))
-    assert plan(make_hang_world(diagnostics_requested(5.0), *reports)).reason is Reason.STALLED
+    assert plan(make_hang_world(diagnostics_requested(5.0), *reports)).reason is Reason.NO_PROGRESS
     late = (stalled_report(0, 41.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)), stalled_report(1, 41.0))
     reported = plan(make_hang_world(diagnostics_requested(11.0), *late))
     assert "no suspect rank" in reported.message and not reported.urgent, "a storage outage stalls all jobs together"
@@ -148,7 +149,7 @@ def test_stall_without_a_suspect_is_a_hang_after_three_timeouts() -> None:
         reports = (stalled_report(slot, seconds, diagnostics=make_diagnostics(slot, IN_COLLECTIVE)) for slot in (0, 1))
         return plan(make_hang_world(diagnostics_requested(), *reports))
 
-    assert still(3 * TIMEOUT - 1).reason is Reason.STALLED
+    assert still(3 * TIMEOUT - 1).reason is Reason.NO_PROGRESS
     assert still(3 * TIMEOUT + 1).reason is Reason.HANG
 
 
@@ -159,11 +160,11 @@ FROM_DISK = ("ciuic_trainer/data/dataset.py:147 __getitem__", "ciuic_trainer/dat
 @pytest.mark.parametrize(
     ("first", "second", "reason"),
     [
-        pytest.param(("data", FROM_DISK), ("data", FROM_DISK), Reason.STALLED, id="network file system"),
-        pytest.param(("data", ()), ("data", ()), Reason.STALLED, id="blocked in the kernel"),
-        pytest.param(("data", FROM_S3), ("data", FROM_S3), Reason.STALLED, id="S3"),
+        pytest.param(("data", FROM_DISK), ("data", FROM_DISK), Reason.NO_PROGRESS, id="network file system"),
+        pytest.param(("data", ()), ("data", ()), Reason.NO_PROGRESS, id="blocked in the kernel"),
+        pytest.param(("data", FROM_S3), ("data", FROM_S3), Reason.NO_PROGRESS, id="S3"),
         pytest.param(("step", IN_COLLECTIVE), ("data", FROM_S3), Reason.HANG, id="one pod cannot reach S3"),
-        pytest.param(("init", FROM_S3), ("init", FROM_S3), Reason.STALLED, id="initial weights"),
+        pytest.param(("init", FROM_S3), ("init", FROM_S3), Reason.NO_PROGRESS, id="initial weights"),
         pytest.param(("step", IN_A_LOOP), ("data", FROM_S3), Reason.HANG, id="one rank is stuck in other code"),
         pytest.param(("step", IN_COLLECTIVE), ("data", FROM_DISK), Reason.HANG, id="disk of a single pod"),
     ],
@@ -179,11 +180,9 @@ def test_storage_outage_causes_no_restart(
     ]
     result = plan(make_hang_world(diagnostics_requested(), *reports))
     assert result.reason is reason
-    if reason is Reason.STALLED:
+    if reason is Reason.NO_PROGRESS:
         assert (result.status.attempt, result.status.state) == (1, State.RUNNING)
-        assert {c.type: c.status for c in result.status.conditions}["Stalled"] == "True", (
-            "the condition triggers an alert"
-        )
+        assert find_warning(result.status, "NoProgress"), "the warning triggers an alert"
         assert "Check the storage" in result.message
 
 
@@ -243,7 +242,8 @@ def test_unresponsive_driver_causes_no_restart_in_notify_mode() -> None:
         for slot in (0, 1)
     ]
     assert (
-        plan(make_hang_world(diagnostics_requested(), *reports, modes={"gpuFault": "Notify"})).reason is Reason.STALLED
+        plan(make_hang_world(diagnostics_requested(), *reports, modes={"gpuFault": "Notify"})).reason
+        is Reason.NO_PROGRESS
     )
 
 
@@ -320,7 +320,7 @@ def test_diagnostics_of_an_earlier_stall_are_ignored() -> None:
         stalled_report(1, 33.0, diagnostics=make_diagnostics(1, IN_A_LOOP, 1)),
     )
     base = diagnostics_requested().model_copy(update={"diagnostics_request_id": 2})
-    assert plan(make_hang_world(base, *old)).reason is Reason.STALLED
+    assert plan(make_hang_world(base, *old)).reason is Reason.NO_PROGRESS
 
 
 def test_progress_clears_the_stall() -> None:
@@ -328,17 +328,17 @@ def test_progress_clears_the_stall() -> None:
     assert result.reason is Reason.TRAINING
     assert request_ids(result) == {0}
     assert result.status.diagnostics_request_id == 2, "a later failure must not reuse the diagnostics"
-    assert {c.type: c.status for c in result.status.conditions}["Stalled"] == "False"
+    assert not result.status.warnings
 
 
 def test_late_report_does_not_clear_the_stall() -> None:
     """Otherwise each delay would resolve the alert and request new stack traces."""
     begun = make_hang_world(
-        diagnostics_requested(reason="Stalled", message="stands"), stalled_report(0, 33.0), stalled_report(1, 33.0)
+        diagnostics_requested(reason="NoProgress", message="stands"), stalled_report(0, 33.0), stalled_report(1, 33.0)
     )
     result = plan(disconnect_agent(begun, 1, 7.0))
-    assert (result.reason, result.message, result.status.diagnostics_request_id) == (Reason.STALLED, "stands", 1)
-    moves = make_hang_world(diagnostics_requested(reason="Stalled"), stalled_report(0, 0.2), stalled_report(1, 33.0))
+    assert (result.reason, result.message, result.status.diagnostics_request_id) == (Reason.NO_PROGRESS, "stands", 1)
+    moves = make_hang_world(diagnostics_requested(reason="NoProgress"), stalled_report(0, 0.2), stalled_report(1, 33.0))
     assert plan(disconnect_agent(moves, 1, 7.0)).reason is Reason.TRAINING
 
 
@@ -356,11 +356,11 @@ def test_hang_is_only_reported_when_restarts_are_disabled(fields: dict[str, Any]
         stalled_report(1, 900.0, diagnostics=make_diagnostics(1, IN_A_LOOP)),
     )
     result = plan(make_hang_world(diagnostics_requested(), *reports, **fields))
-    assert (result.reason, result.status.state, result.status.attempt) == (Reason.STALLED, State.RUNNING, 1)
+    assert (result.reason, result.status.state, result.status.attempt) == (Reason.NO_PROGRESS, State.RUNNING, 1)
     assert fragment in result.message
     assert "Rank 1" in result.message
-    (reported,) = (c for c in result.status.conditions if c.type == "Stalled" and c.status == "True")
-    assert (reported.message, reported.rank, reported.slot, reported.node) == (result.message, 1, 1, "node1")
+    (reported,) = result.status.warnings
+    assert (reported.cause, reported.rank, reported.slot, reported.node) == (result.message, 1, 1, "node1")
 
 
 def test_manual_restart_clears_the_stall() -> None:
@@ -375,7 +375,7 @@ def test_manual_restart_clears_the_stall() -> None:
     restarted = plan(replace(still, job=replace(still.job, restart_request="now")))
     assert (restarted.reason, restarted.status.attempt) == (Reason.RESTART_REQUESTED, 2)
     assert request_ids(restarted) == {0}
-    assert {c.type: c.status for c in restarted.status.conditions}["Stalled"] == "False"
+    assert not restarted.status.warnings
 
 
 @pytest.mark.parametrize("phase", ["step", "eval", "data"])
@@ -391,8 +391,8 @@ def test_script_phase_timeout_is_at_least_ten_minutes(phase: str) -> None:
         return plan(replace(base, job=replace(base.job, spec=spec, status=known)))
 
     assert script(599.0).reason is Reason.TRAINING
-    assert script(601.0).reason is Reason.STALLED
-    assert script(61.0, timeouts={f"{phase}Seconds": 60}).reason is Reason.STALLED
+    assert script(601.0).reason is Reason.NO_PROGRESS
+    assert script(61.0, timeouts={f"{phase}Seconds": 60}).reason is Reason.NO_PROGRESS
 
 
 def test_explicit_timeout_overrides_the_learned_one() -> None:
@@ -400,13 +400,15 @@ def test_explicit_timeout_overrides_the_learned_one() -> None:
         plan(
             make_hang_world(learned(), stalled_report(0, 11.0), stalled_report(1, 11.0), timeouts={"stepSeconds": 10})
         ).reason
-        is Reason.STALLED
+        is Reason.NO_PROGRESS
     )
 
 
 def test_initial_timeout_is_ten_minutes() -> None:
     assert plan(make_hang_world(status(), stalled_report(0, 599.0), stalled_report(1, 599.0))).reason is Reason.TRAINING
-    assert plan(make_hang_world(status(), stalled_report(0, 601.0), stalled_report(1, 601.0))).reason is Reason.STALLED
+    assert (
+        plan(make_hang_world(status(), stalled_report(0, 601.0), stalled_report(1, 601.0))).reason is Reason.NO_PROGRESS
+    )
 
 
 def test_phase_durations_are_learned_and_reset_when_the_spec_changes() -> None:

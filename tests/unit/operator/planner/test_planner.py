@@ -187,15 +187,6 @@ def test_old_peer_report_does_not_lower_the_highest_step() -> None:
     assert plan.status.highest_step == 19
 
 
-def test_pods_stay_ready_while_agents_reconnect() -> None:
-    ready = next(c for c in planner.plan(HEALTHY).status.conditions if c.type == "PodsReady")
-    before = status(conditions=(ready,))
-    reconnecting = world(job(before), PODS, {}, server_uptime_seconds=2.0)
-    assert ready in planner.plan(reconnecting).status.conditions
-    later = replace(reconnecting, server_uptime_seconds=60.0)
-    assert ready not in planner.plan(later).status.conditions
-
-
 def test_checkpoint_stays_on_the_lineage_after_many_failed_attempts() -> None:
     """There are more attempts than the status has lineage entries. Each loses a pod before it commits a checkpoint."""
     persisted = restarting(last_committed=committed(20))

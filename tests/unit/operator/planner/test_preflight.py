@@ -7,16 +7,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as change
 
-from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.wire.preflight import BenchmarkResult, Finding, Interface, Preflight, Probe
 from ciuic_operator.core.model import DeletePod, Node, World
-from ciuic_operator.core.status import find_active_condition, update_status
+from ciuic_operator.core.status import update_status
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.preflight.interfaces import select_interface
-from tests.support.builders import job, pod, quiesced_report, status, world
+from tests.support.builders import get_warning_text, job, pod, quiesced_report, status, world
 
 
 def build_world(results: Sequence[Preflight], previous: PreflightStatus | None = None, **spec: Any) -> World:
@@ -52,7 +52,7 @@ def list_codes(result: JobStatus) -> list[str]:
 def test_difference_blocks_or_warns(fact: str, spec: dict[str, Any], starts: bool, codes: list[str]) -> None:
     result = plan(build_world([Preflight(facts={fact: value}) for value in "122"], **spec)).status
     assert (result.ranks_started, list_codes(result)) == (starts, codes)
-    message = (find_active_condition(result, ConditionKind.PREFLIGHT_WARNING) or result).message
+    message = get_warning_text(result, Reason.PREFLIGHT_WARNING) or result.message
     assert (f"{fact} is 1 in tiny-0-0 (node node0), but 2 in 2 other pods" in message) == bool(codes)
 
 

@@ -10,6 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import SlowRank, State
 from ciuic_api.wire.messages import Metrics, RankState
 from ciuic_operator import planner
+from ciuic_operator.core.status import find_warning
 from tests.support.builders import PODS, job, status, training_report, world
 
 
@@ -31,7 +32,7 @@ def test_stalled_job_has_no_throughput() -> None:
         1: training_report(1, ranks=(changed(stalled[0], rank=1),)),
     }
     plan = planner.plan(world(job(status(), watchdog=False), PODS, reports))
-    assert plan.reason is Reason.STALLED and plan.status.tokens_per_second is None
+    assert plan.reason is Reason.NO_PROGRESS and plan.status.tokens_per_second is None
 
 
 @pytest.mark.parametrize("state", [State.COMPLETE, State.FAILED, State.SUSPENDED])
@@ -40,9 +41,9 @@ def test_finished_or_suspended_job_has_no_straggler(state: State) -> None:
     before = planner.plan(
         world(job(status(slow_rank=slow)), PODS, {0: training_report(0), 1: training_report(1)})
     ).status
-    assert [condition.status for condition in before.conditions if condition.type == "SlowRank"] == ["True"]
+    assert find_warning(before, "SlowRank")
     suspended = {"suspend": state is State.SUSPENDED}
     finished = before.model_copy(update={"state": state, "completion_time": "2026-11-30T11:59:00Z"})
     plan = planner.plan(world(job(finished, runPolicy=suspended), (), {}))
     assert plan.status.state is state and plan.status.slow_rank is None
-    assert [condition.status for condition in plan.status.conditions if condition.type == "SlowRank"] == ["False"]
+    assert not find_warning(plan.status, "SlowRank")

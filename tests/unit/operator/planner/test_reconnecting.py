@@ -25,8 +25,8 @@ def restart_operator(base: World, seconds: float = 2.0) -> World:
     return replace(base, agents={}, server_uptime_seconds=seconds)
 
 
-def conditions(persisted: JobStatus) -> set[str]:
-    return {condition.type for condition in persisted.conditions if condition.status == "True"}
+def warnings(persisted: JobStatus) -> set[str]:
+    return {warning.reason for warning in persisted.warnings}
 
 
 def test_backoff_survives_an_operator_restart() -> None:
@@ -48,8 +48,8 @@ def test_warnings_remain_until_agents_report_recovery() -> None:
         upload=UploadState(pending=1, failing_seconds=3600.0), resource_pressure=("has 1 MiB of memory left",)
     )
     before = planner.plan(world(job(status(last_committed=committed(10))), PODS, unhealthy)).status
-    assert conditions(before) >= {"CheckpointStale", "ResourcePressure"}
+    assert warnings(before) >= {"CheckpointStale", "ResourcePressure"}
     after = planner.plan(restart_operator(world(job(before), PODS))).status
-    assert conditions(after) == conditions(before)
+    assert warnings(after) == warnings(before)
     healthy = planner.plan(replace(world(job(after), PODS, make_reports()), server_uptime_seconds=4.0)).status
-    assert not conditions(healthy) & {"CheckpointStale", "ResourcePressure"}
+    assert not warnings(healthy) & {"CheckpointStale", "ResourcePressure"}

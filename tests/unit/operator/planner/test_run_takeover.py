@@ -12,9 +12,9 @@ from tests.support.builders import CLUSTER, PODS, JobStatus, job, quiesced_repor
     ("namespace", "annotation", "owner_exists", "refusal"),
     [
         ("team", "", False, None),
-        ("other-team", "", False, Reason.RUN_OWNERSHIP_CONFLICT),
-        ("other-team", "", True, Reason.RUN_OWNERSHIP_CONFLICT),
-        ("other-team", "wrong-uid", False, Reason.RUN_OWNERSHIP_CONFLICT),
+        ("other-team", "", False, Reason.RUN_OWNED),
+        ("other-team", "", True, Reason.RUN_OWNED),
+        ("other-team", "wrong-uid", False, Reason.RUN_OWNED),
         ("other-team", "owner-uid", True, Reason.RUN_OWNED),
         ("other-team", "owner-uid", False, None),
     ],

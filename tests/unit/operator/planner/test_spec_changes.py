@@ -100,16 +100,8 @@ def test_startup_deadline_applies_only_before_the_first_progress(highest_step: i
 
 
 def ignored(base: Any) -> str:
-    """Return the message of the SpecIgnored condition, or an empty string if it is not set."""
-    conditions = planner.plan(world(base, PODS, {slot: training_report(slot) for slot in (0, 1)})).status.conditions
-    return next(
-        (
-            condition.message
-            for condition in conditions
-            if condition.type == "SpecIgnored" and condition.status == "True"
-        ),
-        "",
-    )
+    plan = planner.plan(world(base, PODS, {slot: training_report(slot) for slot in (0, 1)}))
+    return next((warning.cause for warning in plan.status.warnings if warning.reason == "SpecIgnored"), "")
 
 
 def test_ignored_spec_changes_are_reported() -> None:
@@ -146,10 +138,6 @@ def test_defaults_and_empty_values_restart_nothing(fields: dict[str, Any], reaso
     assert planner.plan(world(edited(status(), **fields), PODS, reports)).reason is reason
 
 
-def test_status_of_an_earlier_version_is_readable() -> None:
-    assert JobStatus.model_validate({"attempt": 3, "internal": {"podTemplateHash": "c776bf9c46b6"}}).attempt == 3
-
-
 def test_resumed_job_waits_while_its_deepspeed_configuration_is_invalid() -> None:
     resumed = job(
         status(State.PENDING, attempt=3, ranks_started=False),
@@ -179,13 +167,13 @@ def test_invalid_edit_is_reported() -> None:
 )
 def test_only_corrections_retry_a_failed_job(reason: str, fields: dict[str, Any], is_retried: bool) -> None:
     failed = status(State.FAILED, reason=reason, completion_time="2026-11-30T11:59:00Z")
-    assert (planner.plan(world(edited(failed, **fields))).reason is Reason.RETRYING) is is_retried
+    assert (planner.plan(world(edited(failed, **fields))).reason is Reason.RESUMED) is is_retried
 
 
 @pytest.mark.parametrize("has_label", [True, False])
 def test_watchdog_label_retries_a_job_that_failed_without_it(has_label: bool) -> None:
     failed = job(status(State.FAILED, reason="WatchdogOff"), watchdog=has_label)
-    assert (planner.plan(world(failed)).reason is Reason.RETRYING) is has_label
+    assert (planner.plan(world(failed)).reason is Reason.RESUMED) is has_label
 
 
 def test_edit_that_fails_a_job_does_not_retry_it() -> None:

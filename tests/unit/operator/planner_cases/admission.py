@@ -52,7 +52,7 @@ CASES: tuple[Case, ...] = (
         "an unreadable Kueue does not stop training",
         replace(queued(HEALTHY), schedulers=MISSING),
         Reason.TRAINING,
-        lambda plan: any("Kueue is not installed" in condition.message for condition in plan.status.conditions),
+        lambda plan: any("Kueue is not installed" in warning.cause for warning in plan.status.warnings),
     ),
     Case(
         "an unreadable Kueue blocks new pods",

@@ -108,7 +108,7 @@ CASES: tuple[Case, ...] = (
     Case(
         "a hang at exit before the final commit is a stall",
         world(job(status(last_committed=committed(90))), PODS, {0: exited_report(0, 0, step=100), 1: stuck_at_exit(1)}),
-        Reason.STALLED,
+        Reason.NO_PROGRESS,
         all_of(attempt(1, True, State.RUNNING), message_contains("phase exit")),
     ),
     Case(

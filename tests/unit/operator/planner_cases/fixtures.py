@@ -28,6 +28,7 @@ from tests.support.builders import (
     checkpoint,
     committed,
     exited_report,
+    get_warning_text,
     job,
     pod,
     quiesced_report,
@@ -138,8 +139,7 @@ def log_rule_world(
 
 
 def only_warns(plan: Plan) -> bool:
-    warnings = [condition for condition in plan.status.conditions if condition.type == "LogRuleTriggered"]
-    return no_action(plan) and [(item.status, "boom" in item.message) for item in warnings] == [("True", True)]
+    return no_action(plan) and "boom" in get_warning_text(plan.status, "LogRuleTriggered")
 
 
 def creates(*incarnations: int) -> Check:

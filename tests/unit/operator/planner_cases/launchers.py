@@ -41,7 +41,7 @@ def uses(mode: LaunchMode) -> Check:
 
 CASES: tuple[Case, ...] = (
     *(
-        Case(name, start, Reason.SCRIPT_STARTED, uses(mode))
+        Case(name, start, Reason.STARTED, uses(mode))
         for name, start, mode in (
             ("a script runs per rank", starting_world(None, command=SCRIPT), LaunchMode.PER_RANK),
             ("a launcher runs per node", starting_world(None, command=["trl"], args=["sft"]), LaunchMode.PER_NODE),
@@ -59,7 +59,7 @@ CASES: tuple[Case, ...] = (
                 for slot in (0, 1)
             },
         ),
-        Reason.STALLED,
+        Reason.NO_PROGRESS,
         message_contains("is still running"),
     ),
     Case(

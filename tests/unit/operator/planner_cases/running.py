@@ -73,7 +73,7 @@ CASES: tuple[Case, ...] = (
     Case(
         "a stall requests diagnostics",
         world(job(status()), PODS, {slot: training_report(slot, ranks=(stalled_rank(slot),)) for slot in (0, 1)}),
-        Reason.STALLED,
+        Reason.NO_PROGRESS,
         all_of(
             attempt(1, True, State.RUNNING), lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1}
         ),
@@ -81,7 +81,7 @@ CASES: tuple[Case, ...] = (
     # Training
     Case(
         "the first step makes the job Running",
-        world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: training_report(0), 1: training_report(1)}),
+        world(job(status(State.STARTING, reason="Started")), PODS, {0: training_report(0), 1: training_report(1)}),
         Reason.TRAINING,
         all_of(attempt(1, True, State.RUNNING), no_action),
     ),
@@ -94,11 +94,11 @@ CASES: tuple[Case, ...] = (
     Case(
         "ranks are still loading",
         world(
-            job(status(State.STARTING, reason="FirstStart")),
+            job(status(State.STARTING, reason="Started")),
             PODS,
             {0: training_report(0, step=0), 1: training_report(1, step=0)},
         ),
-        Reason.FIRST_START,
+        Reason.STARTED,
         no_action,
     ),
     Case("a healthy job is left alone", HEALTHY, Reason.TRAINING, all_of(no_action, runs(0, 1))),

@@ -213,7 +213,7 @@ CASES: tuple[Case, ...] = (
         "a rejected spare is reported and not retried immediately",
         training_world(1, pod_rejection="exceeded quota"),
         Reason.TRAINING,
-        all_of(no_action, lambda p: any("exceeded quota" in c.message for c in p.status.conditions)),
+        all_of(no_action, lambda p: any("exceeded quota" in warning.cause for warning in p.status.warnings)),
     ),
     Case(
         "a spare that failed early is not recreated immediately",

@@ -269,7 +269,7 @@ CASES: tuple[Case, ...] = (
                 1: quiesced_report(1, 0),
             },
         ),
-        Reason.RUN_OWNERSHIP_CONFLICT,
+        Reason.RUN_OWNED,
         message_contains("ciuic.io/take-over-run: far"),
     ),
     Case(
@@ -365,7 +365,7 @@ CASES: tuple[Case, ...] = (
     Case(
         "a new run starts at step 0",
         world(job(NUMBERED), PODS, {0: quiesced_report(0, 1), 1: quiesced_report(1, 1)}),
-        Reason.FIRST_START,
+        Reason.STARTED,
         all_of(from_zero, runs(0, 1), attempt(1, True, State.STARTING), lambda p: p.urgent),
     ),
     Case(
@@ -399,7 +399,7 @@ CASES: tuple[Case, ...] = (
             PODS,
             {0: quiesced_report(0, 1, run=None), 1: quiesced_report(1, 1)},
         ),
-        Reason.SCRIPT_STARTED,
+        Reason.STARTED,
         all_of(from_zero, runs(0, 1), lambda p: p.status.step is None),
     ),
     Case(

@@ -64,7 +64,7 @@ CASES: tuple[Case, ...] = (
         Reason.UPDATING,
         all_of(no_action, message_contains("the change to image")),
     ),
-    Case("an edit retries a failed job", with_edited_image(world(job(status(State.FAILED)))), Reason.RETRYING),
+    Case("an edit retries a failed job", with_edited_image(world(job(status(State.FAILED)))), Reason.RESUMED),
     # Another operator installation
     Case(
         "pods of another installation keep training",
@@ -186,7 +186,7 @@ CASES: tuple[Case, ...] = (
         log_rule_world(
             None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, stalled_seconds=25.0
         ),
-        Reason.STALLED,
+        Reason.NO_PROGRESS,
         all_of(attempt(1, True, State.RUNNING), message_contains("CUDA error", "Collecting stack traces")),
     ),
     Case(
@@ -259,7 +259,7 @@ CASES: tuple[Case, ...] = (
     Case(
         "a missing line requests diagnostics",
         log_rule_world(RECURRING_RULE, {0: MISSING_LINE, 1: MISSING_LINE}),
-        Reason.STALLED,
+        Reason.NO_PROGRESS,
         all_of(
             attempt(1, True, State.RUNNING),
             message_contains("beats", "within 60 s", "Collecting stack traces"),

@@ -16,6 +16,7 @@ from tests.support.builders import (
     PODS,
     JobStatus,
     State,
+    get_warning_text,
     job,
     pod,
     quiesced_report,
@@ -33,9 +34,8 @@ def receiver_world(persisted: JobStatus, *named: str, known: tuple[str, ...] = (
     return world(item, PODS, {0: training_report(0), 1: training_report(1)}, receivers=frozenset(known))
 
 
-def receiver_condition(plan: Plan) -> tuple[str, str] | None:
-    actual = [c for c in plan.status.conditions if c.type == "UnknownReceiver"]
-    return (actual[0].status, actual[0].message) if actual else None
+def receiver_warning(plan: Plan) -> str:
+    return get_warning_text(plan.status, "UnknownReceiver")
 
 
 def events(plan: Plan) -> list[str]:
@@ -45,26 +45,25 @@ def events(plan: Plan) -> list[str]:
 @pytest.mark.parametrize("named", [(), ("oncall",)])
 def test_known_receivers_cause_no_warning(named: tuple[str, ...]) -> None:
     plan = planner.plan(receiver_world(status(), *named))
-    assert receiver_condition(plan) is None and events(plan) == []
+    assert not receiver_warning(plan) and events(plan) == []
 
 
 def test_unknown_receiver_warns_without_stopping_training() -> None:
     plan = planner.plan(receiver_world(status(), "oncall", "oncal"))
-    warning = receiver_condition(plan)
-    assert warning is not None and warning[0] == "True"
-    assert "names oncal, but namespace team may use only these receivers: oncall." in warning[1]
-    assert events(plan) == [warning[1]]
+    warning = receiver_warning(plan)
+    assert "names oncal, but namespace team may use only these receivers: oncall." in warning
+    assert events(plan) == [warning]
     assert plan.status.state is State.RUNNING and plan.reason is Reason.TRAINING and plan.directives
 
 
 def test_warning_event_is_repeated_only_when_its_message_changes() -> None:
     first = planner.plan(receiver_world(status(), "a"))
     again = planner.plan(receiver_world(first.status, "a"))
-    assert events(again) == [] and receiver_condition(again) == receiver_condition(first)
+    assert events(again) == [] and receiver_warning(again) == receiver_warning(first)
     other = planner.plan(replace(receiver_world(again.status, "b"), now=NOW + timedelta(minutes=1)))
-    assert len(events(other)) == 1 and "names b," in (receiver_condition(other) or ("", ""))[1]
+    assert len(events(other)) == 1 and "names b," in receiver_warning(other)
     right = planner.plan(receiver_world(other.status, "oncall"))
-    assert receiver_condition(right) == ("False", "") and events(right) == []
+    assert not receiver_warning(right) and events(right) == []
 
 
 def test_finished_job_still_gets_warnings() -> None:
@@ -74,26 +73,25 @@ def test_finished_job_still_gets_warnings() -> None:
 
 def test_lagging_replication_is_reported_until_it_recovers() -> None:
     current = status()
-    for seconds, expected in ((30.0, []), (61.0, ["True"]), (0.0, ["False"])):
+    for seconds, expected in ((30.0, False), (61.0, True), (0.0, False)):
         reports = {0: training_report(0), 1: training_report(1, replication_failing_seconds=seconds)}
         current = planner.plan(world(job(current), PODS, reports)).status
-        assert [entry.status for entry in current.conditions if entry.type == "ReplicationLagging"] == expected
+        assert bool(get_warning_text(current, "ReplicationLagging")) == expected
 
 
 def test_resource_pressure_is_reported_once() -> None:
-    def after(persisted: JobStatus, *problems: str) -> tuple[Plan, tuple[str, str]]:
+    def after(persisted: JobStatus, *problems: str) -> tuple[Plan, str]:
         reports = {0: training_report(0), 1: training_report(1, resource_pressure=problems)}
         plan = planner.plan(world(job(persisted), PODS, reports))
-        (warning,) = (c for c in plan.status.conditions if c.type == "ResourcePressure")
-        return plan, (warning.status, warning.message)
+        return plan, get_warning_text(plan.status, "ResourcePressure")
 
     first, reported = after(status(), "has 1 MiB left in /out; make room")
-    assert reported == ("True", "Pod tiny-1-1 (node node1) has 1 MiB left in /out; make room.")
+    assert reported.startswith("A pod has 1 MiB left in /out; make room (slot 1, pod tiny-1-1, node node1).")
     assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.RESOURCE_PRESSURE]
     assert first.reason is Reason.TRAINING
     again, _ = after(first.status, "has 1 MiB left in /out; make room")
     assert again.actions == ()
-    assert after(again.status)[1] == ("False", "")
+    assert after(again.status)[1] == ""
 
 
 def test_diagnostics_uri_is_reported_once() -> None:
@@ -134,13 +132,13 @@ def test_operator_mismatch_is_reported_until_the_pods_are_replaced() -> None:
     mismatched = tuple(pod(slot, server_identity="wss://there:8443/v1/agent#1") for slot in (0, 1))
     base = world(job(status()), mismatched, {}, server_identity="wss://here:8443/v1/agent#2")
     first = planner.plan(base)
-    (condition,) = (c for c in first.status.conditions if c.type == "OperatorMismatch" and c.status == "True")
-    assert "tiny-0-0, tiny-1-1 are bound to another installation" in condition.message
-    assert "wss://there:8443/v1/agent." in condition.message
+    (mismatch,) = first.status.warnings
+    assert "tiny-0-0, tiny-1-1 are bound to another installation" in mismatch.cause
+    assert "wss://there:8443/v1/agent." in mismatch.cause
     assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.OPERATOR_MISMATCH]
     assert planner.plan(base.with_status(first.status)).actions == ()
     here = world(job(first.status), PODS, {0: training_report(0), 1: training_report(1)})
-    assert "OperatorMismatch" not in {c.type for c in planner.plan(here).status.conditions if c.status == "True"}
+    assert not planner.plan(here).status.warnings
 
 
 def plan_disconnected(persisted: JobStatus, seconds: float, *slots: int) -> Plan:
@@ -153,25 +151,22 @@ def plan_disconnected(persisted: JobStatus, seconds: float, *slots: int) -> Plan
 
 
 def test_unreachable_agent_is_reported_once_and_not_counted_as_training() -> None:
-    assert condition(plan_disconnected(status(), 59.0, 1), "AgentUnreachable") is None
+    assert get_cause(plan_disconnected(status(), 59.0, 1), "AgentUnreachable") is None
     first = plan_disconnected(status(), 61.0, 1)
     ((reason, message),) = emitted(first)
-    assert reason is Reason.AGENT_UNREACHABLE and "pod tiny-1-1 (node node1) for more" in message
-    assert "hangs cannot be detected" in message and condition(first, "AgentUnreachable") == ("True", message)
+    assert reason is Reason.AGENT_UNREACHABLE and "(slot 1, pod tiny-1-1, node node1)" in message
+    assert "hangs cannot be detected" in message and get_warning_text(first.status, "AgentUnreachable") == message
     assert (first.reason, first.status.attempt) == (Reason.TRAINING, 1)
     assert first.message == "1 of 2 ranks are known to be training (attempt 1)."
     assert emitted(plan_disconnected(first.status, 600.0, 1)) == []
-    assert "tiny-0-0 (node node0) and others" in emitted(plan_disconnected(status(), 61.0, 0, 1))[0][1]
+    assert "Several pods have" in emitted(plan_disconnected(status(), 61.0, 0, 1))[0][1]
     finished = status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:59:59Z")
-    assert condition(plan_disconnected(finished, 61.0, 1), "AgentUnreachable") is None
+    assert get_cause(plan_disconnected(finished, 61.0, 1), "AgentUnreachable") is None
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
     since = planner.plan(world(job(first.status), pods, {0: training_report(0)}, server_uptime_seconds=20.0))
-    assert condition(since, "AgentUnreachable") == ("True", message), "a new operator does not know yet"
+    assert since.status.warnings == first.status.warnings, "a new operator does not know yet"
     again = plan_disconnected(first.status, 0.0)
-    assert (
-        condition(again, "AgentUnreachable") == ("False", "")
-        and again.message == "All 2 ranks are training (attempt 1)."
-    )
+    assert get_cause(again, "AgentUnreachable") is None and again.message == "All 2 ranks are training (attempt 1)."
 
 
 def plan_with_warnings(persisted: JobStatus, *warnings: RankWarning, step: int = 17, skipped: int = 0) -> Plan:
@@ -180,8 +175,8 @@ def plan_with_warnings(persisted: JobStatus, *warnings: RankWarning, step: int =
     return planner.plan(world(job(persisted), PODS, {0: first, 1: training_report(1, step=step)}))
 
 
-def condition(plan: Plan, kind: str) -> tuple[str, str] | None:
-    return next(((item.status, item.message) for item in plan.status.conditions if item.type == kind), None)
+def get_cause(plan: Plan, reason: str) -> str | None:
+    return next((item.cause for item in plan.status.warnings if item.reason == reason), None)
 
 
 def emitted(plan: Plan) -> list[tuple[Reason, str]]:
@@ -192,35 +187,35 @@ def emitted(plan: Plan) -> list[tuple[Reason, str]]:
 def test_guard_warnings_last_128_steps(reason: str) -> None:
     warning = RankWarning(reason=reason, message="Step 17: the loss is nan.", step=17)
     first = plan_with_warnings(status(), warning, skipped=1)
-    assert condition(first, "StepsSkipped") == ("True", warning.message)
-    assert emitted(first) == [(Reason.STEPS_SKIPPED, warning.message)]
+    assert get_cause(first, "StepsSkipped") == warning.message
+    assert emitted(first) == [(Reason.STEPS_SKIPPED, first.status.warnings[0].describe())]
     assert first.status.skipped_steps == 1
     assert first.status.state is State.RUNNING and first.reason is Reason.TRAINING
     again = plan_with_warnings(first.status, warning, step=17 + 128, skipped=1)
-    assert condition(again, "StepsSkipped") == ("True", warning.message) and emitted(again) == []
+    assert get_cause(again, "StepsSkipped") == warning.message and emitted(again) == []
     later = plan_with_warnings(again.status, warning, step=17 + 129, skipped=1)
-    assert condition(later, "StepsSkipped") == ("False", "") and emitted(later) == []
+    assert get_cause(later, "StepsSkipped") is None and emitted(later) == []
     assert later.status.skipped_steps == 1, "the counter is not reset"
 
 
 def test_precision_warning_lasts_until_an_attempt_trains_without_it() -> None:
     warning = RankWarning(reason="PrecisionUnavailable", message="The CPU does not support fp8.")
     first = plan_with_warnings(status(), warning)
-    assert condition(first, "PrecisionUnavailable") == ("True", warning.message)
-    assert condition(first, "StepsSkipped") is None
-    assert emitted(first) == [(Reason.PRECISION_UNAVAILABLE, warning.message)]
+    assert get_cause(first, "PrecisionUnavailable") == warning.message
+    assert get_cause(first, "StepsSkipped") is None
+    assert emitted(first) == [(Reason.PRECISION_UNAVAILABLE, first.status.warnings[0].describe())]
     much_later = plan_with_warnings(first.status, warning, step=100_000)
-    assert condition(much_later, "PrecisionUnavailable") == ("True", warning.message) and emitted(much_later) == []
-    conditions = much_later.status.conditions
+    assert get_cause(much_later, "PrecisionUnavailable") == warning.message and emitted(much_later) == []
+    warnings = much_later.status.warnings
     starts = planner.plan(
-        world(job(restarting(conditions=conditions)), PODS, {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)})
+        world(job(restarting(warnings=warnings)), PODS, {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)})
     )
-    assert condition(starts, "PrecisionUnavailable") == ("True", warning.message), "clearing it would repeat the event"
+    assert get_cause(starts, "PrecisionUnavailable") == warning.message, "clearing it would repeat the event"
     trains_now = world(
-        job(status(attempt=2, conditions=conditions)), PODS, {0: training_report(0, 2), 1: training_report(1, 2)}
+        job(status(attempt=2, warnings=warnings)), PODS, {0: training_report(0, 2), 1: training_report(1, 2)}
     )
     supported = planner.plan(trains_now)
-    assert condition(supported, "PrecisionUnavailable") == ("False", "")
+    assert get_cause(supported, "PrecisionUnavailable") is None
 
 
 def test_long_warning_is_truncated_and_reported_once() -> None:
@@ -241,8 +236,8 @@ def test_upload_failure_in_one_pod_names_that_pod() -> None:
     upload = UploadState(pending=1, failing_seconds=400.0, message="name resolution")
     reports = {slot: training_report(slot, upload=upload if slot == 2 else UploadState()) for slot in range(4)}
     first = planner.plan(world(job(status(), nodes=4), pods, reports))
-    actual = condition(first, "CheckpointStale")
-    assert actual is not None and "in 1 of 4 pods (slot 2, pod tiny-2-2, node node2) for 400 s: name" in actual[1]
+    expected = "in 1 of 4 pods for 400 s: name resolution (slot 2, pod tiny-2-2, node node2)."
+    assert expected in get_warning_text(first.status, "CheckpointStale")
 
 
 def test_changing_scheduler_counts_do_not_repeat_the_spare_warning() -> None:
@@ -273,25 +268,21 @@ def partitioned_world(persisted: JobStatus, *seconds: float) -> World:
 
 
 def test_network_partition_is_reported_before_the_hang_timeout() -> None:
-    assert condition(planner.plan(partitioned_world(status(), 59.0, 59.0)), "NetworkPartition") is None
+    assert get_cause(planner.plan(partitioned_world(status(), 59.0, 59.0)), "NetworkPartition") is None
     first = planner.plan(partitioned_world(status(), 61.0, 61.0))
-    reported = condition(first, "NetworkPartition")
-    assert (
-        reported is not None
-        and reported[0] == "True"
-        and "tiny-0-0 (node node0) and tiny-1-1 (node node1)" in reported[1]
-    )
+    reported = get_cause(first, "NetworkPartition")
+    assert reported is not None and "tiny-0-0 (node node0) and tiny-1-1 (node node1)" in reported
     assert first.status.attempt == status().attempt, "the job is not restarted"
-    assert condition(planner.plan(partitioned_world(first.status, 0.5, 0.5)), "NetworkPartition") == ("False", "")
+    assert get_cause(planner.plan(partitioned_world(first.status, 0.5, 0.5)), "NetworkPartition") is None
 
 
 def test_partition_warning_keeps_the_first_pair_of_pods() -> None:
     first = planner.plan(partitioned_world(status(), 0.0, 0.0, 61.0, 0.0))
     then = planner.plan(partitioned_world(first.status, 61.0, 61.0, 63.0, 61.0))
-    assert condition(then, "NetworkPartition") == condition(first, "NetworkPartition")
+    assert get_cause(then, "NetworkPartition") == get_cause(first, "NetworkPartition")
 
 
 def test_partition_is_not_reported_right_after_agents_reconnect() -> None:
     base = partitioned_world(status(), 90.0, 90.0)
     back = {uid: replace(agent, stable_seconds=1.0) for uid, agent in base.agents.items()}
-    assert condition(planner.plan(replace(base, agents=back)), "NetworkPartition") is None
+    assert get_cause(planner.plan(replace(base, agents=back)), "NetworkPartition") is None

@@ -1,0 +1,313 @@
+"""Keeps `status.warnings` current: the problems that do not change the job's state.
+
+Each warning has an entry in the problem catalog (`ciuic_api.reasons`) and a detector in `DETECTORS`. A detector is a pure
+function of the world and of the status that is about to be persisted. It runs in every pass, after the rules, and returns
+a `Notice` to raise or update its warning, None to clear it, or `KEEP` to leave it as it is.
+
+Events and alerts follow from the change in the status, so a detector sends neither. An event is emitted whenever the text
+of a warning changes, which is why a detector returns `KEEP` instead of a new measurement.
+
+Two warnings have no detector here, because the rules read them: `progress` sets CheckpointStale, and `hang` sets NoProgress.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+
+from ciuic_api.reasons import Reason, Severity
+from ciuic_api.spec.log_rules import find_rule_errors
+from ciuic_api.status.job import TERMINAL, Failure, JobStatus, State
+from ciuic_api.status.problems import MAX_FINDINGS
+from ciuic_api.wire.messages import RankWarning, WarningReason
+from ciuic_operator.core.model import EmitEvent, Plan, World
+from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, set_warning
+from ciuic_operator.core.status import find_warning
+from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
+from ciuic_operator.diagnosis.heartbeats import (
+    RECONNECT_GRACE_SECONDS,
+    UNREACHABLE_SECONDS,
+    find_disconnected_pods,
+    find_partition,
+)
+from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines, requires_action
+from ciuic_operator.diagnosis.stragglers import describe_straggler
+from ciuic_operator.planner.lifecycle.update import describe_deferred_update
+from ciuic_operator.planner.lifecycle.validation import check_spec
+from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.planner.placement import quota, spares
+from ciuic_operator.planner.placement.stragglers import describe_replacement
+from ciuic_operator.planner.preflight.gate import check_preflight
+
+from .checkpoint_use import check_checkpoint_ignored, check_checkpoint_not_detected, check_checkpoint_unused
+from .grace_period import check_grace_period
+from .transport import check_transport
+
+GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
+REPLICATION_LAG_SECONDS = 60
+RECENT_STEPS = 128
+"""A skipped step is reported for this many steps, which matches the window of the trainer's loss guards."""
+
+
+def update_warnings(world: World, plan: Plan) -> Plan:
+    """Run every detector, and add an event for each warning that is new or has changed."""
+    status = plan.status
+    for reason, detect in DETECTORS.items():
+        # Right after the operator has started, missing reports are no evidence that a problem has cleared.
+        if not (world.reconnecting and find_warning(status, reason) is not None):
+            status = set_warning(world, status, reason, detect(world, status))
+    events = _list_warning_events(world.job.status, status)
+    return _emit_diagnostics_events(world, replace(plan, status=status, actions=(*plan.actions, *events)))
+
+
+def _list_warning_events(before: JobStatus, after: JobStatus) -> Iterator[EmitEvent]:
+    for warning in after.warnings:
+        previous = find_warning(before, warning.reason)
+        is_new = previous is None or (previous.cause, previous.findings) != (warning.cause, warning.findings)
+        if is_new and warning.reason != after.reason:  # The job's state has its own event.
+            reason = Reason.parse(warning.reason)
+            yield EmitEvent(
+                reason=reason, message=warning.describe(), warning=reason.entry.severity is not Severity.INFO
+            )
+
+
+def _emit_diagnostics_events(world: World, plan: Plan) -> Plan:
+    """Emit an event with the diagnostics URI, which usually becomes known after the failure or stall was reported."""
+    before, after = world.job.status, plan.status
+    sources = [
+        (before.last_failure, after.last_failure, "the failure"),
+        (
+            find_warning(before, Reason.NO_PROGRESS),
+            find_warning(after, Reason.NO_PROGRESS),
+            "the stall",
+        ),
+    ]
+    for previous, current, subject in sources:
+        if (
+            current is None
+            or current.diagnostics_uri is None
+            or (previous is not None and previous.diagnostics_uri == current.diagnostics_uri)
+        ):
+            continue
+        attempt = current.attempt if isinstance(current, Failure) else after.attempt
+        # A final period would be copied as part of the URI.
+        message = f"Diagnostics for {subject} in attempt {attempt} were saved to {current.diagnostics_uri}"
+        event = EmitEvent(reason=Reason.parse(current.reason), message=message)
+        plan = replace(plan, actions=(*plan.actions, event))
+    return plan
+
+
+def _check_replication(world: World, status: JobStatus) -> Notice | None:
+    slots = [
+        slot for slot, report in world.reports.items() if report.replication_failing_seconds > REPLICATION_LAG_SECONDS
+    ]
+    if not slots or status.state is not State.RUNNING:
+        return None
+    cause = (
+        "Peer replication is not keeping up, so losing a pod would lose all steps since the last uploaded checkpoint."
+    )
+    remedy = "The pod's log shows the cause. If snapshots are overwritten, raise checkpoint.memory.everySteps."
+    return Notice(cause, min(slots), remedy=remedy)
+
+
+def _check_receivers(world: World, status: JobStatus) -> Notice | None:
+    """Report the receivers that the job cannot use, without revealing those of other namespaces."""
+    unknown = sorted({route.receiver for route in world.job.spec.alerts or ()} - world.receivers)
+    if not unknown:
+        return None
+    known = ", ".join(sorted(world.receivers))
+    allowed = f"may use only these receivers: {known}" if known else "has no receivers"
+    return Notice(f"spec.alerts names {', '.join(unknown)}, but namespace {world.job.namespace} {allowed}.")
+
+
+def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
+    """Report the settings that cannot be applied to a running job. They never stop training."""
+    job, deferred = world.job, describe_deferred_update(world)
+    if job.status.attempt == 0 or job.status.state in (*TERMINAL, State.SUSPENDED):
+        return Notice(deferred) if deferred else None
+    messages = [deferred] if deferred else [message for _, message in job.problems]
+    messages += quota.list_unapplied_settings(world)
+    remedy = None
+    if any(report.hook_missing for report in world.attempt_reports):
+        messages.append("startupHook is not loaded, so hang detection is limited and the Trainer is not resumed.")
+        remedy = (
+            "If a script sets PYTHONPATH, keep the existing value: `export PYTHONPATH=$PYTHONPATH:.`. Use Python 3.9 or"
+            " later without -I, -E or -S."
+        )
+    return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy) if messages else None
+
+
+def _check_log_rules(world: World, status: JobStatus) -> Notice | None:
+    """Report invalid log rules, and triggered rules whose action is only to notify."""
+    errors = find_rule_errors(world.job.watchdog_config.log_rules)
+    triggered = [
+        finding
+        for finding in (*find_matches(world), *find_missing_lines(world))
+        if not requires_action(world.job, finding)
+    ]
+    messages = {f"{name}/invalid": join_sentences(error, "The rule is ignored.") for name, error in errors.items()}
+    messages |= {finding.key: finding.message for finding in triggered}
+    if triggered:
+        return _combine_findings(messages, triggered[0].slot, triggered[0].rank)
+    return _combine_findings(messages)
+
+
+def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: int | None = None) -> Notice | None:
+    """Join the first few messages, which are keyed by the identifier of their finding."""
+    keys = tuple(messages)[:MAX_FINDINGS]
+    if not keys:
+        return None
+    return Notice(join_sentences(*(messages[key] for key in keys)), slot, rank, findings=keys)
+
+
+def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
+    """Report the pod with the most resource warnings. Other pods are not counted, because each change would emit an event."""
+    affected = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
+    if not affected:
+        return None
+    slot, problems = max(affected, key=lambda entry: len(entry[1]))
+    others = " Other pods are also under resource pressure." if len(affected) > 1 else ""
+    return Notice(f"A pod {', and '.join(problems)}.{others}", slot)
+
+
+def _check_gpus(world: World, status: JobStatus) -> Notice | None:
+    """Report the most severe GPU fault of each pod, whether or not it causes a restart."""
+    messages: dict[str, str] = {}
+    slots: list[int] = []
+    for slot, report in world.reports.items():
+        if not report.gpu_faults:
+            continue
+        pod = world.current_pods[slot]
+        for severity, describe in (
+            ("broken", describe_failed_gpu),
+            ("degraded", describe_degraded_gpu),
+            ("unresponsive", describe_unresponsive_driver),
+        ):
+            if description := describe(report):
+                # The warning's own location is that of the first fault.
+                location = f" ({pod.location})" if slots else ""
+                messages[f"{pod.name}/{severity}"] = f"{description}{location}"
+                slots.append(slot)
+                break
+    return _combine_findings(messages, slots[0] if slots else None)
+
+
+def _join_trainer_warnings(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
+    """Join rank 0's warnings with the given reasons from the current attempt, optionally only from the last `steps` steps."""
+    leader, status = world.reports.get(0), world.job.status
+    if leader is None or not status.ranks_started or leader.attempt != status.attempt:
+        return ""
+    current_step = max((rank.step for rank in leader.ranks), default=0)
+
+    def is_recent(warning: RankWarning) -> bool:
+        return steps is None or current_step - warning.step <= steps
+
+    return join_sentences(
+        *(warning.message for warning in leader.warnings if warning.reason in reasons and is_recent(warning))
+    )
+
+
+def _check_skipped_steps(world: World, status: JobStatus) -> Notice | None:
+    cause = _join_trainer_warnings(world, GUARD_WARNINGS, RECENT_STEPS)
+    return Notice(cause) if cause else None
+
+
+def _check_startup_warning(reason: WarningReason, world: World, status: JobStatus) -> Detection:
+    """Report a warning that the trainer sends when it starts. It is kept across a restart until training resumes."""
+    if cause := _join_trainer_warnings(world, frozenset({reason})):
+        return Notice(cause)
+    is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
+    return None if is_known else KEEP
+
+
+def _check_straggler(world: World, status: JobStatus) -> Detection:
+    """Report a sustained straggler. The first message is kept, so that new measurements do not emit more events."""
+    straggler = status.slow_rank
+    description = describe_straggler(straggler)
+    if straggler is None or not description:
+        return None
+    before = find_warning(status, Reason.SLOW_RANK)
+    if before is not None and before.rank == straggler.rank:
+        return KEEP
+    slot = straggler.rank // world.job.spec.ranks_per_node
+    return Notice(f"Rank {straggler.rank} {description}.", slot, straggler.rank, describe_replacement(world))
+
+
+def _check_heartbeats(world: World, status: JobStatus) -> Detection:
+    """Report agents that stop sending heartbeats during training."""
+    if status.ranks_started and world.unreported_pods and world.server_uptime_seconds <= UNREACHABLE_SECONDS:
+        return (
+            KEEP  # A restarted operator cannot tell whether an agent is unreachable until the full timeout has passed.
+        )
+    is_running = status.ranks_started and status.state not in TERMINAL
+    unreachable = find_disconnected_pods(world) if is_running else []
+    if not unreachable:
+        return None
+    subject = "Several pods have" if len(unreachable) > 1 else "A pod has"
+    cause = f"{subject} sent no heartbeat to the operator for more than a minute, so hangs cannot be detected."
+    return Notice(cause, unreachable[0].slot)
+
+
+def _check_partition(world: World, status: JobStatus) -> Detection:
+    """Report pods that cannot reach each other, without waiting for the much longer hang timeout."""
+    if not status.ranks_started:
+        return None
+    before, partition = (
+        find_warning(status, Reason.NETWORK_PARTITION),
+        find_partition(world, UNREACHABLE_SECONDS),
+    )
+    if before is not None and (partition is not None or world.stale_agents):
+        return KEEP  # Reporting a different pair would emit another event.
+    if partition is None or any(
+        world.slot_agents[slot].stable_seconds < RECONNECT_GRACE_SECONDS for slot in partition.slots
+    ):
+        return None
+    names = " and ".join(
+        f"{pod.name} (node {pod.node})" for pod in map(world.current_pods.__getitem__, partition.slots)
+    )
+    message = (
+        f"Pods {names} have been unable to reach each other for more than a minute. Training may stall, and in-memory"
+        " checkpoints are not replicated between them."
+    )
+    return Notice(message, partition.isolated_slot)
+
+
+def _check_operator(world: World, status: JobStatus) -> Notice | None:
+    """Report the pods that this operator cannot monitor because they are bound to another installation."""
+    if not world.other_operator_pods:
+        return None
+    addresses = ", ".join(
+        sorted({pod.server_identity.partition("#")[0] or "an unknown address" for pod in world.other_operator_pods})
+    )
+    names = ", ".join(pod.name for pod in world.other_operator_pods[:4]) + (
+        ", ..." if len(world.other_operator_pods) > 4 else ""
+    )
+    return Notice(
+        f"The agents of {names} are bound to another installation of the operator at {addresses}. Training continues, but"
+        " failures are not detected."
+    )
+
+
+DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
+    Reason.INVALID_SPEC: check_spec,
+    Reason.SPEC_IGNORED: _check_ignored_spec,
+    Reason.UNKNOWN_RECEIVER: _check_receivers,
+    Reason.OPERATOR_MISMATCH: _check_operator,
+    Reason.PREFLIGHT_WARNING: check_preflight,
+    Reason.LOG_RULE_TRIGGERED: _check_log_rules,
+    Reason.RESOURCE_PRESSURE: _check_resource_pressure,
+    Reason.CHECKPOINT_IGNORED: check_checkpoint_ignored,
+    Reason.CHECKPOINT_UNUSED: check_checkpoint_unused,
+    Reason.CHECKPOINT_NOT_DETECTED: check_checkpoint_not_detected,
+    Reason.REPLICATION_LAGGING: _check_replication,
+    Reason.GRACE_PERIOD_TOO_SHORT: check_grace_period,
+    Reason.TRANSPORT_DEGRADED: check_transport,
+    Reason.GPU_FAULT: _check_gpus,
+    Reason.SPARE_NOT_READY: spares.check_spares,
+    Reason.STEPS_SKIPPED: _check_skipped_steps,
+    Reason.PRECISION_UNAVAILABLE: partial(_check_startup_warning, WarningReason.PRECISION_UNAVAILABLE),
+    Reason.RECORDS_TOO_LONG: partial(_check_startup_warning, WarningReason.RECORDS_TOO_LONG),
+    Reason.SLOW_RANK: _check_straggler,
+    Reason.NETWORK_PARTITION: _check_partition,
+    Reason.AGENT_UNREACHABLE: _check_heartbeats,
+}
+"""The detectors run in this order, and each sees the results of those before it."""
