@@ -93,7 +93,7 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
         (
             UNCONTAINED,
             29.0,
-            "GPU 3 has failed: an uncontained memory error (XID 95); reset the GPU (nvidia-smi -r) (pod tiny",
+            "GPU 3 has failed: an uncontained memory error (XID 95); reset the GPU (nvidia-smi -r) (slot 1",
         ),
         (GpuFault(gpu=0, recovery=2), 1.0, "GPU 0 has failed: the driver requests recovery; reboot the node"),
         (
