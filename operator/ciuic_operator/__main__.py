@@ -6,6 +6,7 @@ Exit codes: 0 stopped by a signal, 1 a component failed, 2 invalid settings, 3 a
 """
 
 import asyncio
+import contextlib
 import functools
 import gc
 import logging
@@ -19,6 +20,9 @@ from typing import Any, TypeVar
 import kopf
 import uvloop
 
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.loop_guard import guard_loop_if_requested
+from ciuic_api.runtime.tasks import describe_failure, race, spawn, wait_for_failure
 from ciuic_operator.agent_server.certificates import issue_server_certificate, obtain_authority, server_context
 from ciuic_operator.core.clock import system_time
 from ciuic_operator.core.errors import KubeError, LeaseRefused, NotFound, OperatorError
@@ -44,7 +48,7 @@ T = TypeVar("T")
 
 
 class StartupInterrupted(Exception):
-    """The operator received SIGTERM or SIGINT during startup."""
+    """The operator received SIGTERM or SIGINT, or one of its tasks failed, during startup."""
 
 
 RECURSION_LIMIT = 12_000
@@ -68,6 +72,7 @@ def main() -> int:
 async def serve(config: Settings) -> int:
     stop = asyncio.Event()
     install_signal_handlers(stop)
+    guard_loop_if_requested()
     metrics = Metrics()
     probes = Probes(metrics)
     await probes.start(config.metrics_port)
@@ -92,7 +97,7 @@ async def serve(config: Settings) -> int:
         log.info("release %s acquired the leader Lease", config.release)
         return await run_as_leader(config, kube, lease, metrics, probes, stop)
     except StartupInterrupted:
-        return 0
+        return 0 if stop.is_set() else 1
     except LeaseRefused as refusal:
         log.error("%s", refusal)
         return 3
@@ -118,10 +123,15 @@ def tune_garbage_collector() -> None:
 async def run_as_leader(
     config: Settings, kube: Kube, lease: Lease, metrics: Metrics, probes: Probes, stop: asyncio.Event
 ) -> int:
-    """Run the components that require leadership until a signal arrives or one of them stops. Return the exit code."""
+    """Run the components that require leadership until a signal arrives or any supervised task fails. Return the exit code."""
     components: Components | None = None
     stop_kopf = asyncio.Event()
-    tasks = {"lease": asyncio.create_task(lease.keep_renewing()), "signal": asyncio.create_task(stop.wait())}
+    tasks: dict[str, asyncio.Task[None]] = {}
+
+    def start(name: str, component: Coroutine[Any, Any, None]) -> None:
+        tasks[name] = spawn(component, name=name, expected=(OperatorError,))
+
+    start("lease", lease.keep_renewing())
     try:
         cluster = await run_unless_stopped(stop, retry_api_call("the cluster UID", kube.cluster_uid))
 
@@ -134,9 +144,9 @@ async def run_as_leader(
         components = build_components(config, kube, lease.is_held, metrics, cluster, authority)
         tls = server_context(issue_server_certificate(authority, config.agent_server_host, system_time()))
         if config.webhook_port is not None:
-            webhook = serve_webhook(kube, config.webhook_port, tls, authority.certificate_pem)
-            tasks["webhook"] = asyncio.create_task(webhook)
-        tasks |= {watch.name: asyncio.create_task(watch.run()) for watch in components.watches}
+            start("webhook", serve_webhook(kube, config.webhook_port, tls, authority.certificate_pem))
+        for watch in components.watches:
+            start(f"watch of {watch.name}", watch.run())
         for watch in components.watches:
             await run_unless_stopped(stop, watch.settled.wait())
         await components.agent_server.start(config.agent_server_port, tls)
@@ -144,27 +154,28 @@ async def run_as_leader(
         if config.pod_name:
             label_pod = functools.partial(kube.label_leader, config.release_namespace, config.pod_name)
             await run_unless_stopped(stop, retry_api_call("the leader label of this pod", label_pod))
-        tasks["resync"] = asyncio.create_task(components.resync.run())
-        tasks["alerts"] = asyncio.create_task(components.alerts.run())
-        tasks["events"] = asyncio.create_task(components.events.run())
-        tasks["records"] = asyncio.create_task(components.recorder.run())
-        tasks["lag"] = asyncio.create_task(probes.measure_lag())
-        tasks["jobs"] = asyncio.create_task(components.reconciler.wait_for_lease_loss())
+        start("resync", components.resync.run())
+        start("alerts", components.alerts.run())
+        start("events", components.events.run())
+        start("records", components.recorder.run())
+        start("lag", probes.measure_lag())
+        start("jobs", components.reconciler.wait_for_lease_loss())
         # Start kopf last: on exit, it cancels every task that was created after it.
-        tasks["kopf"] = asyncio.create_task(watch_jobs(config, components, stop, stop_kopf))
-        probes.set_liveness_checks(components.checks)
+        start("kopf", watch_jobs(config, components, stop, stop_kopf))
+        probes.set_liveness_checks({**components.checks, "tasks": describe_failure})
         probes.set_ready(True)
         tune_garbage_collector()
         metrics.leader.set_function(lease.is_held)
         log.info("serving jobs; agents connect to %s", config.agent_server_url)
-        await asyncio.wait(tasks.values(), return_when=asyncio.FIRST_COMPLETED)
-        return determine_exit_code(tasks)
+        await wait_until_stopped(stop)
+        return 0 if stop.is_set() else 1
     finally:
         probes.set_ready(False)
         if components is not None:
             await components.reconciler.stop(SHUTDOWN_TIMEOUT_SECONDS)
             if "events" in tasks:
-                await asyncio.wait([asyncio.create_task(components.events.flush())], timeout=SHUTDOWN_TIMEOUT_SECONDS)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(components.events.flush(), SHUTDOWN_TIMEOUT_SECONDS)
             if "records" in tasks:
                 tasks["records"].cancel()
                 await asyncio.wait([tasks["records"]])
@@ -189,7 +200,7 @@ async def watch_jobs(config: Settings, components: Components, stop: asyncio.Eve
         await ready.wait()
         install_signal_handlers(stop)
 
-    reclaiming = asyncio.create_task(reclaim_signals())
+    reclaiming = spawn(reclaim_signals(), name="signal handlers")
     try:
         await kopf.operator(
             registry=handlers.build_registry(config.kubeconfig),
@@ -205,17 +216,8 @@ async def watch_jobs(config: Settings, components: Components, stop: asyncio.Eve
         )
     finally:
         reclaiming.cancel()
-
-
-def determine_exit_code(tasks: dict[str, asyncio.Task[Any]]) -> int:
-    """Log each component that stopped unexpectedly and return the process exit code."""
-    finished = {name: task for name, task in tasks.items() if task.done()}
-    for name, task in finished.items():
-        error = None if task.cancelled() else task.exception()
-        if name != "signal":
-            unexpected_error = None if isinstance(error, OperatorError) else error
-            log.error("operator task %s stopped unexpectedly: %s", name, error or "no error", exc_info=unexpected_error)
-    return 0 if "signal" in finished else 1
+    if not stop_kopf.is_set():
+        raise OperatorError("kopf has stopped watching jobs")
 
 
 def install_signal_handlers(stop: asyncio.Event) -> None:
@@ -224,32 +226,31 @@ def install_signal_handlers(stop: asyncio.Event) -> None:
         loop.add_signal_handler(number, stop.set)
 
 
+async def wait_until_stopped(stop: asyncio.Event) -> None:
+    """Wait for a shutdown signal, or for the failure of a task that the operator cannot do without."""
+    await race(stop.wait(), wait_for_failure())
+
+
 async def run_unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
-    """Await a coroutine and return its result, or raise Stopped if a shutdown signal arrives first."""
-    task, stopped = asyncio.create_task(work), asyncio.create_task(stop.wait())
-    try:
-        await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)
-        if not task.done():
-            raise StartupInterrupted
-        return task.result()
-    finally:
-        task.cancel()
-        stopped.cancel()
+    """Await a coroutine and return its result, or raise StartupInterrupted if the operator has to stop first."""
+
+    async def interrupt() -> T:
+        await wait_until_stopped(stop)
+        raise StartupInterrupted
+
+    return await race(work, interrupt())
 
 
 async def retry_api_call(description: str, call: Callable[[], Awaitable[T]]) -> T:
     """Retry an API server call until it succeeds, logging each new error once."""
-    last_logged = ""
+    errors = OnceLogger(log)
     while True:
         try:
             return await call()
         except NotFound as error:
-            message = f"{description}: {error}; is the CRD installed?"
+            errors.log(f"startup is waiting for {description}: {error}; is the CRD installed?")
         except KubeError as error:
-            message = f"{description}: {error}"
-        if message != last_logged:
-            last_logged = message
-            log.warning("startup is waiting for %s", message)
+            errors.log(f"startup is waiting for {description}: {error}")
         await asyncio.sleep(RETRY_SECONDS)
 
 

@@ -191,9 +191,9 @@ def build_components(
     metrics.registry.register(GpuSeries(lambda: (parsed.job for parsed in jobs.all()), agent_server.agents))
     metrics.register_sources(jobs=lambda: (p.job for p in jobs.all()), agents=lambda: agent_server.connected, ages=ages)
 
-    def check_reconcile_loops() -> str:
+    def check_reconcile_loops() -> str | None:
         stuck = reconciler.find_stuck_jobs(STALL_TIMEOUT_SECONDS)
-        return f"reconcile is stuck for jobs {', '.join(stuck[:4])}" if stuck else ""
+        return f"reconcile is stuck for jobs {', '.join(stuck[:4])}" if stuck else None
 
     return Components(
         agent_server=agent_server,
@@ -206,6 +206,6 @@ def build_components(
         checks={
             **{f"watch of {name}": make_progress_check(age) for name, age in ages.items()},
             "loops": check_reconcile_loops,
-            "lease": lambda: "" if is_leader() else "not held",
+            "lease": lambda: None if is_leader() else "not held",
         },
     )

@@ -9,7 +9,7 @@ import logging
 import math
 import ssl
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
@@ -17,6 +17,8 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire import messages
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator.core.model import MAX_REPORT_AGE_SECONDS, Agent
@@ -171,8 +173,8 @@ class AgentServer:
         self._namespace_bytes: Counter[str] = Counter()
         self._directives: dict[str, dict[str, _PublishedDirective]] = {}
         self._connections: dict[str, _Connection] = {}
-        self._logged_rejections: OrderedDict[tuple[str, str], None] = OrderedDict()
-        self._closing: set[asyncio.Task[None]] = set()
+        self._rejections = OnceLogger(log, MAX_LOGGED_REJECTIONS)
+        self._closing: set[asyncio.Task[bool]] = set()
         self._runner: web.AppRunner | None = None
         self.started_at: float | None = None
 
@@ -287,7 +289,7 @@ class AgentServer:
         await socket.prepare(request)
         connection = _Connection(peer, socket)
         self._register_connection(connection)
-        sender = asyncio.create_task(self._send(connection), name=f"directives to {peer}")
+        sender = spawn(self._send(connection), name=f"directives to {peer}")
         try:
             await self._receive(connection)
         finally:
@@ -389,23 +391,14 @@ class AgentServer:
 
     def _close(self, connection: _Connection, code: int, reason: str) -> None:
         """Close a connection in the background, because a dead client never completes the closing handshake."""
-        task = asyncio.create_task(self._close_socket(connection.socket, code, reason))
+        closing = connection.socket.close(code=code, message=reason.encode()[:120])
+        task = spawn(closing, name=f"closing the connection of {connection.peer}", critical=False)
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
-
-    @staticmethod
-    async def _close_socket(socket: web.WebSocketResponse, code: int, reason: str) -> None:
-        await socket.close(code=code, message=reason.encode()[:120])
 
     def _record_rejection(self, refusal: Refused) -> None:
         """Count a rejected connection or report, and log it once per client and reason."""
         self._on_rejection(refusal.code)
-        key = (refusal.peer, refusal.code)
-        if key in self._logged_rejections:
-            self._logged_rejections.move_to_end(key)
-            return
-        while len(self._logged_rejections) >= MAX_LOGGED_REJECTIONS:
-            self._logged_rejections.popitem(last=False)
-        self._logged_rejections[key] = None
         level = logging.INFO if refusal.code in ROUTINE_REJECTIONS else logging.WARNING
-        log.log(level, "rejected agent %s (%s): %.500s", refusal.peer, refusal.code, refusal)
+        message = f"rejected agent {refusal.peer} ({refusal.code}): {refusal!s:.500}"
+        self._rejections.log(message, level=level, key=(refusal.peer, refusal.code))

@@ -5,6 +5,7 @@ killed between a status write and delivery, the alert is lost, but the event and
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from datetime import datetime
@@ -67,12 +68,9 @@ class AlertDispatcher:
     async def flush(self, seconds: float) -> None:
         """Try once to send all queued alerts at shutdown, waiting at most `seconds`."""
         async with aiohttp.ClientSession(trust_env=True) as session:
-            tasks = [asyncio.create_task(sender.deliver(session, last=True)) for sender in self._senders.values()]
-            if tasks:
-                _, late = await asyncio.wait(tasks, timeout=seconds)
-                for task in late:
-                    task.cancel()
-                await asyncio.gather(*tasks, return_exceptions=True)
+            deliveries = (sender.deliver(session, last=True) for sender in self._senders.values())
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(*deliveries, return_exceptions=True), seconds)
 
     def _withdraw(self, job_uid: str) -> None:
         for sender in self._senders.values():

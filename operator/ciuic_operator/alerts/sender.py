@@ -11,6 +11,7 @@ from pathlib import Path
 
 import aiohttp
 
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.alerts.formats.http import DeliveryResult, Outcome, Request, Response
 from ciuic_operator.core.receivers import Receiver
 from ciuic_operator.telemetry.metrics import Metrics
@@ -38,7 +39,7 @@ class AlertSender:
         self._now = now
         self._queue = AlertQueue()
         self._wakeup = asyncio.Event()
-        self._last_error = ""
+        self._errors = OnceLogger(log)
         self._dropped = 0
         """The number of dropped alerts that have already been added to the metric."""
         metrics.receiver(receiver.name)
@@ -107,17 +108,13 @@ class AlertSender:
         ), response.retry_after_seconds
 
     def _report_result(self, result: DeliveryResult) -> None:
-        """Count a failed delivery, and log the result if it differs from the previous one."""
-        if result.outcome is not Outcome.SENT:
-            self._metrics.alert_failed(self.receiver.name)
-        if result.error == self._last_error:
-            return
+        """Count a failed delivery, and log each new error and the recovery."""
         if result.outcome is Outcome.SENT:
-            log.info("alert delivery to receiver %s has recovered", self.receiver.name)
-        else:
-            action = "will retry" if result.outcome is Outcome.RETRY else "will not retry"
-            log.warning("alert delivery to receiver %s failed, %s: %s", self.receiver.name, action, result.error)
-        self._last_error = result.error
+            self._errors.reset(f"alert delivery to receiver {self.receiver.name} has recovered")
+            return
+        self._metrics.alert_failed(self.receiver.name)
+        action = "will retry" if result.outcome is Outcome.RETRY else "will not retry"
+        self._errors.log(f"alert delivery to receiver {self.receiver.name} failed, {action}: {result.error}")
 
 
 async def _post(session: aiohttp.ClientSession, request: Request) -> Response:

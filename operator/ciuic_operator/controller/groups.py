@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.spec.scheduling import LABEL_PRIORITY_CLASS, LABEL_QUEUE, Scheduler
 from ciuic_api.status.job import State
 from ciuic_operator.core.errors import Conflict, Forbidden, Gone, Invalid, KubeError, NotFound
@@ -71,7 +72,7 @@ class GroupCache:
             self._watch,
             backoff_seconds=(1.0, RETRY_SECONDS),
         )
-        self._task = asyncio.create_task(watch.run())
+        spawn(watch.run(), name=f"watch of {watch.name}")
 
     async def wait_until_listed(self) -> None:
         await self._listed.wait()

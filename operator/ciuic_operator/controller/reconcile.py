@@ -12,6 +12,8 @@ from typing import Any, NoReturn
 
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.reasons import Reason
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
 from ciuic_operator.core.model import Plan, World
@@ -26,6 +28,8 @@ from .turns import TurnQueue
 log = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.5, 30.0)
+MIN_RETRY_SECONDS = 1.0
+"""A possible failure of the job ends an error backoff, but not before this time, so that it cannot cause a busy loop."""
 IMMEDIATE_CONFLICT_RETRIES = 3
 """This many consecutive write conflicts are retried immediately. Further conflicts are retried with backoff."""
 UNREADABLE_SECONDS = 300.0
@@ -43,16 +47,24 @@ class _Loop:
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     edited: asyncio.Event = field(default_factory=asyncio.Event)
     """A spec change sets this event and ends the error backoff, because the change may have fixed the error."""
-    urgent: bool = False
-    """Whether the next pass responds to a possible failure, and therefore runs before routine passes."""
+    urgent: asyncio.Event = field(default_factory=asyncio.Event)
+    """This event is set if the next pass responds to a possible failure, and therefore runs before routine passes."""
     task: asyncio.Task[None] | None = None
     pass_started_at: float | None = None
     """The current reconcile pass started at this time. It is None between passes."""
     last_reason: str = ""
     """The last logged reason is remembered so that only changes are logged."""
-    last_error: str = ""
-    """The last logged error is remembered to suppress repeats. A successful pass clears it."""
+    errors: OnceLogger = field(default_factory=lambda: OnceLogger(log))
     failures: int = 0
+
+
+@dataclass(frozen=True)
+class _Backoff:
+    """The wait after a failed pass. Routine events do not end it."""
+
+    seconds: float
+    min_seconds: float
+    """Only a spec change can end the wait earlier than this."""
 
 
 class Reconciler:
@@ -85,7 +97,6 @@ class Reconciler:
         self._clock = clock
         self._loops: dict[str, _Loop] = {}
         self._turns = TurnQueue()
-        self._retired: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._lease_lost = asyncio.Event()
 
@@ -99,7 +110,7 @@ class Reconciler:
         loop = self._loops.get(uid)
         if loop is None and self._jobs.get(uid) is not None:
             loop = self._loops[uid] = _Loop(uid, generation)
-            loop.task = asyncio.create_task(self._run(loop), name=f"job {uid}")
+            loop.task = spawn(self._run(loop), name=f"job {uid}")
         elif loop is not None and updated:
             self.wake(uid)
             if loop.generation != generation:
@@ -118,8 +129,6 @@ class Reconciler:
         self._forget(uid)
         if loop.task is not None and loop.task is not asyncio.current_task():
             loop.task.cancel()
-            self._retired.add(loop.task)
-            loop.task.add_done_callback(self._retired.discard)
 
     def wake(self, uid: str, urgent: bool = True) -> None:
         """Request a reconcile of a job. Unless it is urgent, it queues behind the routine passes of other jobs."""
@@ -128,7 +137,7 @@ class Reconciler:
             return
         loop.woken.set()
         if urgent:
-            loop.urgent = True
+            loop.urgent.set()
             self._turns.grant(uid)
 
     def find_stuck_jobs(self, seconds: float) -> list[str]:
@@ -166,23 +175,24 @@ class Reconciler:
 
     async def _run(self, loop: _Loop) -> None:
         while True:
-            if not loop.urgent:
+            if not loop.urgent.is_set():
                 await self._turns.wait(loop.uid)
-            loop.urgent = False
+            loop.urgent.clear()
             loop.woken.clear()
             loop.edited.clear()
             loop.pass_started_at = self._clock()
-            wait, is_backoff = await self._try_reconcile(loop)
+            wait = await self._try_reconcile(loop)
             loop.pass_started_at = None
             if wait is None or self._stopping:
                 return
-            if is_backoff:
-                await _wait_for_event(loop.edited, wait)
+            if isinstance(wait, _Backoff):
+                await _wait_for_event(loop.edited, wait.min_seconds)
+                await _wait_for_event(loop.urgent, wait.seconds - wait.min_seconds)
             elif wait > 0:
                 await _wait_for_event(loop.woken, wait)
 
-    async def _try_reconcile(self, loop: _Loop) -> tuple[float | None, bool]:
-        """Run one reconcile pass. Return the seconds to wait, and whether this is a backoff that only a spec change can end."""
+    async def _try_reconcile(self, loop: _Loop) -> float | _Backoff | None:
+        """Run one reconcile pass. Return how long to wait for the next one, or None if the job is gone."""
         try:
             async with asyncio.timeout(PASS_TIMEOUT_SECONDS):
                 try:
@@ -190,20 +200,15 @@ class Reconciler:
                 except Conflict as conflict:
                     self._metrics.record_conflict()
                     log.debug("%s: %s", loop.uid, conflict)
-                    return await self._refresh(loop), False
+                    return await self._refresh(loop)
         except LeaseLost:
             self._lease_lost.set()
-            return BACKOFF_SECONDS[1], True
-        except KubeError as error:
-            return self._record_failure(loop, error, f"{type(error).__name__}: {error}"), True
-        except Exception as error:  # A bug triggered by one job must not stop the others.
-            message = f"{type(error).__name__}: {error}"
-            if loop.last_error != message:
-                loop.last_error = message
-                log.exception("%s: reconcile failed", self._name(loop.uid))
-            return self._record_failure(loop, error, message), True
-        loop.failures, loop.last_error = 0, ""
-        return wait, False
+            return _Backoff(BACKOFF_SECONDS[1], BACKOFF_SECONDS[1])
+        except Exception as error:  # noqa: BLE001 - a bug triggered by one job must not stop the others
+            return self._record_failure(loop, error)
+        loop.failures = 0
+        loop.errors.reset()
+        return wait
 
     async def _reconcile(self, loop: _Loop) -> float | None:
         observation = await self._observe(loop.uid)
@@ -234,7 +239,7 @@ class Reconciler:
         await asyncio.sleep(sleep_seconds)
         return wait
 
-    async def _refresh(self, loop: _Loop) -> float | None:
+    async def _refresh(self, loop: _Loop) -> float | _Backoff | None:
         """Fetch the job again after a write conflict. Return the retry delay in seconds, or None if it was deleted."""
         parsed = self._jobs.get(loop.uid)
         if parsed is None:
@@ -245,7 +250,7 @@ class Reconciler:
             self.on_job_deleted(loop.uid)
             return None
         except KubeError as error:
-            return self._record_failure(loop, error, f"{type(error).__name__}: {error}")
+            return self._record_failure(loop, error)
         if body["metadata"]["uid"] != loop.uid:
             self.on_job_deleted(loop.uid)
             self.on_job_updated(body, from_stream=False)
@@ -254,14 +259,14 @@ class Reconciler:
         loop.failures += 1
         return 0.0 if loop.failures <= IMMEDIATE_CONFLICT_RETRIES else self._backoff(loop)
 
-    def _record_failure(self, loop: _Loop, error: Exception, message: str) -> float:
+    def _record_failure(self, loop: _Loop, error: Exception) -> _Backoff:
         self._metrics.record_error(error)
         loop.failures += 1
-        wait = self._backoff(loop)
-        if loop.last_error != message:
-            loop.last_error = message
-            log.warning("%s: reconcile failed, retrying: %s", self._name(loop.uid), message)
-        return max(wait, error.retry_after) if isinstance(error, Unavailable) else wait
+        message = f"{self._name(loop.uid)}: reconcile failed, retrying: {type(error).__name__}: {error}"
+        loop.errors.log(message, bug=None if isinstance(error, KubeError) else error)
+        requested_seconds = error.retry_after if isinstance(error, Unavailable) else 0.0
+        seconds = max(self._backoff(loop), requested_seconds)
+        return _Backoff(seconds, min_seconds=min(seconds, max(MIN_RETRY_SECONDS, requested_seconds)))
 
     @staticmethod
     def _backoff(loop: _Loop) -> float:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.core.errors import KubeError, NotFound
 from ciuic_operator.kube.client import JobKey
 
@@ -44,16 +45,14 @@ class Resync:
         return max(self._jobs.watch_lag_seconds(), self._clock() - self._listed_at - INTERVAL_SECONDS)
 
     async def run(self) -> None:
-        last_logged = ""
+        errors = OnceLogger(log)
         while True:
             await asyncio.sleep(INTERVAL_SECONDS)
             try:
                 await self.run_once()
-                last_logged = ""
+                errors.reset()
             except KubeError as error:
-                if str(error) != last_logged:
-                    last_logged = str(error)
-                    log.warning("cannot list jobs: %s", error)
+                errors.log(f"cannot list jobs: {error}")
 
     async def run_once(self) -> None:
         version, keys = await self._list_jobs()

@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.reasons import Reason
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.core.errors import AlreadyExists, Forbidden, Invalid, NotFound, OperatorError
 from ciuic_operator.core.model import Job
 
@@ -45,7 +46,8 @@ class EventRecorder:
         self._queues = [asyncio.Queue[tuple[str, JsonObject, float]]() for _ in range(WORKERS)]
         """Each queue holds (namespace, event, enqueue time). A job always uses the same queue, so its events stay in order."""
         self._queued: Counter[str] = Counter()
-        self._last_error = ""
+        self._outages = OnceLogger(log)
+        self._dropped = OnceLogger(log)
 
     def emit(self, job: Job, reason: Reason, message: str, warning: bool) -> None:
         """Queue an event for a job, unless the same reason and message were emitted within the last ten minutes."""
@@ -88,22 +90,16 @@ class EventRecorder:
             with contextlib.suppress(AlreadyExists):
                 await self._create(namespace, body)
         except (Forbidden, Invalid, NotFound) as error:
-            log.debug("the API server rejected an event: %s", error)
+            # This is normal while a namespace is being deleted, but it can also mean that a permission is missing.
+            self._dropped.log(f"the API server rejected an event: {error}", key=(namespace, type(error)))
         except OperatorError as error:
-            self._log_transition(str(error))
+            self._outages.log(f"cannot write Kubernetes events, retrying: {error}", key="outage")
             return False
-        except Exception:  # A bug must drop only this event, not stop the operator.
-            log.exception("cannot write a Kubernetes event")
+        except Exception as error:  # noqa: BLE001 - a bug must drop only this event, not stop the operator
+            self._dropped.log(f"cannot write a Kubernetes event: {error!r}", bug=error)
         else:
-            self._log_transition("")
+            self._outages.reset("writing Kubernetes events works again")
         return True
-
-    def _log_transition(self, error: str) -> None:
-        if error and not self._last_error:
-            log.warning("cannot write Kubernetes events, retrying: %s", error)
-        elif self._last_error and not error:
-            log.info("writing Kubernetes events works again")
-        self._last_error = error
 
 
 def build_event(job: Job, reason: Reason, message: str, warning: bool, now: datetime) -> JsonObject:

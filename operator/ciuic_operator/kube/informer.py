@@ -16,6 +16,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from ciuic_api.backoff import backoff_seconds
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.core.errors import Forbidden, Gone, KubeError, Unavailable, WatchTimeout
 
 from .client import ALL_NAMESPACES, Page
@@ -181,8 +182,8 @@ class Watch(Generic[R]):
         self._progress_at = clock()
         self._failures = 0
         """This counts the consecutive failures since the last watch event."""
-        self._interrupted = False
-        self._last_parse_error = ""
+        self._interruptions = OnceLogger(log)
+        self._parse_errors = OnceLogger(log)
 
     def age(self) -> float:
         """Return the seconds since an event, a bookmark or a list last confirmed that the watch is up to date.
@@ -217,9 +218,7 @@ class Watch(Generic[R]):
                     self._progress_at = self._clock()
                     self.settled.set()
                 self._failures += 1
-                if not self._interrupted:
-                    self._interrupted = True
-                    log.warning(f"watch of {self.name} was interrupted: {error}")
+                self._interruptions.log(f"watch of {self.name} was interrupted: {error}", key="interrupted")
                 await asyncio.sleep(self._retry_delay_seconds(error))
 
     def _retry_delay_seconds(self, error: Exception) -> float:
@@ -267,13 +266,9 @@ class Watch(Generic[R]):
         try:
             return self._parse(raw)
         except Exception as error:  # noqa: BLE001 - one object must not stop the watch
-            if str(error) != self._last_parse_error:
-                self._last_parse_error = str(error)
-                log.warning(f"watch of {self.name}: skipping an object that cannot be parsed: {error}")
+            self._parse_errors.log(f"watch of {self.name}: skipping an object that cannot be parsed: {error}")
             return None
 
     def _record_progress(self) -> None:
         self._progress_at = self._clock()
-        if self._interrupted:
-            self._interrupted = False
-            log.info(f"watch of {self.name} resumed")
+        self._interruptions.reset(f"watch of {self.name} resumed")

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from datetime import UTC
 from typing import Any, Protocol
 
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.core.clock import system_time
 from ciuic_operator.core.errors import AlreadyExists, Conflict, Forbidden, KubeError, LeaseLost, LeaseRefused
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
@@ -85,9 +86,8 @@ class Lease:
         """
         seen: tuple[str, str] | None = None
         seen_at = self._clock()
-        last_logged = ""
+        waits = OnceLogger(log)
         while True:
-            message = ""
             try:
                 body = await self._client.get_lease(self.request_timeout_seconds)
                 holder, release, renewed, duration_seconds = _parse_lease(body)
@@ -100,7 +100,7 @@ class Lease:
                             raise LeaseRefused(_describe_conflict(holder, release))
                         on_standby()
                     seen, seen_at = (holder, renewed), self._clock()
-                    message = f"waiting for the Lease held by {holder}"
+                    waits.log(f"waiting for the Lease held by {holder}", level=logging.INFO)
                 elif await self._is_abandoned(body, self._clock() - seen_at, duration_seconds):
                     log.info(
                         "taking over the Lease, which %s has not renewed for %.1f s", holder, self._clock() - seen_at
@@ -110,25 +110,20 @@ class Lease:
             except Forbidden:
                 raise
             except KubeError as error:
-                message = f"cannot access the leader Lease, retrying: {error}"
-            if message and message != last_logged:
-                last_logged = message
-                log.info(message)
+                waits.log(f"cannot access the leader Lease, retrying: {error}", level=logging.INFO)
             await asyncio.sleep(self.renew_interval_seconds / 2)
 
     async def keep_renewing(self) -> None:
         """Renew the Lease until canceled. Raises LeaseLost if another process takes it or it cannot be renewed in time."""
-        last_logged = ""
+        errors = OnceLogger(log)
         while True:
             await asyncio.sleep(self.renew_interval_seconds)
             try:
                 if (holder := await self._renew()) != self._identity:
                     raise LeaseLost(f"the Lease was lost; its holder is now {holder or 'unset'}")
-                last_logged = ""
+                errors.reset()
             except KubeError as error:
-                if str(error) != last_logged:
-                    last_logged = str(error)
-                    log.warning("the Lease could not be renewed: %s", error)
+                errors.log(f"the Lease could not be renewed: {error}")
             if not self.is_held():
                 raise LeaseLost(f"the Lease could not be renewed for {self._seconds * 2 / 3:.0f} s")
 

@@ -16,6 +16,7 @@ import msgspec
 
 from ciuic_api import records
 from ciuic_api.records import AttemptStart, Commit, Failures, GpuSample, History, Incident, Part, Sample
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Metrics, Report
 from ciuic_operator.core.errors import Invalid, KubeError, LeaseLost, NotFound
@@ -95,7 +96,7 @@ class Recorder:
         self._now = now
         self._buffers: dict[str, _Buffer] = {}
         self._prefer_urgent = False
-        self._last_error = ""
+        self._errors = OnceLogger(log)
 
     # ---- buffering
 
@@ -118,7 +119,7 @@ class Recorder:
         try:
             self._observe(world, status)
         except Exception as error:  # noqa: BLE001 - a bug here must not make the reconcile loop back off
-            self._log_error(f"cannot record job {world.job.namespace}/{world.job.name}: {error!r}")
+            self._errors.log(f"cannot record job {world.job.namespace}/{world.job.name}: {error!r}", bug=error)
 
     def forget(self, job_uid: str) -> None:
         self._buffers.pop(job_uid, None)
@@ -225,9 +226,9 @@ class Recorder:
             schedule.changed = not isinstance(error, Invalid)
             schedule.retry_at = self._now().timestamp() + RETRY_SECONDS
             detail = getattr(error, "server_message", "") or type(error).__name__
-            self._log_error(f"cannot write a {records.RECORD_KIND}, so the dashboard may be out of date: {detail}")
+            self._errors.log(f"cannot write a {records.RECORD_KIND}, so the dashboard may be out of date: {detail}")
         except Exception as error:  # noqa: BLE001 - a bug triggered by one job must not stop the operator
-            self._log_error(f"cannot record job {job.namespace}/{job.name}: {error!r}")
+            self._errors.log(f"cannot record job {job.namespace}/{job.name}: {error!r}", bug=error)
         schedule.written_at = self._now().timestamp()
         schedule.interval_seconds = max(INTERVAL_SECONDS, size / RECORD_BYTES_PER_SECOND)
         if buffer.world.job.status.state in IDLE_STATES and not any(each.changed for each in buffer.schedules.values()):
@@ -273,12 +274,7 @@ class Recorder:
         job = buffer.world.job
         body = records.build_record(job.namespace, job.name, job.uid, part, content)
         if len(body["data"]) > records.MAX_DATA_CHARACTERS:
-            self._log_error(f"record {job.namespace}/{body['metadata']['name']} is too large and is not written")
+            self._errors.log(f"record {job.namespace}/{body['metadata']['name']} is too large and is not written")
         else:
             await self._kube.apply_record(body)
         return len(body["data"])
-
-    def _log_error(self, message: str) -> None:
-        if message != self._last_error:
-            self._last_error = message
-            log.warning("%s", message)

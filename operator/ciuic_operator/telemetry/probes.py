@@ -1,7 +1,7 @@
 """This HTTP server provides /metrics for Prometheus, and /healthz and /readyz for the kubelet.
 
-The liveness probe fails if a watch or a reconcile loop is stuck or the Lease is lost. Restarting the operator does not
-affect running jobs.
+The liveness probe fails if a watch or a reconcile loop is stuck, a task has failed or the Lease is lost.
+Restarting the operator does not affect running jobs.
 """
 
 import asyncio
@@ -16,8 +16,8 @@ STALL_TIMEOUT_SECONDS = 300.0
 """The liveness probe fails if a watch or a reconcile pass makes no progress for this many seconds."""
 LAG_SECONDS = 1.0
 
-Check = Callable[[], str]
-"""A liveness check returns an error message, or an empty string if the component is healthy."""
+Check = Callable[[], str | None]
+"""A liveness check returns an error message, or None if the component is healthy."""
 
 
 class Probes:
@@ -62,9 +62,8 @@ class Probes:
         chunks = []
         for chunk in self._metrics.render_families():
             chunks.append(chunk)
-            await asyncio.sleep(
-                0
-            )  # A thousand jobs have tens of thousands of series, and failures must not wait for them.
+            # A thousand jobs have tens of thousands of series, and failures must not wait for them.
+            await asyncio.sleep(0)
         return web.Response(body=b"".join(chunks), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _serve_health(self, _: web.Request) -> web.Response:
@@ -78,4 +77,4 @@ class Probes:
 
 def make_progress_check(age: Callable[[], float]) -> Check:
     """Build a liveness check that fails if a watch has made no progress for too long."""
-    return lambda: f"no progress for {age():.0f} s" if age() > STALL_TIMEOUT_SECONDS else ""
+    return lambda: f"no progress for {age():.0f} s" if age() > STALL_TIMEOUT_SECONDS else None

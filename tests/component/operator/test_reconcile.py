@@ -179,15 +179,18 @@ async def test_repeated_conflicts_back_off(harness: Harness, monkeypatch: pytest
     assert len(harness.passes) == 4
 
 
-async def test_wakes_do_not_interrupt_error_backoff(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_urgent_wakes_end_error_backoff(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reconcile, "MIN_RETRY_SECONDS", 0.0)
     monkeypatch.setattr(reconcile, "BACKOFF_SECONDS", (3600.0, 3600.0))
     harness.results = [Unavailable("POST /x: no answer")]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.expect_passes(1)
     for _ in range(100):
-        harness.reconciler.wake("u")
+        harness.reconciler.wake("u", urgent=False)
         await asyncio.sleep(0)
     assert len(harness.passes) == 1
+    harness.reconciler.wake("u")
+    await harness.expect_passes(2)
 
 
 async def test_repeated_error_is_retried_and_logged_once(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:

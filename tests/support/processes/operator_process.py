@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_operator.core.settings import LEASE_NAMESPACE
 from ciuic_operator.kube.client import RULES
 from tests.support.processes.api_server import ApiServer, free_ports, start
@@ -88,11 +89,16 @@ class OperatorProcess:
         path = self.directory / "operator.log"
         return path.read_text() if path.exists() else ""
 
+    @property
+    def blocked_loop_file(self) -> Path:
+        return self.directory / "blocked-loop.txt"
+
     def launch(self, **environment: str) -> None:
         assert self.process is None or self.process.poll() is not None
         inherited = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         defaults = {
             "KUBECONFIG": str(self.kubeconfig),
+            REPORT_FILE_ENV: str(self.blocked_loop_file),
             "CIUIC_RELEASE_NAMESPACE": RELEASE_NAMESPACE,
             "CIUIC_AGENT_IMAGE": "ciuic/deepseekjob-agent:0.1.0",
             "CIUIC_TRAINER_IMAGE": "ciuic/deepseek-train:latest",
@@ -154,7 +160,7 @@ class OperatorProcess:
 
 @contextmanager
 def operator_process(kubeconfig: Path, directory: Path, **environment: str) -> Iterator[OperatorProcess]:
-    """Yield an operator that is not started yet, and terminate it on exit."""
+    """Yield an operator that is not started yet, and terminate it on exit. Fail if it has blocked its event loop."""
     directory.mkdir(parents=True, exist_ok=True)
     operator = OperatorProcess(kubeconfig=kubeconfig, directory=directory, environment=environment)
     try:
@@ -167,3 +173,4 @@ def operator_process(kubeconfig: Path, directory: Path, **environment: str) -> I
             except subprocess.TimeoutExpired:
                 operator.process.kill()
                 operator.process.wait()
+    assert not operator.blocked_loop_file.exists(), operator.blocked_loop_file.read_text()
