@@ -1,6 +1,7 @@
-"""Label keys, annotation keys and the naming rules for a job's pods."""
+"""Label keys, annotation keys, API paths and the naming rules for a job's objects."""
 
 import re
+from dataclasses import dataclass
 
 LABEL_WATCHDOG = "ciuic.io/watchdog"
 ANNOTATION_CHECKPOINT_PATH = "ciuic.io/checkpoint-path"
@@ -23,7 +24,7 @@ LABEL_JOB_UID = "ciuic.io/job-uid"
 LABEL_SLOT = "ciuic.io/slot"
 LABEL_INCARNATION = "ciuic.io/incarnation"
 LABEL_QUOTA_INDEX = "ciuic.io/quota-index"
-"""A pod label with the pod's position in the job's Kueue Workload. It does not change when a spare is promoted."""
+"""A pod label with the pod's position in the job's quota. It does not change when a spare is promoted."""
 ANNOTATION_GROUP_HASH = "ciuic.io/settings-hash"
 """An annotation of a Workload or PodGroup with the hash of the job settings that it was created from."""
 LABEL_LEADER = "ciuic.io/leader"
@@ -93,3 +94,26 @@ def token_audience(namespace: str, name: str, uid: str) -> str:
 
 def default_run(namespace: str, name: str) -> str:
     return f"{namespace}/{name}"
+
+
+@dataclass(frozen=True)
+class Resource:
+    """A kind of object in the Kubernetes API."""
+
+    group: str
+    version: str
+    plural: str
+
+    @property
+    def api_version(self) -> str:
+        return f"{self.group}/{self.version}" if self.group else self.version
+
+    def path(self, namespace: str | None = None, name: str | None = None, subresource: str | None = None) -> str:
+        root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
+        parts = [root, *(["namespaces", namespace] if namespace else []), self.plural]
+        return "/".join(parts + [part for part in (name, subresource) if part])
+
+
+def format_group_name(job_name: str, job_uid: str) -> str:
+    """Return the name of a job's groups. It contains part of the UID, so a recreated job cannot inherit an admission."""
+    return f"{job_name}-{job_uid[:8]}"

@@ -14,11 +14,11 @@ from ciuic_operator.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.alerts.sender import AlertSender
 from ciuic_operator.controller.creation_errors import CreationErrors
 from ciuic_operator.controller.execute import Executor
-from ciuic_operator.controller.groups import GroupController
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observer
 from ciuic_operator.controller.reconcile import Reconciler
 from ciuic_operator.controller.resync import Resync
+from ciuic_operator.controller.scheduling import GroupController
 from ciuic_operator.core.clock import SteadyClock, system_time
 from ciuic_operator.core.model import Job, PodBody
 from ciuic_operator.core.settings import Settings

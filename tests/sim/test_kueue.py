@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.scheduling import QueueRequest
+from ciuic_api.schedulers.kueue import Readiness
 from ciuic_api.status.job import State
-from ciuic_operator.core.groups import Readiness
 from ciuic_operator.core.status import find_warning
 from ciuic_operator.planner.placement import quota
 from tests.sim.cluster import make_spec
@@ -116,7 +115,7 @@ def test_change_is_admitted_again(change: str) -> None:
     elif change == "deleted Workload":
         delete_workload(cluster)
     else:
-        cluster.queue = QueueRequest(name="other") if change == "queue" else None
+        cluster.queue = "other" if change == "queue" else None
     assert_resumes_without_loss(cluster, admissions=1 + bool(cluster.queue), restarts=0)
     assert (cluster.workload is None) == (cluster.queue is None) == (not cluster.status.schedulers)
 

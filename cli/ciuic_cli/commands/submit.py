@@ -15,10 +15,10 @@ from pydantic.fields import FieldInfo
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG, MAX_JOB_NAME
+from ciuic_api.schedulers import find_scheduling_errors
 from ciuic_api.schema import QUANTITY, Quantity, find_range_errors, without_nulls
 from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_api.spec.loader import load_documents as documents_of
-from ciuic_api.spec.scheduling import find_scheduling_errors, parse_queue_request
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
 from ciuic_api.status.job import State
 from ciuic_api.training.deepspeed_config import DeepSpeed
@@ -186,8 +186,8 @@ def validate_job(job: Json, file: str) -> list[str]:
         return unknown
     if any(find_range_errors(parsed)):
         return []  # The API server reports these. The remaining checks assume numbers within their bounds.
-    queue = parse_queue_request(job["metadata"].get("labels") or {}, {})
-    errors = find_pod_errors(parsed) or [*find_scheduling_errors(parsed.scheduling, queue, parsed.pod_template or {})]
+    request = parsed.build_scheduler_request(job["metadata"].get("labels") or {}, {})
+    errors = find_pod_errors(parsed) or [*find_scheduling_errors(request)]
     if errors := [*errors, *find_setting_errors(parsed)]:
         raise CliError("\n".join(f"{file}: {message}" for message in errors))
     return []

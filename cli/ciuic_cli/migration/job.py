@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.launchers import find_launcher
 from ciuic_api.names import LABEL_WATCHDOG
-from ciuic_api.spec.scheduling import LABEL_QUEUE
+from ciuic_api.schedulers.kueue import LABEL_QUEUE
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_cli.common.errors import CliError
 

@@ -5,14 +5,15 @@ from typing import Any
 
 from ciuic.protocol.accelerators import VENDORS
 from ciuic_api.names import CONTAINER, RESERVED_ENV
-from ciuic_api.spec.pod.validation import find_template_errors
-from ciuic_api.spec.scheduling import (
+from ciuic_api.schedulers import LABEL_DOMAINS
+from ciuic_api.schedulers.kueue import (
     LABEL_MAX_SECONDS,
     LABEL_PRIORITY_CLASS,
     LABEL_QUEUE,
     PROVISIONING_PREFIX,
     TOPOLOGY_ANNOTATIONS,
 )
+from ciuic_api.spec.pod.validation import find_template_errors
 from ciuic_cli.common.errors import CliError
 
 from .source import Json, Metadata, Template
@@ -20,7 +21,7 @@ from .source import Json, Metadata, Template
 SOURCE_CONTAINER = "pytorch"
 DEFAULT_GRACE_SECONDS = 30
 GENERATED_ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
-QUEUE_DOMAINS = ("kueue.x-k8s.io", "volcano.sh", "scheduling.k8s.io", "scheduling.x-k8s.io")
+QUEUE_DOMAINS = (*LABEL_DOMAINS, "scheduling.x-k8s.io")
 JOB_QUEUE_KEYS = (LABEL_QUEUE, LABEL_PRIORITY_CLASS, LABEL_MAX_SECONDS, PROVISIONING_PREFIX)
 """Keys that begin with one of these have the same meaning on a DeepSeekJob."""
 UNSUPPORTED_POD_FIELDS = {

@@ -1,6 +1,7 @@
 """The model of `DeepSeekJob.spec`, from which the CRD and the API reference are generated."""
 
 import enum
+from collections.abc import Mapping
 from typing import Annotated, Any
 
 from pydantic import ConfigDict, Field
@@ -8,6 +9,7 @@ from pydantic import ConfigDict, Field
 from ciuic.protocol.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from ciuic_api.capabilities import Capabilities, derive_capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher
+from ciuic_api.schedulers.adapter import Request
 from ciuic_api.schema import Schema, bounded, cel, rules
 from ciuic_api.spec.pod.preflight import PreflightPolicy
 from ciuic_api.spec.pod.settings import Cache, Memory, Network
@@ -17,7 +19,7 @@ from ciuic_api.training.spec import Training
 from .alerts import AlertRoute
 from .checkpoint import Checkpoint
 from .elastic import ELASTIC_RULES, Elastic
-from .scheduling import Scheduling
+from .scheduling import DEFAULT_RELEASE_AFTER_SECONDS, Scheduling
 from .watchdog import Watchdog
 
 MAX_ARGUMENTS = 4096
@@ -253,6 +255,23 @@ class JobSpec(Schema):
     def serialized_accelerator(self) -> str:
         """The accelerator as it is passed to agents and ranks: a built-in vendor name, or JSON for a custom accelerator."""
         return serialize_vendor(self.vendor) if self.custom_accelerator else str(self.accelerator)
+
+    def build_scheduler_request(self, labels: Mapping[str, str], annotations: Mapping[str, str]) -> Request:
+        """Return what a job with this spec and metadata asks of schedulers at its full size. The pod template must be valid."""
+        scheduling = self.scheduling
+        has_custom_release = scheduling.release_after_seconds not in (0, DEFAULT_RELEASE_AFTER_SECONDS)
+        return Request(
+            labels=labels,
+            annotations=annotations,
+            gang_scheduler=scheduling.gang_scheduler,
+            queue=scheduling.queue,
+            topology=scheduling.topology,
+            release_after_seconds=scheduling.release_after_seconds if has_custom_release else None,
+            pod_template=self.pod_template or {},
+            nodes=self.nodes,
+            max_nodes=self.nodes,
+            spares=self.watchdog.spares if self.watchdog is not None else 0,
+        )
 
 
 assert {*VENDORS, CUSTOM} == set(Accelerator), "every accelerator needs an entry in VENDORS"

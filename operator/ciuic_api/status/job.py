@@ -10,8 +10,9 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import MAX_RESTART_REQUEST_CHARACTERS
 from ciuic_api.reasons import WARNINGS
+from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schema import Schema, Truncated
-from ciuic_api.spec.scheduling import Scheduler
+from ciuic_api.spec.scheduling import SchedulerName
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_api.wire.messages import FailureKind, Tier, Transport
 
@@ -420,7 +421,7 @@ class InternalState(Schema):
     """The number of attempts just before the current one that were superseded by a change of size before they started."""
     next_incarnation: int = 0
     """The serial number of the next pod. It is persisted before the pod is created."""
-    schedulers: Annotated[tuple[Scheduler, ...], Truncated(len(Scheduler))] = ()
+    schedulers: Annotated[tuple[SchedulerName, ...], Truncated(len(SCHEDULERS))] = ()
     """The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before one is created."""
     min_uptime_reached: bool = False
     """Whether the ranks have run for 10 minutes without interruption. This counts as progress for a custom script."""

@@ -26,9 +26,9 @@ from ciuic_operator.core.errors import (
     RequestTimeout,
     Unavailable,
 )
-from ciuic_operator.core.groups import ChangeGroup
 from ciuic_operator.core.model import (
     Action,
+    ChangeGroup,
     CreatePod,
     DeleteJob,
     DeletePod,

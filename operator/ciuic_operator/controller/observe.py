@@ -10,11 +10,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from ciuic_api.spec.scheduling import Scheduler
+from ciuic_api.schedulers.adapter import AnyScheduler
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.errors import KubeError, NotFound, Unavailable
-from ciuic_operator.core.groups import SchedulerState
-from ciuic_operator.core.model import Agent, Job, NamespaceHealth, Node, Pod, World
+from ciuic_operator.core.model import Agent, Job, NamespaceHealth, Node, Pod, SchedulerState, World
 from ciuic_operator.core.receivers import Receiver
 from ciuic_operator.kube.client import JobKey, PodEvent
 from ciuic_operator.kube.informer import Store
@@ -72,7 +71,7 @@ class Observer:
         list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]],
         read_pod: Callable[[str, str], Awaitable[PodRecord]],
         pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]],
-        schedulers: Callable[[Job], Awaitable[Mapping[Scheduler, SchedulerState]]],
+        schedulers: Callable[[Job], Awaitable[Mapping[AnyScheduler, SchedulerState]]],
         creation_errors: CreationErrors,
         cluster: str,
         receivers: tuple[Receiver, ...],

@@ -14,10 +14,10 @@ from pydantic import ValidationError
 
 from ciuic_api import names
 from ciuic_api.reasons import Reason
+from ciuic_api.schedulers import ANNOTATION_PREFIXES, find_scheduling_errors
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3, Checkpoint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.validation import find_trainer_container
-from ciuic_api.spec.scheduling import find_scheduling_errors, parse_queue_request
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.model import Job
@@ -86,9 +86,8 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         problems.append((Reason.INVALID_SPEC, pod_error))
     elif problem := _check_device_count(spec):
         problems.append(problem)
-    queue = parse_queue_request(labels, annotations)
     if not pod_error:
-        errors = find_scheduling_errors(spec.scheduling, queue, spec.pod_template or {})
+        errors = find_scheduling_errors(spec.build_scheduler_request(labels, annotations))
         problems += [(Reason.INVALID_SPEC, error) for error in errors]
     avoid_nodes, problem = _parse_avoid_nodes(annotations)
     problems += [problem] if problem else []
@@ -114,7 +113,7 @@ def parse(body: Mapping[str, Any], default_image: str = "", agent_image: str = "
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
         restart_request=annotations.get(names.ANNOTATION_RESTART, "")[: names.MAX_RESTART_REQUEST_CHARACTERS],
-        queue=queue,
+        scheduler_annotations={key: text for key, text in annotations.items() if key.startswith(ANNOTATION_PREFIXES)},
         deleting="deletionTimestamp" in meta,
         problems=tuple(problems),
         pod_error=pod_error,

@@ -11,15 +11,15 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
+from ciuic_api.schedulers import select_schedulers
+from ciuic_api.schedulers.adapter import AnyScheduler, Group, GroupOperation, Request
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.scheduling import QueueRequest, Scheduler, is_externally_scheduled
 from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, Revision
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
 from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 
-from .groups import ChangeGroup, Group, SchedulerState
 from .phase_timeouts import compute_timeout_seconds
 
 MAX_REPORT_AGE_SECONDS = 5.0
@@ -66,8 +66,8 @@ class Job:
     """The user excluded these nodes with the annotation ciuic.io/avoid-nodes."""
     restart_request: str = ""
     """A change in this value of the annotation ciuic.io/restarted-at requests a restart."""
-    queue: QueueRequest | None = None
-    """The Kueue settings, or None if the job has no queue label."""
+    scheduler_annotations: Mapping[str, str] = field(default_factory=dict)
+    """The job's annotations that a scheduler adapter reads."""
     deleting: bool = False
     problems: tuple[tuple[Reason, str], ...] = ()
     """These validation errors, each a reason and a message, prevent the job from running."""
@@ -95,17 +95,22 @@ class Job:
         """Return the nodes that new pods should use only if no other node is available."""
         return tuple(entry.node for entry in self.status.excluded_nodes if not entry.required)
 
-    @property
-    def is_externally_scheduled(self) -> bool:
-        """Return whether Kueue or a gang scheduler decides when the job gets its nodes."""
-        return is_externally_scheduled(self.spec.scheduling, self.queue)
+    @cached_property
+    def scheduler_request(self) -> Request:
+        """Return the job as scheduler adapters see it."""
+        request = self.spec.build_scheduler_request(self.labels, self.scheduler_annotations)
+        pod_template = {} if self.pod_error else request.pod_template
+        return replace(request, nodes=self.nodes, avoid_nodes=self.avoid_nodes, pod_template=pod_template)
+
+    @cached_property
+    def schedulers(self) -> tuple[AnyScheduler, ...]:
+        """Return the schedulers that must admit the job, in the order in which they do."""
+        return select_schedulers(self.scheduler_request)
 
     @property
-    def schedulers(self) -> tuple[Scheduler, ...]:
-        """Return the schedulers that must admit the job, in the order in which they do."""
-        gang = self.spec.scheduling.gang_scheduler
-        queues = (Scheduler.KUEUE,) if self.queue is not None else ()
-        return queues if gang is None else (*queues, Scheduler(gang))
+    def quota_scheduler(self) -> AnyScheduler | None:
+        """Return the scheduler whose quota limits the number of the job's pods, if there is one."""
+        return next((scheduler for scheduler in self.schedulers if scheduler.has_quota), None)
 
     @cached_property
     def capabilities(self) -> Capabilities:
@@ -181,7 +186,7 @@ class Pod:
     server_identity: str = ""
     """The pod's agent is configured with this operator URL and CA fingerprint."""
     quota_index: int = -1
-    """The pod's position in the job's Kueue Workload, or -1 if it has none."""
+    """The pod's position in the job's quota, or -1 if it has none."""
     gates: tuple[str, ...] = ()
     """The pod is not scheduled until these scheduling gates are removed."""
 
@@ -236,6 +241,17 @@ class Node:
 
 
 @dataclass(frozen=True, kw_only=True)
+class SchedulerState:
+    """The observed state of one scheduler for one job."""
+
+    group: Group | None = None
+    api_error: str | None = None
+    """This explains why the scheduler's API cannot be read. It is then unknown whether the group exists."""
+    write_error: str | None = None
+    """This explains why the last change to the group failed."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class NamespaceHealth:
     """These counts of active and failing jobs in one namespace are used to detect correlated failures."""
 
@@ -279,7 +295,7 @@ class World:
     """This counts the active and failing jobs in this job's namespace."""
     max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
     """The limit on a job's total backoff for a correlated failure; 0 turns the backoff off."""
-    schedulers: Mapping[Scheduler, SchedulerState] = field(default_factory=dict)
+    schedulers: Mapping[AnyScheduler, SchedulerState] = field(default_factory=dict)
     """The state of each scheduler that the job uses, or in which it may still have a group."""
     waiting_jobs: tuple[Job, ...] = ()
     """All jobs in the cluster that wait for capacity. They are listed only while this job does."""
@@ -446,7 +462,7 @@ class World:
         """
         return pod.deleting and (self.is_on_lost_node(pod) or pod.is_stuck(self.now))
 
-    def get_group(self, scheduler: Scheduler) -> Group | None:
+    def get_group(self, scheduler: AnyScheduler) -> Group | None:
         """Return the job's Workload or PodGroup in a scheduler, or None if it is not known to have one."""
         state = self.schedulers.get(scheduler)
         return state.group if state is not None else None
@@ -506,7 +522,7 @@ class CreatePod:
     """The new pod gets this index in the job, or names.SPARE if it is a spare."""
     incarnation: int
     quota_index: int | None = None
-    """The new pod's position in the job's Kueue Workload."""
+    """The new pod's position in the job's quota."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -548,6 +564,14 @@ class EmitEvent:
 @dataclass(frozen=True, kw_only=True)
 class DeleteJob:
     """This action deletes a finished job whose time to live has expired."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChangeGroup:
+    """This action changes the job's group in a scheduler."""
+
+    scheduler: AnyScheduler
+    operation: GroupOperation
 
 
 Action = CreatePod | PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob | ChangeGroup

@@ -13,8 +13,9 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from ciuic_api import GROUP, PLURAL, VERSION
-from ciuic_api.names import LABEL_JOB, LABEL_LEADER
+from ciuic_api.names import LABEL_JOB, LABEL_LEADER, Resource
 from ciuic_api.records import RECORD_PLURAL
+from ciuic_api.schedulers import SCHEDULERS
 from ciuic_operator.core.errors import Forbidden, LeaseLost, NotFound
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 
@@ -29,22 +30,6 @@ WATCH_SECONDS = 290
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 
 
-@dataclass(frozen=True)
-class Resource:
-    group: str
-    version: str
-    plural: str
-
-    @property
-    def api_version(self) -> str:
-        return f"{self.group}/{self.version}" if self.group else self.version
-
-    def path(self, namespace: str | None = None, name: str | None = None, subresource: str | None = None) -> str:
-        root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
-        parts = [root, *(["namespaces", namespace] if namespace else []), self.plural]
-        return "/".join(parts + [part for part in (name, subresource) if part])
-
-
 JOBS = Resource(GROUP, VERSION, PLURAL)
 RECORDS = Resource(GROUP, VERSION, RECORD_PLURAL)
 PODS = Resource("", "v1", "pods")
@@ -56,14 +41,7 @@ LEASES = Resource("coordination.k8s.io", "v1", "leases")
 NETWORK_POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies")
 TOKEN_REVIEWS = Resource("authentication.k8s.io", "v1", "tokenreviews")
 WEBHOOKS = Resource("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations")
-WORKLOADS = Resource("kueue.x-k8s.io", "v1beta2", "workloads")
-RESOURCE_FLAVORS = Resource("kueue.x-k8s.io", "v1beta2", "resourceflavors")
-WORKLOAD_PRIORITY_CLASSES = Resource("kueue.x-k8s.io", "v1beta2", "workloadpriorityclasses")
-PRIORITY_CLASSES = Resource("scheduling.k8s.io", "v1", "priorityclasses")
-VOLCANO_POD_GROUPS = Resource("scheduling.volcano.sh", "v1beta1", "podgroups")
-HYPER_NODES = Resource("topology.volcano.sh", "v1alpha1", "hypernodes")
-KUBERNETES_POD_GROUPS = Resource("scheduling.k8s.io", "v1beta1", "podgroups")
-GROUPS = (WORKLOADS, VOLCANO_POD_GROUPS, KUBERNETES_POD_GROUPS)
+GROUPS = tuple(scheduler.resource for scheduler in SCHEDULERS.values())
 """The resources with which a job asks a scheduler to admit all of its pods together."""
 LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
 
@@ -90,10 +68,15 @@ RULES = (
     Rule(group="", resource="pods", verbs=("get", "list", "watch", "create", "patch", "delete")),
     Rule(group="", resource="nodes", verbs=("list", "watch")),
     *(Rule(group=r.group, resource=r.plural, verbs=("list", "watch", "create", "patch", "delete")) for r in GROUPS),
-    Rule(group=WORKLOADS.group, resource=f"{WORKLOADS.plural}/status", verbs=("patch",)),
+    *(
+        Rule(group=scheduler.resource.group, resource=f"{scheduler.resource.plural}/status", verbs=("patch",))
+        for scheduler in SCHEDULERS.values()
+        if scheduler.has_quota
+    ),
     *(
         Rule(group=resource.group, resource=resource.plural, verbs=("list",))
-        for resource in (RESOURCE_FLAVORS, WORKLOAD_PRIORITY_CLASSES, PRIORITY_CLASSES, HYPER_NODES)
+        for scheduler in SCHEDULERS.values()
+        for resource in scheduler.listed_resources
     ),
     Rule(group="", resource="events", verbs=("create", "list")),
     Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),

@@ -10,7 +10,7 @@ from datetime import datetime
 import msgspec
 
 from ciuic_api import names
-from ciuic_api.spec.scheduling import TOPOLOGY_GATE
+from ciuic_api.schedulers import BRIEF_GATES
 from ciuic_operator.core.model import Job, Node, Pod
 from ciuic_operator.core.termination_taints import NOTICE_SECONDS
 
@@ -184,8 +184,8 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
     last_exit = terminated or container.last_state.terminated
     scheduled, disrupted = _find_condition(pod, "PodScheduled"), _find_condition(pod, "DisruptionTarget")
     gates = tuple(gate.name for gate in pod.spec.scheduling_gates)
-    if scheduled is not None and scheduled.reason == "SchedulingGated" and {*gates} <= {TOPOLOGY_GATE}:
-        scheduled = None  # Kueue removes its gate within seconds, and the condition can outlast any gate.
+    if scheduled is not None and scheduled.reason == "SchedulingGated" and {*gates} <= BRIEF_GATES:
+        scheduled = None  # A scheduler removes its gate within seconds, and the condition can outlast any gate.
     return PodRecord(
         uid=meta.uid,
         version=int(meta.resource_version),

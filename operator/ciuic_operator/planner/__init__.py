@@ -39,7 +39,7 @@ class JobPhase(enum.Enum):
     SUSPENDED = enum.auto()
     """The spec requests suspension. Pods may still be shutting down."""
     QUEUED = enum.auto()
-    """Kueue or a gang scheduler has not admitted the job, or no longer does. Pods may still be shutting down."""
+    """A scheduler has not admitted the job, or no longer does. Pods may still be shutting down."""
     RESUMING = enum.auto()
     PREPARING = enum.auto()
     """The ranks of the current attempt have not been started. Every restart returns to this phase."""

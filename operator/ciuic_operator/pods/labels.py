@@ -2,10 +2,12 @@
 
 from collections.abc import Mapping
 
+from ciuic_api.schedulers import LABEL_DOMAINS
+
 EXCLUDED_DOMAINS = (
     "ciuic.io",
     # These schedulers would treat each pod as a workload of its own.
-    *("kueue.x-k8s.io", "volcano.sh", "scheduling.x-k8s.io", "scheduling.k8s.io"),
+    *(*LABEL_DOMAINS, "scheduling.x-k8s.io"),
     # These tools find the objects that they have deployed by label, and may delete those that they do not know.
     *("argocd.argoproj.io", "toolkit.fluxcd.io", "applyset.kubernetes.io", "kapp.k14s.io"),
 )

@@ -133,7 +133,7 @@ async def test_operator_works_with_access_to_watched_namespaces_only(server: Api
         queued = LiveJob(server, "default")
         queued.apply(scheduling={"gangScheduler": "Volcano"})
         await eventually("the scheduler is looked up", lambda: queued.status().get("reason"))
-        assert "Volcano is not installed" in queued.status()["message"]
+        assert "install Volcano" in queued.status()["message"]
 
 
 def assert_label_moves_to_spec(server: ApiServer, namespace: str, commands: list[str]) -> None:

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
+from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_operator.core.errors import LeaseLost, NotFound
 from ciuic_operator.kube import client
 from ciuic_operator.kube.client import NODES, PODS, RULES, Kube
@@ -86,7 +87,7 @@ async def all_calls(kube: Kube) -> None:
         await kube.create_group(resource, "team", {})
         await kube.patch_group(resource, "team", "g", 7, {"spec": {}})
         await kube.delete_group(resource, "team", "g", "u")
-    await kube.patch_group(client.WORKLOADS, "team", "g", 7, {"status": {}})
+    await kube.patch_group(KUEUE.resource, "team", "g", 7, {"status": {}})
     for resource in (
         client.RESOURCE_FLAVORS,
         client.WORKLOAD_PRIORITY_CLASSES,
@@ -133,9 +134,9 @@ WRITES: dict[str, tuple[Any, ...]] = {
     "create_network_policy": ("team", {}),
     "stop_pod": ("team", "p", "u"),
     "delete_pod": ("team", "p", "u", None),
-    "create_group": (client.WORKLOADS, "team", {}),
-    "patch_group": (client.WORKLOADS, "team", "g", 7, {}),
-    "delete_group": (client.WORKLOADS, "team", "g", "u"),
+    "create_group": (KUEUE.resource, "team", {}),
+    "patch_group": (KUEUE.resource, "team", "g", 7, {}),
+    "delete_group": (KUEUE.resource, "team", "g", "u"),
     "create_event": ("team", {}),
     "create_secret": ("system", {}),
 }

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.spec.scheduling import LABEL_PRIORITY_CLASS, LABEL_QUEUE
+from ciuic_api.schedulers.kueue import LABEL_PRIORITY_CLASS, LABEL_QUEUE
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support import WORKLOADS
 from tests.support.processes import api_server

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.spec.scheduling import LABEL_QUEUE
-from ciuic_operator.kube.client import RESOURCE_FLAVORS, VOLCANO_POD_GROUPS, WORKLOADS, Resource
+from ciuic_api.names import Resource
+from ciuic_api.schedulers.kueue import KUEUE, LABEL_QUEUE, RESOURCE_FLAVORS
+from ciuic_api.schedulers.volcano import VOLCANO
 from tests.support.processes import api_server
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
@@ -52,11 +53,11 @@ async def test_job_waits_for_its_schedulers_and_returns_its_quota(api: ApiServer
     native.apply(scheduling={"gangScheduler": "Kubernetes"})
     job.apply(scheduling={"gangScheduler": "Volcano"})
     assert await wait_for_message(native, "this cluster has no PodGroups") == "SchedulerUnavailable"
-    assert await wait_for_message(job, "Kueue is not installed") == "SchedulerUnavailable"
+    assert await wait_for_message(job, "install Kueue") == "SchedulerUnavailable"
 
-    create_objects(api, build_crd(WORKLOADS, "Workload"), build_crd(RESOURCE_FLAVORS, "ResourceFlavor", "Cluster"))
-    await wait_for_message(job, "Volcano is not installed")
-    create_objects(api, build_crd(VOLCANO_POD_GROUPS, "PodGroup"))
+    create_objects(api, build_crd(KUEUE.resource, "Workload"), build_crd(RESOURCE_FLAVORS, "ResourceFlavor", "Cluster"))
+    await wait_for_message(job, "install Volcano")
+    create_objects(api, build_crd(VOLCANO.resource, "PodGroup"))
     assert await wait_for_message(job, "Waiting in queue team-a") == "Queued"
     assert not job.pods()
 

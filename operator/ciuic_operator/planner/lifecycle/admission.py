@@ -1,4 +1,4 @@
-"""Planner rules for jobs that use Kueue or a PodGroup scheduler. See decisions 0046 and 0047.
+"""Planner rules for jobs that a scheduler must admit. `ciuic_api.schedulers` describes the lifecycle.
 
 A job has pods only while all of its groups are admitted. Losing an admission works like a suspension: the job saves a final
 checkpoint, deletes its pods and later resumes without counting a restart.
@@ -7,22 +7,16 @@ checkpoint, deletes its pods and later resumes without counting a restart.
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.scheduling import KUEUE_PREFIX, Scheduler
+from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_operator.core.groups import PREEMPTED, ChangeGroup, Group, GroupOperation, Readiness
-from ciuic_operator.core.model import DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import (
-    keep_state,
-    make_blocked_plan,
-    make_wait_plan,
-)
+from ciuic_operator.core.model import ChangeGroup, DeletePod, Plan, World
+from ciuic_operator.core.plan_builders import keep_state, make_blocked_plan, make_wait_plan
 from ciuic_operator.core.status import seconds_since, update_status
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, is_outdated, list_quota_holders
 from ciuic_operator.pods.builder import termination_grace_seconds
-from ciuic_operator.pods.groups import count_workload_pods
 
 from .suspend import release_pods
 from .update import must_defer_change
@@ -31,7 +25,6 @@ from .validation import find_spec_error
 RECHECK_SECONDS = 5.0
 SCHEDULER_TIMEOUT_SECONDS = 60.0
 """A gang scheduler that has said nothing about a job's pods for this long is reported as not running."""
-POD_ADMISSION_GATE = f"{KUEUE_PREFIX}admission"
 ADMISSION_WAITS = {Reason.QUEUED: WaitKind.QUEUE, Reason.WAITING_FOR_PODS: WaitKind.ADMISSION}
 STOPPED_STATES = (State.SUSPENDING, State.SUSPENDED)
 
@@ -53,13 +46,14 @@ def _find_stop_cause(world: World) -> tuple[Reason, str] | None:
     for scheduler, state in world.schedulers.items():
         group, kind = state.group, _describe_kind(scheduler)
         if group is None or group.deleting:
-            was_deleted = scheduler in job.status.schedulers and not state.api_error
+            was_deleted = scheduler.name in job.status.schedulers and not state.api_error
             if scheduler in job.schedulers and (was_deleted or _can_requeue(world)):
                 return Reason.REQUEUING, f"The job has no {kind}."
-        elif group.eviction_reason == PREEMPTED:
-            return Reason.PREEMPTED, join_sentences(f"Kueue preempted the job: {group.eviction_message}")
-        elif group.eviction_reason or not group.admitted:
-            return Reason.REQUEUING, join_sentences(f"Kueue evicted the job: {group.eviction_message or group.message}")
+        elif group.eviction is not None and group.eviction.is_preemption:
+            return Reason.PREEMPTED, join_sentences(f"{scheduler.name} preempted the job: {group.eviction.message}")
+        elif group.eviction is not None or not group.admitted:
+            cause = (group.eviction and group.eviction.message) or group.message or "it is no longer admitted"
+            return Reason.REQUEUING, join_sentences(f"{scheduler.name} evicted the job: {cause}")
         elif group.finished or (is_outdated(world, scheduler, group) and _can_requeue(world)):
             return Reason.REQUEUING, f"The job's resources or placement have changed, so its {kind} is replaced."
     return None
@@ -78,7 +72,7 @@ def wait_for_admission(world: World) -> Plan:
     reason, message = _explain_wait(world)
     is_new = status.attempt == 0 and status.state is State.PENDING and not world.pods
     state = State.PENDING if is_new and reason is not Reason.QUEUED else State.SUSPENDED
-    # The watch reports every change of a queued Workload.
+    # The watch reports every change of a queued group.
     recheck_seconds = 60.0 if reason is Reason.QUEUED else RECHECK_SECONDS
     kind = ADMISSION_WAITS.get(reason, WaitKind.INTERVENTION)
     is_error = kind is WaitKind.INTERVENTION
@@ -87,19 +81,20 @@ def wait_for_admission(world: World) -> Plan:
 
 
 def evict_unreadable_job(world: World) -> Plan | None:
-    """Carry out Kueue's eviction of a job that cannot be parsed, or an invalid edit would let it keep its quota forever.
+    """Carry out the eviction of a job that cannot be parsed, or an invalid edit would let it keep its quota forever.
 
     The status is left unchanged. SIGTERM makes the agents save a final checkpoint.
     """
-    workload = world.get_group(Scheduler.KUEUE)
-    if workload is None or not workload.reserved or not workload.eviction_reason:
-        return None
-    holders = list_quota_holders(world)
-    if not holders:
-        return keep_state(world, actions=(ChangeGroup(scheduler=Scheduler.KUEUE, operation=GroupOperation.RELEASE),))
-    remaining = (pod for pod in holders if not pod.deleting)
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="Kueue evicted the job") for pod in remaining)
-    return keep_state(world, actions=actions, recheck_after=RECHECK_SECONDS)
+    for scheduler, state in world.schedulers.items():
+        if state.group is None or not state.group.reserved or state.group.eviction is None:
+            continue
+        holders = list_quota_holders(world)
+        if not holders:
+            return keep_state(world, actions=(ChangeGroup(scheduler=scheduler, operation=GroupOperation.RELEASE),))
+        message = f"{scheduler.name} evicted the job"
+        actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=message) for pod in holders if not pod.deleting)
+        return keep_state(world, actions=actions, recheck_after=RECHECK_SECONDS)
+    return None
 
 
 def _explain_wait(world: World) -> tuple[Reason, str]:
@@ -112,11 +107,13 @@ def _explain_wait(world: World) -> tuple[Reason, str]:
         if state.write_error and not is_admitted(world, scheduler):
             message = f"Cannot write the job's {_describe_kind(scheduler)}: {state.write_error}"
             return Reason.SCHEDULER_UNAVAILABLE, join_sentences(message)
-    workload = world.get_group(Scheduler.KUEUE)
-    if job.queue is None or workload is None or workload.admitted or is_outdated(world, Scheduler.KUEUE, workload):
-        return Reason.WAITING_FOR_PODS, "Updating the job's Workload or PodGroup before creating its pods."
-    cause = workload.message or f"Kueue has not considered Workload {workload.name} yet"
-    return Reason.QUEUED, join_sentences(f"Waiting in queue {job.queue.name}: {cause}")
+    for scheduler in job.schedulers:
+        group = world.get_group(scheduler)
+        if group is not None and not group.admitted and not is_outdated(world, scheduler, group):
+            cause = group.message or f"{scheduler.name} has not considered {scheduler.kind} {group.name} yet"
+            queue = scheduler.get_queue(job.scheduler_request)
+            return Reason.QUEUED, join_sentences(f"Waiting in queue {queue}: {cause}")
+    return Reason.WAITING_FOR_PODS, "Updating the job's Workload or PodGroup before creating its pods."
 
 
 def report_unscheduled_gang(world: World) -> Plan | None:
@@ -124,24 +121,21 @@ def report_unscheduled_gang(world: World) -> Plan | None:
     job, pods = world.job, world.current_pods.values()
     if not job.schedulers or any(pod.node is not None for pod in pods):
         return None
-    if job.queue is not None and any(POD_ADMISSION_GATE in pod.gates for pod in pods):
-        message = (
-            "Kueue admitted the job, but is also queuing each of its pods. Ask an administrator to add"
-            " DeepSeekJob.v1alpha1.ciuic.io to Kueue's integrations.externalFrameworks (see docs/scheduling.md), then"
-            " suspend and resume the job."
-        )
-        return make_blocked_plan(world, Reason.SCHEDULER_UNAVAILABLE, message)
+    gates = {gate for pod in pods for gate in pod.gates}
+    for scheduler in job.schedulers:
+        if (message := scheduler.explain_gates(gates)) is not None:
+            return make_blocked_plan(world, Reason.SCHEDULER_UNAVAILABLE, message)
     scheduler = job.schedulers[-1]
     group = world.get_group(scheduler)
-    if scheduler is Scheduler.KUEUE or group is None:
+    if not scheduler.places_pods or group is None:
         return None
     if group.message:
-        message = f"The {scheduler} scheduler cannot place all {job.nodes} pods together: {group.message}"
+        message = f"The {scheduler.name} scheduler cannot place all {job.nodes} pods together: {group.message}"
         return make_blocked_plan(world, Reason.UNSCHEDULABLE, join_sentences(message))
     if all(not pod.unschedulable and pod_age_seconds(world, pod) >= SCHEDULER_TIMEOUT_SECONDS for pod in pods):
         message = (
-            f"The {scheduler} scheduler has not considered PodGroup {group.name} for a minute. Check that the scheduler is"
-            " running and, for Volcano, that the queue exists."
+            f"The {scheduler.name} scheduler has not considered {scheduler.kind} {group.name} for a minute."
+            f" {scheduler.silence_advice}"
         )
         return make_blocked_plan(world, Reason.SCHEDULER_UNAVAILABLE, message)
     return None
@@ -155,11 +149,11 @@ def reconcile_groups(world: World, plan: Plan) -> Plan:
     created = {change.scheduler for change in changes if change.operation is GroupOperation.CREATE}
     recorded = world.job.status.schedulers
     schedulers = tuple(
-        scheduler
-        for scheduler, state in sorted(world.schedulers.items())
+        scheduler.name
+        for scheduler, state in sorted(world.schedulers.items(), key=lambda item: item[0].name)
         if state.group is not None
         or scheduler in created
-        or (scheduler in recorded and (state.api_error or scheduler in world.job.schedulers))
+        or (scheduler.name in recorded and (state.api_error or scheduler in world.job.schedulers))
     )
     needs_retry = changes or plan.reason is Reason.SCHEDULER_UNAVAILABLE
     return replace(
@@ -171,7 +165,7 @@ def reconcile_groups(world: World, plan: Plan) -> Plan:
     )
 
 
-def _plan_change(world: World, status: JobStatus, scheduler: Scheduler) -> ChangeGroup | None:
+def _plan_change(world: World, status: JobStatus, scheduler: AnyScheduler) -> ChangeGroup | None:
     job, group = world.job, world.get_group(scheduler)
     if world.schedulers[scheduler].api_error or (group is not None and group.deleting):
         return None
@@ -179,17 +173,18 @@ def _plan_change(world: World, status: JobStatus, scheduler: Scheduler) -> Chang
     operation = None
     if status.state in TERMINAL:
         if is_idle and group is not None and not group.finished and job.status.state in TERMINAL:
-            operation = GroupOperation.FINISH if scheduler is Scheduler.KUEUE else GroupOperation.DELETE
+            operation = GroupOperation.FINISH if scheduler.has_quota else GroupOperation.DELETE
     elif is_idle and not _needs_group(world, scheduler):
         operation = GroupOperation.DELETE if group is not None else None
     elif group is None:
         operation = GroupOperation.CREATE if is_idle else None
     elif is_idle and is_outdated(world, scheduler, group):
         operation = GroupOperation.DELETE
-    elif scheduler is Scheduler.KUEUE:
-        return _plan_workload_change(world, status, group, is_idle)
-    elif group.size != job.nodes:
-        operation = GroupOperation.RESIZE
+    elif is_idle and group.reserved and group.eviction is not None:
+        operation = GroupOperation.RELEASE
+    elif scheduler in job.schedulers:
+        is_ready = _are_pods_ready(world, status)
+        operation = scheduler.plan_update(job.scheduler_request, group, is_idle=is_idle, is_ready=is_ready)
     return ChangeGroup(scheduler=scheduler, operation=operation) if operation is not None else None
 
 
@@ -201,8 +196,8 @@ def _is_idle(world: World, status: JobStatus) -> bool:
     return suspended_seconds > (0 if world.job.pod_error else termination_grace_seconds(world.job))
 
 
-def _needs_group(world: World, scheduler: Scheduler) -> bool:
-    """Return whether a job without pods should have a group. A PodGroup reserves resources, so it waits for Kueue."""
+def _needs_group(world: World, scheduler: AnyScheduler) -> bool:
+    """Return whether a job without pods should have a group. It may reserve nodes, so earlier schedulers come first."""
     job = world.job
     if (
         scheduler not in job.schedulers
@@ -211,42 +206,15 @@ def _needs_group(world: World, scheduler: Scheduler) -> bool:
         or find_api_error(world)
     ):
         return False
-    return scheduler is Scheduler.KUEUE or job.queue is None or is_admitted(world, Scheduler.KUEUE)
+    return all(is_admitted(world, earlier) for earlier in job.schedulers[: job.schedulers.index(scheduler)])
 
 
-def _plan_workload_change(world: World, status: JobStatus, workload: Group, is_idle: bool) -> ChangeGroup | None:
-    job, readiness = world.job, _determine_readiness(world, status, workload.readiness)
-    if job.queue is None:
-        return None
-    # Kueue lets a Workload with quota change its priority class, but not get its first one or lose it.
-    can_set_priority = not workload.reserved or (workload.priority_class and job.queue.priority_class)
-    if workload.reserved and workload.eviction_reason and is_idle:
-        operation = GroupOperation.RELEASE
-    elif is_idle and not workload.reserved and _has_other_request(world, workload):
-        operation = GroupOperation.DELETE
-    elif workload.admitted and readiness is not workload.readiness:
-        operation = GroupOperation.SET_READINESS
-    elif workload.priority_class != job.queue.priority_class and can_set_priority:
-        operation = GroupOperation.SET_PRIORITY
-    else:
-        return None
-    return ChangeGroup(scheduler=Scheduler.KUEUE, operation=operation, readiness=readiness)
-
-
-def _has_other_request(world: World, workload: Group) -> bool:
-    """Return whether the job has changed in a way that is worth its place in the queue, but not its admission."""
-    return (workload.size, workload.avoid_nodes) != (count_workload_pods(world.job), world.job.avoid_nodes)
-
-
-def _determine_readiness(world: World, status: JobStatus, before: Readiness) -> Readiness:
+def _are_pods_ready(world: World, status: JobStatus) -> bool | None:
+    """Return whether all rank pods are running, or None while that is unknown or they are being stopped on purpose."""
     if world.reconnecting or status.state in STOPPED_STATES:
-        return before
-    if sum(pod.phase == "Running" for pod in world.current_pods.values()) < world.job.nodes:
-        return before if before is Readiness.WAIT_FOR_START else Readiness.WAIT_FOR_RECOVERY
-    if before.is_ready:
-        return before
-    return Readiness.STARTED if before is Readiness.WAIT_FOR_START else Readiness.RECOVERED
+        return None
+    return sum(pod.phase == "Running" for pod in world.current_pods.values()) >= world.job.nodes
 
 
-def _describe_kind(scheduler: Scheduler) -> str:
-    return "Kueue Workload" if scheduler is Scheduler.KUEUE else f"{scheduler} PodGroup"
+def _describe_kind(scheduler: AnyScheduler) -> str:
+    return f"{scheduler.name} {scheduler.kind}"

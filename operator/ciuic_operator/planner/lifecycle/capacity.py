@@ -123,7 +123,7 @@ def _may_be_pulling(world: World, pod: Pod) -> bool:
 
 def _get_timeout_seconds(job: Job) -> int:
     """Return how long a job may hold only some of its pods, or 0 if it never releases them."""
-    return 0 if job.is_externally_scheduled else job.spec.scheduling.release_after_seconds
+    return 0 if job.schedulers else job.spec.scheduling.release_after_seconds
 
 
 def _is_release_due(world: World, wait: CapacityWait) -> bool:
@@ -159,7 +159,7 @@ def _list_competitors(world: World) -> Iterator[tuple[Job, CapacityWait]]:
     for other in world.waiting_jobs:
         is_related = other.namespace == job.namespace or other.spec.vendor.resource == job.spec.vendor.resource
         wait = other.status.capacity_wait
-        if wait is not None and other.uid != job.uid and is_related and not other.is_externally_scheduled:
+        if wait is not None and other.uid != job.uid and is_related and not other.schedulers:
             yield other, wait
 
 

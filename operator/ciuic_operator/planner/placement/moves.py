@@ -18,7 +18,7 @@ NOTICE_MARGIN_SECONDS = 30.0
 
 def may_create_extra_pods(world: World) -> bool:
     """Return whether the job may temporarily have more pods than spec.nodes and watchdog.spares add up to."""
-    return world.job.queue is None and not world.pod_rejection and not world.job.pod_error
+    return world.job.quota_scheduler is None and not world.pod_rejection and not world.job.pod_error
 
 
 def get_termination_taint(world: World, pod: Pod) -> str:
@@ -41,9 +41,13 @@ def list_planned_moves(world: World) -> list[Pod]:
 
 
 def must_leave_first(world: World, pods: list[Pod]) -> bool:
-    """Return whether a user has requested a move for which a Kueue quota allows no replacements in advance."""
+    """Return whether a user has requested a move for which a quota allows no replacements in advance."""
     job = world.job
-    return job.queue is not None and len(world.spares) < len(pods) and any(pod.node in job.avoid_nodes for pod in pods)
+    return (
+        job.quota_scheduler is not None
+        and len(world.spares) < len(pods)
+        and any(pod.node in job.avoid_nodes for pod in pods)
+    )
 
 
 def has_time_to_prepare(world: World, pod: Pod) -> bool:

@@ -1,22 +1,20 @@
-"""Keeps a job's pods within the quota that Kueue has admitted.
+"""Keeps a job's pods within the quota that a scheduler has admitted.
 
-A Workload for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created without
-one. Kueue places pods in topology order by this index, so a rank pod prefers the index of its slot. See decision 0046.
+A group for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created without
+one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot. See decision 0046.
 """
 
 from dataclasses import replace
 
 from ciuic_api.names import SPARE
-from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.scheduling import LABEL_PRIORITY_CLASS, Scheduler
+from ciuic_api.schedulers.adapter import AnyScheduler, Group
 from ciuic_api.status.waits import WaitKind
-from ciuic_operator.core.groups import Group
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, PromoteSpare, World
 from ciuic_operator.core.plan_builders import make_blocked_plan, make_wait_plan
+from ciuic_operator.core.revision import hash_group_settings
 from ciuic_operator.core.status import update_status
 from ciuic_operator.planner.messages import join_sentences
-from ciuic_operator.pods.groups import count_workload_pods, hash_group_settings
 
 from .pods import get_termination_deadline
 
@@ -26,45 +24,39 @@ def list_quota_holders(world: World) -> list[Pod]:
     return [pod for pod in world.pods if pod.phase not in ("Succeeded", "Failed") and not world.is_gone(pod)]
 
 
-def is_outdated(world: World, scheduler: Scheduler, group: Group) -> bool:
+def is_outdated(world: World, scheduler: AnyScheduler, group: Group) -> bool:
     """Return whether a group no longer matches the job, so that it has to be created again."""
     job = world.job
     if scheduler not in job.schedulers or group.finished or group.spec_hash != hash_group_settings(job, scheduler):
         return True
-    # Kueue pins pods to their assigned nodes, so a pod can leave a node only through a new admission.
-    return scheduler is Scheduler.KUEUE and (
-        group.size < job.spec.nodes or bool(group.assigned_nodes & {*job.avoid_nodes} - {*group.avoid_nodes})
-    )
+    return scheduler.is_outdated(job.scheduler_request, group)
 
 
-def is_admitted(world: World, scheduler: Scheduler) -> bool:
+def is_admitted(world: World, scheduler: AnyScheduler) -> bool:
     """Return whether a scheduler allows the job to create pods."""
     group = world.get_group(scheduler)
-    if group is None or not group.admitted or group.eviction_reason or group.deleting:
+    if group is None or not group.admitted or group.eviction or group.deleting:
         return False
     return not is_outdated(world, scheduler, group)
 
 
-def find_api_error(world: World) -> str:
-    """Return why a scheduler that the job asks for cannot be used, or an empty string."""
+def find_api_error(world: World) -> str | None:
+    """Return why a scheduler that the job asks for cannot be used, or None."""
     states = (world.schedulers.get(scheduler) for scheduler in world.job.schedulers)
-    return next((state.api_error for state in states if state is not None and state.api_error), "")
+    return next((state.api_error for state in states if state is not None and state.api_error), None)
 
 
 def list_unapplied_settings(world: World) -> list[str]:
     """Describe the scheduling settings that do not apply to the job's current pods."""
-    job, workload = world.job, world.get_group(Scheduler.KUEUE)
     messages = [error] if (error := find_api_error(world)) else []
-    if workload is None or job.queue is None:
-        return messages
     remedy = "It applies from the next admission; suspend and resume the job to queue it again."
-    if workload.size < count_workload_pods(job):
-        admitted = format_count(workload.size - job.spec.nodes, "spare")
-        messages.append(f"watchdog.spares is {job.watchdog_config.spares}, but Kueue admitted {admitted}. {remedy}")
-    if bool(workload.priority_class) != bool(job.queue.priority_class):
-        messages.append(f"The label {LABEL_PRIORITY_CLASS} was added or removed after the admission. {remedy}")
-    if error := world.schedulers[Scheduler.KUEUE].write_error:
-        messages.append(f"Cannot update the job's Kueue Workload: {error}")
+    for scheduler in world.job.schedulers:
+        if (group := world.get_group(scheduler)) is None:
+            continue
+        unapplied = scheduler.list_unapplied_settings(world.job.scheduler_request, group)
+        messages += [f"{setting} {remedy}" for setting in unapplied]
+        if error := world.schedulers[scheduler].write_error:
+            messages.append(f"Cannot update the job's {scheduler.name} {scheduler.kind}: {error}")
     return messages
 
 
@@ -77,7 +69,7 @@ def wait_for_quota(world: World) -> Plan | None:
         return make_blocked_plan(
             world, Reason.SCHEDULER_UNAVAILABLE, join_sentences(f"Cannot create pods: {api_error}")
         )
-    if job.queue is None or _list_free_indexes(world):
+    if job.quota_scheduler is None or _list_free_indexes(world):
         return None
     holders = list_quota_holders(world)
     stopping = [pod for pod in holders if not pod.active]
@@ -105,7 +97,7 @@ def limit_to_quota(world: World, plan: Plan) -> Plan:
         return plan
     if not all(is_admitted(world, scheduler) for scheduler in job.schedulers):
         creations = []
-    elif job.queue is not None:
+    elif job.quota_scheduler is not None:
         creations = _assign_indexes(creations, _list_free_indexes(world))
     actions: list[Action] = [*creations, *(action for action in plan.actions if not isinstance(action, CreatePod))]
     # Reserving serial numbers for the removed pods would write the status in every pass.
@@ -115,8 +107,9 @@ def limit_to_quota(world: World, plan: Plan) -> Plan:
 
 
 def _list_free_indexes(world: World) -> list[int]:
-    workload, holders = world.get_group(Scheduler.KUEUE), list_quota_holders(world)
-    size = workload.size if workload is not None else 0
+    scheduler, holders = world.job.quota_scheduler, list_quota_holders(world)
+    group = world.get_group(scheduler) if scheduler is not None else None
+    size = group.size if group is not None else 0
     free = sorted({*range(size)} - {pod.quota_index for pod in holders})
     return free[: max(0, size - len(holders))]  # Pods count even if someone has changed their labels.
 

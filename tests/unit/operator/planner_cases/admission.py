@@ -4,15 +4,15 @@ from datetime import timedelta
 from typing import Any
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.scheduling import QueueRequest, Scheduler
+from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation
+from ciuic_api.schedulers.kueue import KUEUE, LABEL_PRIORITY_CLASS, LABEL_QUEUE, Readiness, Workload
+from ciuic_api.schedulers.volcano import VOLCANO
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.core.groups import ChangeGroup, Group, GroupOperation, Readiness, SchedulerState
-from ciuic_operator.core.model import CreatePod, Node, Plan, World
-from ciuic_operator.pods.groups import hash_group_settings
+from ciuic_operator.core.model import ChangeGroup, CreatePod, Node, Plan, SchedulerState, World
+from ciuic_operator.core.revision import hash_group_settings
 from tests.support.builders import NOW, PODS, State, job, pod, replace, restarting, status, training_report, world
 from tests.unit.operator.planner_cases.fixtures import HEALTHY, NEW_STATUS, Case, Check, message_contains
 
-KUEUE, VOLCANO = Scheduler.KUEUE, Scheduler.VOLCANO
 GANG: dict[str, Any] = {"scheduling": {"gangScheduler": "Volcano"}}
 MISSING = {KUEUE: SchedulerState(api_error="Kueue is not installed")}
 REPLACING = world(
@@ -24,12 +24,12 @@ UNSCHEDULED = tuple(pod(slot, node=None, phase="Pending", created_at=NOW - timed
 
 
 def queued(base: World, priority_class: str = "") -> World:
-    return replace(base, job=replace(base.job, queue=QueueRequest(name="team", priority_class=priority_class)))
+    return replace(base, job=replace(base.job, labels={LABEL_QUEUE: "team", LABEL_PRIORITY_CLASS: priority_class}))
 
 
-def with_group(base: World, scheduler: Scheduler = KUEUE, **fields: Any) -> World:
+def with_group(base: World, scheduler: AnyScheduler = KUEUE, **fields: Any) -> World:
     defaults: dict[str, Any] = {"size": 2, "reserved": True, "spec_hash": hash_group_settings(base.job, scheduler)}
-    group = Group(name="tiny", readiness=Readiness.STARTED, **(defaults | fields))
+    group = Workload(name="tiny", readiness=Readiness.STARTED, **(defaults | fields))
     return replace(base, schedulers={**base.schedulers, scheduler: SchedulerState(group=group)})
 
 

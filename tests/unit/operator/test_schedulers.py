@@ -1,0 +1,174 @@
+"""The scheduler adapters, and the checks of their scheduling settings."""
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from ciuic_api.names import Resource
+from ciuic_api.schedulers import SCHEDULERS, find_scheduling_errors, find_topology
+from ciuic_api.schedulers.adapter import AnyScheduler, Context, GroupOperation, Json, SchedulerError
+from ciuic_api.schedulers.kueue import KUEUE, LABEL_MAX_SECONDS, LABEL_QUEUE, RESOURCE_FLAVORS, Workload
+from ciuic_api.schedulers.volcano import HYPER_NODES, VOLCANO
+from ciuic_operator.core.model import Job
+from ciuic_operator.core.revision import hash_group_settings
+from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.pods.template_merge import merge_template
+from tests.support import builders
+
+PLATFORM = Platform(server_url="wss://operator", server_ca_pem="", cluster="here")
+RACK = {"key": "example.com/rack"}
+ANNOTATED = {"metadata": {"annotations": {"kueue.x-k8s.io/podset-preferred-topology": "example.com/rack"}}}
+
+TOLERATION = {"key": "spot", "operator": "Exists"}
+CLUSTER_OBJECTS: dict[Resource, list[Json]] = {
+    RESOURCE_FLAVORS: [
+        {"metadata": {"name": "spot"}, "spec": {"nodeLabels": {"pool": "spot"}, "tolerations": [TOLERATION]}}
+    ],
+    HYPER_NODES: [{"spec": {"tierName": "spine"}}],
+}
+
+
+def make_job(queue: str = "", **spec: Any) -> Job:
+    return replace(builders.job(), spec=builders.spec(**spec), labels={LABEL_QUEUE: queue})
+
+
+def make_context(job: Job, scheduler: AnyScheduler) -> Context:
+    async def list_objects(resource: Resource) -> list[Json]:
+        return CLUSTER_OBJECTS.get(resource, [])
+
+    return Context(
+        request=job.scheduler_request,
+        job_uid=job.uid,
+        group_name="tiny-1",
+        topology=find_topology(job.scheduler_request, scheduler),
+        pod=build_rank_pod(job, 0, 0, PLATFORM),
+        has_succeeded=False,
+        job_message="",
+        now=builders.NOW,
+        list_objects=list_objects,
+    )
+
+
+def make_template(**container: Any) -> dict[str, Any]:
+    return {"spec": {"containers": [{"name": "trainer", **container}]}}
+
+
+@pytest.mark.parametrize("scheduler", SCHEDULERS.values(), ids=SCHEDULERS)
+async def test_adapter_reads_back_its_group_and_finds_nothing_to_change(scheduler: AnyScheduler) -> None:
+    job = make_job(scheduling={"gangScheduler": scheduler.name}) if scheduler.places_pods else make_job("team")
+    assert job.schedulers == (scheduler,) and not [*find_scheduling_errors(job.scheduler_request)]
+    context = make_context(job, scheduler)
+    group = scheduler.read_group({"metadata": {}} | await scheduler.build_group(context), name="tiny-1", spec_hash="")
+    assert group.size == job.nodes and not scheduler.is_outdated(context.request, group)
+    assert scheduler.plan_update(context.request, group, is_idle=True, is_ready=False) is None
+    assert "tiny-1" in json.dumps(await scheduler.build_membership(context, group, 0))
+
+
+async def test_evicted_workload_gives_back_its_quota() -> None:
+    since = {"status": "True", "lastTransitionTime": "2026-11-30T11:59:00Z"}
+    conditions = [{"type": "Admitted", **since}, {"type": "Evicted", "reason": "Preempted", "message": "m", **since}]
+    workload = Workload(name="w", spec_hash="", size=2, status={"conditions": conditions})
+    patch = await KUEUE.build_patch(make_context(make_job("team"), KUEUE), workload, GroupOperation.RELEASE)
+    status = patch["status"]
+    assert (status["admission"], status["accumulatedPastExecutionTimeSeconds"]) == (None, 60)
+    assert {item["type"] for item in status["conditions"] if item["status"] == "True"} == {"Evicted", "Requeued"}
+
+
+async def test_workload_has_the_spares_and_the_topology_but_no_environment() -> None:
+    template = ANNOTATED | make_template(env=[{"name": "TOKEN", "value": "hunter2"}])
+    job = make_job("team", podTemplate=template, watchdog={"spares": 1})
+    workload = await KUEUE.build_group(make_context(job, KUEUE))
+    (pod_set,) = workload["spec"]["podSets"]
+    assert (pod_set["count"], pod_set["topologyRequest"]["preferred"]) == (3, "example.com/rack")
+    assert "hunter2" not in json.dumps(workload)
+
+
+async def test_pod_gets_the_updates_of_flavors_and_admission_checks() -> None:
+    context = make_context(make_job("team"), KUEUE)
+    status = {
+        "admission": {"podSetAssignments": [{"flavors": {"cpu": "spot"}, "topologyAssignment": {}}]},
+        "admissionChecks": [{"podSetUpdates": [{"annotations": {"a": "b"}}]}],
+    }
+    workload = Workload(name="w", spec_hash="", size=2, status=status)
+    pod = merge_template(context.pod, await KUEUE.build_membership(context, workload, 1))
+    assert pod["spec"]["nodeSelector"] == {"pool": "spot"} and pod["spec"]["tolerations"][2:] == [TOLERATION]
+    assert pod["spec"]["schedulingGates"] == [{"name": "kueue.x-k8s.io/topology"}]
+    assert pod["metadata"]["annotations"]["a"] == "b"
+
+
+async def test_volcano_pod_group() -> None:
+    template = make_template(resources={"requests": {"cpu": "250m"}, "limits": {"cpu": 4, "example.com/gpu": 10}})
+    scheduling = {"gangScheduler": "Volcano", "queue": "gpu", "topology": {"key": "spine", "mode": "Preferred"}}
+    job = make_job(scheduling=scheduling, podTemplate=template)
+    spec = (await VOLCANO.build_group(make_context(job, VOLCANO)))["spec"]
+    assert spec["minResources"].items() >= {"cpu": "0.5", "example.com/gpu": "20"}.items()
+    assert (spec["minMember"], spec["queue"]) == (2, "gpu")
+    assert spec["networkTopology"] == {"mode": "soft", "highestTierName": "spine"}
+    with pytest.raises(SchedulerError, match="use one of spine"):
+        await VOLCANO.build_group(make_context(make_job(scheduling=scheduling | {"topology": RACK}), VOLCANO))
+
+
+def test_only_placement_changes_need_a_new_admission() -> None:
+    def hash_settings(**spec: Any) -> str:
+        return hash_group_settings(make_job("team", **spec), KUEUE)
+
+    assert hash_settings() == hash_settings(image="other", podTemplate=make_template(env=[{"name": "A"}]))
+    limited = hash_settings(podTemplate=make_template(resources={"limits": {"cpu": 1}}))
+    assert limited != hash_settings()
+    assert limited == hash_settings(podTemplate=make_template(resources={"limits": {"cpu": "1"}, "requests": {}}))
+    assert hash_settings() != hash_settings(podTemplate={"spec": {"nodeSelector": {"pool": "b"}}})
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        {"network": {"rdma": {"mode": "SharedDevice", "resourceName": "nvidia.com/gpu", "count": 8}}},
+        {"network": {"rdma": {"mode": "DRA", "resourceClaimTemplateName": "nics"}}},
+        {"checkpoint": {"path": "s3://ckpt", "memory": {"sizeLimit": "500Gi"}}},
+        {"checkpoint": {"path": "s3://ckpt", "memory": {"peers": 1}}},
+        {"elastic": {"minNodes": 1}},
+        {"podTemplate": make_template(name="sidecar", image="x", resources={"limits": {"cpu": 1}})},
+    ],
+)
+async def test_edit_cannot_raise_the_requests_of_an_admitted_job(edit: dict[str, Any]) -> None:
+    base = {"podTemplate": make_template(resources={"limits": {"cpu": 1}})}
+    jobs = make_job("team", **base), make_job("team", **base | edit)
+    before, after = [await KUEUE.build_group(make_context(job, KUEUE)) for job in jobs]
+    assert before["spec"] != after["spec"]
+    assert hash_group_settings(jobs[0], KUEUE) != hash_group_settings(jobs[1], KUEUE)
+
+
+def test_assigned_nodes_are_decoded() -> None:
+    slices = [
+        {"valuesPerLevel": [{"individual": {"prefix": "gpu-", "roots": ["1", "2"]}}]},
+        {"valuesPerLevel": [{"universal": "big"}]},
+    ]
+    assignment = {"topologyAssignment": {"levels": ["kubernetes.io/hostname"], "slices": slices}}
+    body = {
+        "metadata": {"name": "w", "namespace": "team", "uid": "u", "resourceVersion": "1"},
+        "spec": {"podSets": [{"count": 3}]},
+        "status": {"admission": {"podSetAssignments": [assignment]}},
+    }
+    assert KUEUE.read_group(body, name="w", spec_hash="").assigned_nodes == {"gpu-1", "gpu-2", "big"}
+
+
+@pytest.mark.parametrize(
+    ("job", "text"),
+    [
+        (make_job(scheduling={"queue": "a"}), "for a Volcano queue"),
+        (make_job(scheduling={"topology": RACK}), "needs a scheduler"),
+        (
+            make_job(scheduling={"gangScheduler": "Kubernetes", "topology": RACK | {"mode": "Preferred"}}),
+            "use Required",
+        ),
+        (make_job(podTemplate={"metadata": {"labels": {LABEL_QUEUE: "a"}}}), "move it to the job's labels"),
+        (make_job("a", scheduling={"topology": RACK}, podTemplate=ANNOTATED), "keep only one"),
+        (make_job("a", podTemplate={"spec": {"nodeName": "n"}}), "use nodeSelector"),
+        (replace(make_job(), labels={LABEL_QUEUE: "a", LABEL_MAX_SECONDS: "1h"}), "use a number of seconds"),
+    ],
+)
+def test_setting_without_effect_is_rejected(job: Job, text: str) -> None:
+    (error,) = find_scheduling_errors(job.scheduler_request)
+    assert text in error
