@@ -11,7 +11,6 @@ from ciuic.ipc.messages import RankWarning, Sender
 from ciuic_api.wire.messages import Rollback, WarningReason
 from ciuic_trainer.checkpoints.state import TrainState
 from ciuic_trainer.data.sampler import SampleOrder
-from ciuic_trainer.engine.nonfinite import find_nonfinite_output, find_nonfinite_weight
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import (
     BAD_MICRO_BATCHES,
@@ -29,6 +28,7 @@ from ciuic_trainer.optim.guards import (
     reset_spike_baseline,
     update_guard_state,
 )
+from ciuic_trainer.optim.nonfinite import find_nonfinite_output, find_nonfinite_weight
 from ciuic_trainer.optim.reduce_on_plateau import reset_loss_history
 
 from .step import Stepper, StepResult

@@ -2,9 +2,16 @@
 
 The engine always runs ZeRO stage 3. Lower stages keep the weights gathered between updates, and stage 1 also defers the gradient
 reduction. Checkpoints, guards and digests are therefore the same for all stages, and a job can resume with a different stage.
+
+NVMe offload keeps optimizer state and weights in memory-mapped files on a local disk.
+DeepSpeed treats this as CPU offload, and the kernel pages the data in and out. Checkpoint code sees ordinary tensors, and no
+DeepSpeed extension has to be compiled.
 """
 
+import mmap
+import os
 import sys
+import tempfile
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -23,7 +30,8 @@ from ciuic.engine.adapter import (
 )
 from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
-from ciuic_api.training.deepspeed_config import OffloadDevice
+from ciuic.protocol.units import format_bytes
+from ciuic_api.training.deepspeed_config import ZERO, OffloadDevice
 from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS
 from ciuic_api.training.spec import Training
 from ciuic_trainer.kernels.selection import find_optimizer_problem
@@ -36,13 +44,10 @@ from ciuic_trainer.model.build import (
 )
 from ciuic_trainer.model.expert_parallel import distribute_experts
 from ciuic_trainer.model.init import initialize_weights, verify_initialization
-from ciuic_trainer.model.linear_precision import compute_in_fp8, compute_in_fp32, select_layers
-from ciuic_trainer.model.precision import PrecisionChoice
+from ciuic_trainer.model.precision import PrecisionChoice, compute_in_fp8, compute_in_fp32, select_layers
 from ciuic_trainer.model.pretrained import load_pretrained_weights
 from ciuic_trainer.optim.param_groups import build_parameter_groups
 from ciuic_trainer.pretrained.source import Pretrained
-
-from .engine import nvme_offload
 
 
 def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
@@ -80,7 +85,7 @@ def _build_zero_overrides(training: Training) -> dict[str, Any]:
     given = zero.model_dump(exclude_none=True, exclude={"stage", "offload_param", "offload_optimizer"})
     overrides = {key: int(value) if isinstance(value, float) else value for key, value in given.items()}
     for key, offload in (("offload_param", zero.offload_param), ("offload_optimizer", zero.offload_optimizer)):
-        if offload.device is not OffloadDevice.NONE:  # For NVMe, see engine/nvme_offload.py.
+        if offload.device is not OffloadDevice.NONE:  # For NVMe, see engine/py.
             overrides[key] = {"device": "cpu", "pin_memory": offload.pin_memory}
     if zero.stage < 3:
         overrides["stage3_param_persistence_threshold"] = sys.maxsize
@@ -138,19 +143,19 @@ def build_engine(
 def _initialize_engine(model: torch.nn.Module, training: Training, device: Device, config: dict[str, Any]) -> Engine:
     """Create the engine and its optimizer state. Tensors that are offloaded to NVMe move to memory-mapped files."""
     zero = training.zero()
-    zeros_like: TensorFunction = torch.zeros_like
+    allocate_zeros: TensorFunction = torch.zeros_like
     with ExitStack() as stack:
         if zero.offload_optimizer.nvme_path:
             directory = zero.offload_optimizer.nvme_path
-            stack.enter_context(relocate_optimizer_tensors(partial(nvme_offload.copy_to_disk, directory=directory)))
-            zeros_like = partial(nvme_offload.zeros_like, directory=directory)
+            stack.enter_context(relocate_optimizer_tensors(partial(copy_to_disk, directory=directory)))
+            allocate_zeros = partial(allocate_zeros_on_disk, directory=directory)
         wrapped, *_ = deepspeed.initialize(
             model=model, optimizer=_build_optimizer(model, training, device), config=config
         )
     engine = Engine(wrapped)
     if zero.offload_param.nvme_path:
-        engine.relocate_weights(partial(nvme_offload.copy_to_disk, directory=zero.offload_param.nvme_path))
-    engine.create_adam_state(zeros_like)
+        engine.relocate_weights(partial(copy_to_disk, directory=zero.offload_param.nvme_path))
+    engine.create_adam_state(allocate_zeros)
     if zero.stage < 2:
         engine.reduce_once_per_step()
     return engine
@@ -164,3 +169,21 @@ def _build_optimizer(model: Any, training: Training, device: Device) -> torch.op
         eps=training.adam.epsilon,
         fused=find_optimizer_problem(training, device) is None or None,
     )
+
+
+def allocate_zeros_on_disk(tensor: torch.Tensor, directory: str) -> torch.Tensor:
+    """Return zeros in the shape of `tensor`, backed by an unnamed file that disappears when the process exits."""
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            os.posix_fallocate(file.fileno(), 0, tensor.nbytes)  # Otherwise a full disk causes SIGBUS later.
+            mapped = mmap.mmap(file.fileno(), tensor.nbytes)
+    except OSError as error:
+        raise ConfigurationError(
+            f"{ZERO}: nvme_path {directory} cannot store {format_bytes(tensor.nbytes)}: {error.strerror}; mount a local disk"
+            " with enough free space there, using spec.cache or podTemplate"
+        ) from error
+    return torch.frombuffer(mapped, dtype=tensor.dtype).view(tensor.shape)
+
+
+def copy_to_disk(tensor: torch.Tensor, directory: str) -> torch.Tensor:
+    return allocate_zeros_on_disk(tensor, directory).copy_(tensor.detach())

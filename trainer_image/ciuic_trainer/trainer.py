@@ -15,7 +15,7 @@ from functools import partial
 import torch
 import torch.distributed
 
-from ciuic.engine.zero_partition import full_shape
+from ciuic.engine.adapter import full_shape
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.progress import Phase, ProgressWriter
@@ -29,8 +29,7 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_store.stored_state import RunMetadata
-from ciuic_trainer.checkpoints.consistency import require_consistent_ranks
-from ciuic_trainer.checkpoints.manager import CheckpointManager
+from ciuic_trainer.checkpoints.manager import CheckpointManager, require_consistent_ranks
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.data.dataset import Split, TokenSplit
@@ -44,9 +43,8 @@ from ciuic_trainer.metrics.evaluate import Evaluation, is_better
 from ciuic_trainer.metrics.log import Log, format_fp32
 from ciuic_trainer.metrics.mfu import UsageMeter
 from ciuic_trainer.metrics.profiling import Profiler
-from ciuic_trainer.model.linear_precision import compile_fp8, get_effective_precision
 from ciuic_trainer.model.moe_balance import ExpertBalance
-from ciuic_trainer.model.precision import choose_precision
+from ciuic_trainer.model.precision import choose_precision, compile_fp8, get_effective_precision
 from ciuic_trainer.optim.dynamic_accumulation import (
     GpuLoad,
     LoadMonitor,
@@ -60,8 +58,7 @@ from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
 from ciuic_trainer.preparation.job_data import JobData
-from ciuic_trainer.pretrained.architecture import resolve_model
-from ciuic_trainer.pretrained.source import open_pretrained
+from ciuic_trainer.pretrained.source import open_pretrained, resolve_model
 from ciuic_trainer.rank_setup import join_process_group, open_device, seed_everything
 
 from .anomaly_monitor import AnomalyMonitor

@@ -2,23 +2,35 @@
 
 Review this module when upgrading DeepSpeed. It imports DeepSpeed lazily, because custom scripts that save plain PyTorch objects
 import it too.
+
+ZeRO-3 partitions each parameter: rank r of n holds the r-th of n equal parts, with or without expert parallelism.
 """
 
 from __future__ import annotations
 
 import importlib
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from unittest.mock import patch
 
 import torch
+import torch.distributed
 from torch.distributed import ProcessGroup
 from torch.nn import Parameter
 
-from ciuic.engine.warm_imports import IMPORTED_ON_FIRST_USE
+from ciuic.engine import collectives
 
-from . import collectives
+IMPORTED_ON_FIRST_USE = (
+    "deepspeed.comm.mori",
+    "deepspeed.module_inject.auto_ep_layer",
+    "deepspeed.runtime.superoffload.superoffload_stage3",
+    "deepspeed.runtime.zero.muon.muon_optimizer",
+    "torch._subclasses.schema_check_mode",
+)
+"""DeepSpeed imports these modules when it builds an engine. The built-in trainer preloads them."""
+
 
 if TYPE_CHECKING:
     from deepspeed import DeepSpeedEngine
@@ -377,3 +389,20 @@ def relocate_optimizer_tensors(move: TensorFunction) -> Iterator[None]:
         yield
     finally:
         Optimizer._create_fp32_partitions, Optimizer.initialize_optimizer_states = create, initialize
+
+
+EXPERT_SLICES_ATTRIBUTE = "ciuic_expert_slices"
+"""Under expert parallelism, this parameter attribute holds the number of slices into which the full weight was split."""
+
+
+def full_shape(parameter: torch.nn.Parameter) -> tuple[int, ...]:
+    """Return the full shape of a ZeRO-3 parameter, including the experts on other ranks."""
+    first, *rest = gathered_shape(parameter)
+    return (first * getattr(parameter, EXPERT_SLICES_ATTRIBUTE, 1), *rest)
+
+
+def partition_range(parameter: torch.nn.Parameter) -> tuple[int, int]:
+    """Return the start index and unpadded length of this rank's partition of a flattened parameter."""
+    size = partition_size(parameter)
+    start = size * torch.distributed.get_rank()
+    return start, max(0, min(size, math.prod(full_shape(parameter)) - start))

@@ -9,11 +9,13 @@ which keeps their order the same on all ranks.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
+import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -24,12 +26,70 @@ from ciuic.errors import DamagedError, RestoreError
 from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId, RestoreFailure
-from ciuic.snapshots.memory_tier import MemoryTier, Reservation
+from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier, Reservation
 from ciuic.snapshots.shard_format import Shard, ShardIdentity, ShardLayout, build_layout, parse_shard
+from ciuic.snapshots.snapshot import Snapshot
 
-from .background import BackgroundTask
-from .mapped_buffers import MappedBuffers
-from .snapshot import Snapshot
+
+class BackgroundTask:
+    """Runs one task at a time on a thread. A normal process exit waits for the task."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._thread: threading.Thread | None = None
+        self._error: BaseException | None = None
+        atexit.register(self.join)  # The trainer exits with os._exit, which does not wait for threads.
+
+    def start(self, work: Callable[[], None]) -> None:
+        self.join()
+        self._thread = threading.Thread(target=self._run, args=(work,), name=self._name)
+        self._thread.start()
+
+    def join(self) -> None:
+        """Wait for the background task and re-raise its exception, if any."""
+        if self._thread is None:
+            return
+        self._thread.join()
+        self._thread, error, self._error = None, self._error, None
+        if error is not None:
+            raise error
+
+    def _run(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except BaseException as error:  # noqa: BLE001 - raised by `join`
+            self._error = error
+
+
+class MappedBuffers:
+    """Caches the memory mapping of each snapshot buffer, because the first page faults cost as much as several copies."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._areas: dict[int, torch.Tensor] = {}
+        """The mappings are keyed by inode, because a buffer file can be recreated under the same name."""
+
+    def payload(self, reservation: Reservation) -> torch.Tensor:
+        """Return a buffer's whole payload area as a flat uint8 tensor. The reservation must have allocated its pages."""
+        file = reservation.stat()
+        area = self._areas.get(file.st_ino)
+        if area is None or area.numel() < file.st_size:
+            if area is not None:  # A stale CUDA registration would apply to the next mapping at this address.
+                self._lock_pages(area, locked=False)
+            area = self._areas[file.st_ino] = torch.frombuffer(reservation.map_buffer(), dtype=torch.uint8)
+            self._lock_pages(area, locked=True)
+        return area[HEADER_BYTES:]
+
+    def _lock_pages(self, area: torch.Tensor, *, locked: bool) -> None:
+        """Pin or unpin host memory for faster CUDA copies. A failure is ignored, because it only makes copies slower."""
+        if self._device.type != "cuda":
+            return
+        runtime, address = torch.cuda.cudart(), area.data_ptr()  # type: ignore[no-untyped-call]
+        error = runtime.cudaHostRegister(address, area.numel(), 0) if locked else runtime.cudaHostUnregister(address)
+        if int(error):
+            with suppress(RuntimeError):
+                torch.ones(1, device=self._device)  # Clear the error, which CUDA reports again on the next kernel.
+
 
 _POLL_SECONDS = 0.05
 

@@ -1,16 +1,49 @@
 """Pure functions that compute which byte ranges of the saved shards form a rank's shard at another world size.
 
 Exporting a model is the special case of resharding its parameters to a world size of 1.
+
+A shard's `layout` lists the names and shapes of the parameters in each ZeRO-3 sub-group. The flat tensor of a sub-group
+concatenates the rank's partitions of these parameters. Each partition is padded to the same length on all ranks.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from .layout import Layout, Partition, iter_partitions
-from .shard_format import ShardHeader, ShardIdentity, ShardLayout, TensorSpec, build_layout
+from ciuic.snapshots.shard_format import ShardHeader, ShardIdentity, ShardLayout, TensorSpec, build_layout
+
+Layout = list[list[Any]]
+"""A layout lists `[name, shape]` pairs for each sub-group, for example `[[["model.norm.weight", [64]], ...], ...]`."""
+
+
+class Partition(NamedTuple):
+    """Locates a rank's partition of one parameter in the flat tensor of a ZeRO-3 sub-group."""
+
+    parameter: str
+    shape: tuple[int, ...]
+    group: int
+    offset: int
+    size: int
+    """The partition has this many elements on every rank, including padding."""
+
+    def element_range(self, rank: int) -> range:
+        """Return the range of the flattened parameter's elements that `rank` holds, excluding padding."""
+        element_count = math.prod(self.shape)
+        return range(min(rank * self.size, element_count), min((rank + 1) * self.size, element_count))
+
+
+def iter_partitions(layout: Layout, world_size: int) -> Iterator[Partition]:
+    """Yield the location of each parameter's partition when the model is sharded over `world_size` ranks."""
+    for index, group in enumerate(layout):
+        offset = 0
+        for name, shape in group:
+            size = -(-math.prod(shape) // world_size)
+            yield Partition(name, tuple(shape), index, offset, size)
+            offset += size
+
 
 PARTITIONED = ("parameters", "exp_avg", "exp_avg_sq")
 """These fp32 tensors are partitioned across ranks. In a shard they are named `<kind>.<sub-group index>`."""

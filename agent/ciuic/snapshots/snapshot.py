@@ -19,11 +19,10 @@ from typing import Any
 
 import torch
 
-from ciuic.engine.adapter import Engine, partition_size
+from ciuic.engine.adapter import Engine, full_shape, partition_range, partition_size
 from ciuic.engine.device import Device
-from ciuic.engine.zero_partition import full_shape, partition_range
 from ciuic.errors import DamagedError, PeerDamagedError, RestoreError
-from ciuic.snapshots.layout import Layout, iter_partitions
+from ciuic.snapshots.resharding import Layout, iter_partitions
 from ciuic.snapshots.shard_format import Shard, TensorSpec
 
 from .digest import Segment, compute_digest, reduce_digests

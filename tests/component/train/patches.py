@@ -19,7 +19,7 @@ def with_fp8(*patches: Any) -> None:
     """Report FP8 support on a CPU, remove the minimum layer size and apply further patches."""
     device: Any = importlib.import_module("ciuic.engine.device")
     device.Device.has_fp8 = property(lambda _: True)
-    layers: Any = importlib.import_module("ciuic_trainer.model.linear_precision")
+    layers: Any = importlib.import_module("ciuic_trainer.model.precision")
     layers.SMALL_INPUT = layers.SMALL_OUTPUT = 0
     for patch in patches:
         patch()

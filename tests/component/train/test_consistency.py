@@ -16,7 +16,7 @@ from tests.support.workloads.injections import DRIFTING_BUFFER, inject_at_steps
 
 
 def describe_mismatches(*cases: dict[str, list[int]]) -> list[str | None]:
-    from ciuic_trainer.checkpoints.consistency import describe_mismatch
+    from ciuic_trainer.checkpoints.manager import describe_mismatch
 
     return [describe_mismatch(case) for case in cases]
 

@@ -108,8 +108,7 @@ def test_precision_depends_on_device_capability(
 def without_large_layers() -> tuple[str, tuple[str, ...]]:
     import torch
 
-    from ciuic_trainer.model.linear_precision import get_effective_precision
-    from ciuic_trainer.model.precision import PrecisionChoice
+    from ciuic_trainer.model.precision import PrecisionChoice, get_effective_precision
 
     choice = get_effective_precision(PrecisionChoice(torch.bfloat16, fp8=True), torch.nn.Linear(64, 64))
     return choice.name, choice.warnings

@@ -23,13 +23,11 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import Manifest
 from ciuic_store.stored_state import RunMetadata
-from ciuic_trainer.commands.consolidate import list_weights
-from ciuic_trainer.commands.export import read_model
+from ciuic_trainer.commands.export import list_weights, read_model
 from ciuic_trainer.data.dataset import read_manifest
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.export.description import describe_model
-from ciuic_trainer.export.weights import Weight, write_weights
-from ciuic_trainer.export.writer import write_model
+from ciuic_trainer.export.writer import Weight, write_model, write_weights
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.weight_files import INDEX

@@ -78,7 +78,7 @@ def find_mismatches(directory: Path, shards: list[bytes]) -> list[str]:
     """Return the tensors that differ between the shards and `whole.pt`. This must run in a process with torch."""
     import torch
 
-    from ciuic.snapshots.layout import iter_partitions
+    from ciuic.snapshots.resharding import iter_partitions
 
     full_tensors = torch.load(directory / "whole.pt")
     ranks = [parse_shard(memoryview(shard)) for shard in shards]

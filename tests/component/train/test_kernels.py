@@ -123,14 +123,14 @@ def test_arguments_suit_the_installed_kernel(context: ForkServerContext) -> None
 def check_fused_adamw(broken: bool) -> str | None:
     import torch
 
-    from ciuic_trainer.kernels import fused_adamw
+    from ciuic_trainer.kernels import selection
 
     if broken:
         torch._fused_adamw_ = lambda *_, **__: None
-    compute_update = fused_adamw._compute_update
-    module: Any = fused_adamw
+    compute_update = selection._compute_update
+    module: Any = selection
     module._compute_update = lambda _device, fused: compute_update(torch.device("cpu"), fused=fused)
-    return fused_adamw.find_fused_adamw_problem(torch.device("cuda"))
+    return selection.find_fused_adamw_problem(torch.device("cuda"))
 
 
 def test_fused_adamw_is_checked_on_accelerators(context: ForkServerContext) -> None:

@@ -158,7 +158,7 @@ def compile_with_failure() -> tuple[str | None, list[str]]:
     import torch
     from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
-    from ciuic_trainer.model.linear_precision import compile_fp8
+    from ciuic_trainer.model.precision import compile_fp8
 
     sizes: list[int] = []
 
@@ -186,7 +186,7 @@ def list_fp8_layers(model_type: str, sizes: dict[str, Any]) -> list[tuple[str, s
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    from ciuic_trainer.model.linear_precision import compute_in_fp8
+    from ciuic_trainer.model.precision import compute_in_fp8
 
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, vocab_size=256, **sizes))

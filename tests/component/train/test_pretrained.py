@@ -29,9 +29,8 @@ from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.pretrained import WeightIndex, read_tensors
 from ciuic_trainer.model.weight_files import LocalWeightFiles
 from ciuic_trainer.pretrained import hub
-from ciuic_trainer.pretrained.architecture import resolve_model
 from ciuic_trainer.pretrained.model_files import compute_revision
-from ciuic_trainer.pretrained.source import Pretrained
+from ciuic_trainer.pretrained.source import Pretrained, resolve_model
 from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.fakes.hub import serve_mirror

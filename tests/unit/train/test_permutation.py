@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from ciuic_trainer.data.permutation import Permutation
+from ciuic_trainer.data.sampler import Permutation
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 17, 64, 65, 1000, 4097])

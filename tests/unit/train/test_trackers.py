@@ -16,8 +16,7 @@ from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.metrics import rotating_file
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.metrics.rotating_file import RotatingFile
-from ciuic_trainer.metrics.tensorboard import EventFile, crc32c
-from ciuic_trainer.metrics.trackers import extract_metrics, open_trackers
+from ciuic_trainer.metrics.trackers import EventFile, crc32c, extract_metrics, open_trackers
 
 
 def test_only_finite_numbers_become_metrics() -> None:

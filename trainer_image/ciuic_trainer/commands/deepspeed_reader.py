@@ -13,8 +13,7 @@ from typing import Any
 
 import torch
 
-from ciuic.snapshots.layout import Layout, iter_partitions
-from ciuic.snapshots.resharding import BUFFER_PREFIX, PARTITIONED
+from ciuic.snapshots.resharding import BUFFER_PREFIX, PARTITIONED, Layout, iter_partitions
 from ciuic_store.errors import ExportError
 
 

@@ -12,19 +12,24 @@ import mmap
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import torch
 from tqdm import tqdm
 
 from ciuic.errors import ConfigurationError
+from ciuic.snapshots.resharding import BUFFER_PREFIX, iter_partitions
 from ciuic.snapshots.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model, ScoringFunc
-from ciuic_store.backends.base import StoreError
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.errors import ExportError
-from ciuic_store.manifest import Manifest
+from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
     add_checkpoint_option,
     add_export_options,
@@ -32,14 +37,48 @@ from ciuic_store.run_options import (
     open_run,
     select_checkpoint,
 )
+from ciuic_store.stored_state import RunMetadata, convert_strictly
+from ciuic_trainer.commands.inputs import fetch_pretrained, open_input
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.description import Description, describe_model
-from ciuic_trainer.export.writer import write_model
+from ciuic_trainer.export.writer import Weight, write_model
 from ciuic_trainer.pretrained.folders import LocalFolder
 
-from .consolidate import list_weights
-from .download import download_parameters, read_run_metadata
-from .inputs import fetch_pretrained, open_input
+
+def read_run_metadata(run: CheckpointRepository, manifest: Manifest) -> RunMetadata:
+    """Read the run's metadata from the header of the first shard. Raises ExportError."""
+    try:
+        return convert_strictly(run.open_reader(manifest).read_header(0).state.get("run"), RunMetadata)
+    except (DamagedCheckpointError, ObjectNotFoundError, msgspec.ValidationError) as error:
+        raise ExportError(
+            f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint"
+        ) from error
+
+
+def download_parameters(
+    run: CheckpointRepository, manifest: Manifest, file: Path, bar: Callable[[int], "tqdm[None]"]
+) -> None:
+    """Download all parameters and buffers into `file` as a shard of world size 1. Raises ExportError."""
+    try:
+        size_bytes, chunks = run.open_reader(manifest).read_resharded(rank=0, world_size=1, kinds=["parameters"])
+        with file.open("wb") as out, bar(size_bytes) as progress:
+            for chunk in chunks:
+                progress.update(out.write(chunk))
+    except (DamagedCheckpointError, ObjectNotFoundError) as error:
+        message = f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint"
+        raise ExportError(message) from error
+
+
+def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:
+    """Yield the parameters in `dtype` and then the buffers in fp32. The shard's memory must remain valid until they are loaded."""
+    for partition in iter_partitions(shard.state["layout"], world_size=1):
+        flat = torch.frombuffer(shard.data(f"parameters.{partition.group}"), dtype=torch.float32)
+        values = flat[partition.offset : partition.offset + partition.size]
+        yield Weight(partition.parameter, tuple(partition.shape), dtype, partial(values.to, dtype, copy=True))
+    for name, spec in shard.specs.items():
+        if name.startswith(BUFFER_PREFIX):
+            values = torch.frombuffer(shard.data(name), dtype=torch.float32)
+            yield Weight(name.removeprefix(BUFFER_PREFIX), spec.shape, torch.float32, values.clone)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

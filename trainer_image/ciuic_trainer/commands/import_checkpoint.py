@@ -19,8 +19,7 @@ import torch
 from ciuic.engine.adapter import get_scaler_state
 from ciuic.errors import TrainerError
 from ciuic.snapshots.digest import Segment, compute_digest
-from ciuic.snapshots.layout import Layout, iter_partitions
-from ciuic.snapshots.resharding import PARTITIONED
+from ciuic.snapshots.resharding import PARTITIONED, Layout, iter_partitions
 from ciuic.snapshots.shard_format import ShardIdentity, build_layout
 from ciuic.snapshots.snapshot import Snapshot
 from ciuic_api import KIND

@@ -8,22 +8,21 @@ from functools import partial
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import Engine, partition_size
+from ciuic.engine.adapter import Engine, full_shape, partition_size
 from ciuic.engine.device import Device
-from ciuic.engine.zero_partition import full_shape
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.snapshot import get_persistent_buffers
 from ciuic_api.training.spec import Training
 from ciuic_store.stored_state import RunMetadata
+from ciuic_trainer.export.writer import Weight
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.preparation.job_data import JobData
 from ciuic_trainer.pretrained.folders import Folder, open_folder
 from ciuic_trainer.pretrained.source import Pretrained
 
 from .description import Description, describe_model, encode_json
-from .weights import Weight
 from .writer import PROVENANCE, read_exporting_job, write_file, write_model
 
 FIELD = "training.export.path"

@@ -19,9 +19,14 @@ from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
 from ciuic_trainer.data.dataset import TOKENIZER, TOKENIZER_CONFIG, TOKENIZER_FILES
 from ciuic_trainer.model.build import build_transformers_config, model_class
-from ciuic_trainer.model.config_overrides import coerce_floats
 from ciuic_trainer.model.hf_names import FileTensor, Shape, map_file_tensors
-from ciuic_trainer.model.pretrained_config import get_overrides, is_built_in, load_pretrained_config, read_stored_config
+from ciuic_trainer.model.pretrained_config import (
+    coerce_floats,
+    get_overrides,
+    is_built_in,
+    load_pretrained_config,
+    read_stored_config,
+)
 from ciuic_trainer.model.weight_files import INDEX
 from ciuic_trainer.pretrained.folders import LocalFolder, ReadableFolder
 from ciuic_trainer.pretrained.model_files import read_model_files

@@ -12,9 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ciuic.engine.adapter import Engine
+from ciuic.engine.adapter import EXPERT_SLICES_ATTRIBUTE, Engine
 from ciuic.engine.device import Device
-from ciuic.engine.zero_partition import EXPERT_SLICES_ATTRIBUTE
 
 WINDOW_STEPS = 16
 """The reported compute time is the median over this many steps, which filters out outliers."""

@@ -20,8 +20,8 @@ from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Preset, ScoringFunc
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy
+from ciuic_trainer.model.pretrained_config import coerce_floats
 
-from .config_overrides import coerce_floats
 from .pretrained_config import load_pretrained_config
 
 EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")

@@ -15,8 +15,7 @@ import torch.distributed
 from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2Experts
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts
 
-from ciuic.engine.adapter import ExpertGroups, gathered_shape
-from ciuic.engine.zero_partition import EXPERT_SLICES_ATTRIBUTE
+from ciuic.engine.adapter import EXPERT_SLICES_ATTRIBUTE, ExpertGroups, gathered_shape
 from ciuic.errors import ConfigurationError
 
 

@@ -12,8 +12,7 @@ from typing import Any
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import gathered_shape, local_partition
-from ciuic.engine.zero_partition import full_shape, partition_range
+from ciuic.engine.adapter import full_shape, gathered_shape, local_partition, partition_range
 from ciuic.errors import TrainerError
 
 STANDARD_DEVIATION = 0.02

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ciuic.engine.adapter import local_partition
-from ciuic.engine.zero_partition import full_shape, partition_range
+from ciuic.engine.adapter import full_shape, local_partition, partition_range
 from ciuic.errors import ConfigurationError
 from ciuic_store.data_requests import ObjectRange
 

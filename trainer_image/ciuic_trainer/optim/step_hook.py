@@ -6,7 +6,7 @@ from collections.abc import Callable
 import torch
 
 from ciuic.engine.adapter import Engine
-from ciuic_trainer.engine.nonfinite import find_nonfinite_gradient
+from ciuic_trainer.optim.nonfinite import find_nonfinite_gradient
 
 from .guards import Verdict
 
