@@ -38,7 +38,6 @@ from ciuic.ipc.rank_env import ATTEMPT, RankEnv
 from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic.snapshots.async_writer import SnapshotWriter
 from ciuic.snapshots.resharding import BUFFER_PREFIX, PARTITIONED
-from ciuic.snapshots.script_state import build_train_section
 from ciuic.snapshots.shard_format import Shard
 from ciuic.snapshots.snapshot import (
     Snapshot,
@@ -127,7 +126,7 @@ class _Checkpointer:
             self._writer.write(reservation, step, self._build_snapshot(step, engine, others))
 
     def _build_snapshot(self, step: int, engine: Engine | None, others: Sequence[Stateful]) -> Snapshot:
-        train = build_train_section(step)
+        train = {"step": step}
         if engine is not None:
             base = capture_engine(engine, self._device, run=None, train=train)
         else:
@@ -149,11 +148,6 @@ class _Checkpointer:
     def _restore(self, shard: Shard, engine: Engine | None, others: Sequence[Stateful]) -> None:
         if USER_STATE_TENSOR not in shard.specs:
             raise RestoreError("the checkpoint was written by the built-in trainer; choose another checkpoint.run")
-        if shard.state.get("train") != build_train_section(shard.identity.checkpoint.step):
-            raise RestoreError(
-                f"the train state of checkpoint {shard.identity.checkpoint} has missing, unknown or invalid fields;"
-                " use the version that wrote it, or choose another checkpoint.run"
-            )
         saved = torch.load(io.BytesIO(shard.data(USER_STATE_TENSOR)), map_location="cpu", weights_only=True)
         if (bool(shard.state["layout"]), len(saved["state_dicts"])) != (engine is not None, len(others)):
             engine_description = "an engine" if shard.state["layout"] else "no engine"

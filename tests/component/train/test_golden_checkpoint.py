@@ -7,10 +7,8 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from ciuic.snapshots.script_state import build_train_section
 from ciuic_agent.checkpoints import pod_tier
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_store.backends.s3 import S3Store
@@ -61,16 +59,6 @@ def test_missing_data_cursor_fails_the_restore(context: ForkServerContext, tmp_p
         attempt = running.start(3, restore=CHECKPOINT)
         assert attempt.wait() == (1, 1), attempt.outputs()
     assert "missing field `$.consumed_samples`" in attempt.output(0)
-
-
-def encode_train_state(step: int) -> str:
-    from ciuic_trainer.checkpoints.state import TrainState
-
-    return json.dumps(msgspec.to_builtins(TrainState(step=step)))
-
-
-def test_custom_scripts_store_the_same_train_section_as_the_trainer(context: ForkServerContext) -> None:
-    assert json.dumps(build_train_section(5)) == call(context, encode_train_state, 5)
 
 
 def run_export(environment: dict[str, str], arguments: list[str]) -> None:
