@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,13 +22,14 @@ from tests.support.waiting import until
 
 
 @pytest.fixture
-def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     file = tmp_path / "progress"
     create(file)
     monkeypatch.setenv(PROGRESS_FILE, str(file))
     monkeypatch.setenv(ATTEMPT, "3")
-    progress._get_writer.cache_clear()
-    return file
+    progress.set_writer(None)
+    yield file
+    progress.set_writer(None)
 
 
 def test_the_agent_sees_step_loss_and_phase(record: Path) -> None:
@@ -83,7 +85,7 @@ def test_unforked_script_supports_diagnostics(record: Path, tmp_path: Path, monk
         return answer.exists()
 
     until(has_answered)
-    progress._get_writer.cache_clear()
+    progress.set_writer(None)
     progress.step(2)
 
 
@@ -95,7 +97,7 @@ def test_invalid_step_count_is_rejected(record: Path, completed: int) -> None:
 
 def test_without_an_agent_nothing_happens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(PROGRESS_FILE, raising=False)
-    progress._get_writer.cache_clear()
+    progress.set_writer(None)
     progress.restored(1)
     progress.step(2, loss=1.0)
     with progress.phase("eval"):

@@ -15,6 +15,7 @@ from functools import partial
 import torch
 import torch.distributed
 
+from ciuic import progress
 from ciuic.engine.adapter import full_shape
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.messages import RankWarning, Sender
@@ -89,6 +90,7 @@ class Trainer:
         """Join the process group and set up data, model and checkpointing. Raises ConfigurationError."""
         self.env = env
         self.progress = ProgressWriter(env.progress_file, env.attempt)
+        progress.set_writer(self.progress)
         self.sender = Sender(env.messages_socket)
         self.log = Log(env, os.environ, sys.stdout, training.trackers)
         self.start_time = time.monotonic()
@@ -100,7 +102,7 @@ class Trainer:
         restored = read_run_metadata(env, env.restore) if env.restore else None
         training = self._setup_pretrained(training, restored.pretrained_revision if restored else None)
         model_dir = self.pretrained.directory if self.pretrained else None
-        self.data = JobData(training, model_dir, env, self.progress, self.log.info)
+        self.data = JobData(training, model_dir, env, self.log.info)
         self.sources = self.data.sources
         if training.eval.every_steps and not any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources):
             self.log.info("data: no records are held out, so the model is not evaluated")
@@ -120,7 +122,7 @@ class Trainer:
         """Load the attempt's checkpoint, if it has one, and position the data cursor. Raises RestoreError."""
         rng_restored = False
         if self.env.restore is not None:
-            with self.progress.within(Phase.RESTORE):
+            with progress.phase(Phase.RESTORE):
                 self.state, rng_restored = self.checkpoints.restore(self.env.restore)
                 self.progress.restored(self.state.step)
         training, version = self.training, self.state.get_data().order_version
@@ -190,7 +192,7 @@ class Trainer:
     def evaluate(self) -> None:
         """Compute the held-out loss, report it and track the best value."""
         state = self.state
-        with self.progress.within(Phase.EVAL):
+        with progress.phase(Phase.EVAL):
             loss = self.evaluation.loss(self.engine)
             self.device.empty_cache()
         state.eval_loss, state.last_eval_step = loss, state.step
@@ -207,8 +209,8 @@ class Trainer:
         self.pretrained = None
         if training.model.pretrained is None:
             return training
-        with self.progress.within(Phase.DATA):
-            self.pretrained = open_pretrained(training.model, self.env, saved_revision, self.progress)
+        with progress.phase(Phase.DATA):
+            self.pretrained = open_pretrained(training.model, self.env, saved_revision)
         self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
         return resolve_model(training, self.pretrained)
 
@@ -218,7 +220,6 @@ class Trainer:
             TokenSplit,
             self.sources,
             length=training.get_sequence_length(),
-            progress=self.progress,
             overlong=training.data.overlong_records,
         )
         self.samples = index_split(Split.TRAIN)
@@ -250,7 +251,7 @@ class Trainer:
         model = self.training.model
         precision = choose_precision(self.training, self.device)
         # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
-        with self.progress.within(Phase.INIT if model.pretrained is None else Phase.RESTORE):
+        with progress.phase(Phase.INIT if model.pretrained is None else Phase.RESTORE):
             self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
         module = self.engine.module
         self.precision = get_effective_precision(precision, module)
@@ -273,7 +274,7 @@ class Trainer:
         compute_timer = ComputeTimer(self.engine, self.device)
         speeds = None
         if self.training.auto_rank_weights:
-            with self.progress.within(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
+            with progress.phase(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
                 speeds = measure_rank_speeds(self.engine, compute_timer, self.training, self.device)
         self.stepper = Stepper(
             engine=self.engine,
@@ -292,7 +293,7 @@ class Trainer:
     def _setup_monitoring(self) -> None:
         self.anomaly_monitor = AnomalyMonitor(self.stepper, self.sender, self.log)
         self.usage = UsageMeter(self.training, self.precision.dtype, self.device, self.env.world_size)
-        self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.progress, self.log)
+        self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.log)
         self.load_monitor: LoadMonitor | None = None
         queries, warn = self.training.accumulation.prometheus, partial(self._warn, "LoadUnknown")
         if queries is not None and self.env.rank == 0:
@@ -313,7 +314,7 @@ class Trainer:
             export_claim=self.export.claim,
         )
         self.checkpoints = CheckpointManager(
-            self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.progress, self.log
+            self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.log
         )
 
     # --- Loop ---
@@ -337,7 +338,7 @@ class Trainer:
 
     def _save_if_due(self, *, final: bool, stopping: bool) -> None:
         if self.checkpoints.is_due(self.state.step, final=final):
-            with self.progress.within(Phase.CHECKPOINT):
+            with progress.phase(Phase.CHECKPOINT):
                 self.checkpoints.save(self.state, final=final, stopping=stopping)
 
     def _stop_early(self) -> None:
@@ -350,7 +351,9 @@ class Trainer:
 
     def _finish(self) -> None:
         state = self.state
-        self.export.run(self.engine, state.step, self.device, self.progress, self.log)
+        if self.training.export is not None:
+            self.progress.enter(Phase.EXPORT)
+        self.export.run(self.engine, state.step, self.device, self.log)
         self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
         evaluation = f", held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
         self.log.info(f"complete: {state.step} steps{evaluation if state.eval_loss is not None else ''}")

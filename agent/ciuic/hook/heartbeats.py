@@ -125,7 +125,7 @@ class Heartbeats:
 
     def _open_writer(self, source: Source) -> ProgressWriter | None:
         if self._writer is None and registration.get().advance(Stage.TRAINING):
-            self._writer = progress._get_writer()
+            self._writer = progress.get_writer()
         if writer := self._get_writer():
             writer.set_source(source)
         return writer

@@ -121,7 +121,7 @@ class Registration:
     def _open_rank_files(self, environ: dict[str, str]) -> None:
         if os.environ.get(PROGRESS_FILE) != environ[PROGRESS_FILE]:
             os.environ.update(environ)
-            progress._get_writer.cache_clear()
+            progress.set_writer(None)
         ptrace.allow_tracing()
         fault_injection.write_pid_file(environ, self._pid)
         self._sampler = ActivitySampler(Path(environ[PROGRESS_FILE]))

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from tokenizers import Tokenizer
 
+from ciuic import progress
 from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
 from ciuic_agent.data.prefetcher import Prefetcher
 from ciuic_api.training.learning_rate import compute_learning_rate
@@ -186,10 +187,12 @@ def open_data(directory: Path, data: dict[str, Any], model: Path | None = None) 
     class Recorder(ProgressWriter):
         def enter(self, phase: Phase) -> None:
             phases.append(phase)
+            super().enter(phase)
 
+    progress.set_writer(Recorder(env.progress_file, 1))
     fields = {"data": data, "model": {"pretrained": str(model), "vocabSize": VOCABULARY_SIZE} if model else {}}
     try:
-        opened = JobData(Training.model_validate(fields), model, env, Recorder(env.progress_file, 1), lines.append)
+        opened = JobData(Training.model_validate(fields), model, env, lines.append)
     except ConfigurationError as error:
         return str(error), "", 0
     if model and opened.overrides_tokenizer:

@@ -190,10 +190,13 @@ def test_only_prefetched_shards_are_read(prefetch_next_window: bool) -> None:
         assert len(files.expected) <= 2 * WINDOW + 4
 
 
-def test_shard_reads_are_reported_as_the_data_phase(directory: Path, tmp_path: Path) -> None:
+def test_shard_reads_are_reported_as_the_data_phase(
+    directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Any read can block on slow network storage, which must not look like a hung step."""
     progress.create(tmp_path / "record")
     writer = ProgressWriter(tmp_path / "record", attempt=1)
+    monkeypatch.setattr("ciuic.progress._writer", writer)
     seen: list[Phase] = []
 
     class Shared(LocalFiles):
@@ -201,7 +204,7 @@ def test_shard_reads_are_reported_as_the_data_phase(directory: Path, tmp_path: P
             seen.append(writer.current.phase)
             return super().tokens(shard)
 
-    samples = TokenSplit([Shared(directory)], Split.TRAIN, LENGTH, progress=writer)
+    samples = TokenSplit([Shared(directory)], Split.TRAIN, LENGTH)
     order = build_sample_order(samples.sizes, 1, Mixture())
     for phase in (Phase.STEP, Phase.EVAL):
         writer.enter(phase)

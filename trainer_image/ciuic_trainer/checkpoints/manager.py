@@ -14,11 +14,12 @@ import msgspec
 import torch
 import torch.distributed
 
+from ciuic import progress
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.errors import DivergedError, RankMismatchError, RestoreError
 from ciuic.ipc.messages import RankWarning, Sender
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.async_writer import SnapshotWriter
 from ciuic.snapshots.snapshot import get_persistent_buffers, is_state_finite
@@ -73,7 +74,6 @@ class CheckpointManager:
         device: Device,
         run: RunMetadata,
         sender: Sender,
-        progress: ProgressWriter,
         log: Log,
     ) -> None:
         self._training = training
@@ -84,7 +84,7 @@ class CheckpointManager:
         self._sender = sender
         self._log = log
         self._writer = SnapshotWriter(
-            env, device.torch, sender, self._report_skipped, partial(progress.within, Phase.CHECKPOINT)
+            env, device.torch, sender, self._report_skipped, partial(progress.phase, Phase.CHECKPOINT)
         )
         self._writer.prepare(take_snapshot(engine, TrainState(), device, run))
 

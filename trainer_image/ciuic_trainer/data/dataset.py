@@ -10,7 +10,6 @@ import itertools
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -18,8 +17,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from ciuic import progress
 from ciuic.errors import ConfigurationError
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import Phase
 from ciuic_api.training.spec import OverlongRecords
 
 from .packing import RECORD_DTYPE, PackedShard, pack_shard
@@ -164,17 +164,15 @@ class TokenSplit:
         length: int,
         *,
         required: bool = True,
-        progress: ProgressWriter | None = None,
         overlong: OverlongRecords = OverlongRecords.TRUNCATE,
     ) -> None:
         """Index the samples of `length` tokens. If `required`, a source without samples raises ConfigurationError."""
-        self._progress = progress
         self._sources = sources
         self._split = split
         self._length = length
         self.flagged = any(files.manifest.format == FLAGGED_FORMAT for files in sources)
         """Whether the tokens of all samples have flag bits."""
-        with self._loading():
+        with progress.phase(Phase.DATA):
             shards = [shard for files in sources for shard in _index_shards(files, split, length, overlong)]
         self.packings = [shard.packing for shard in shards if shard.packing is not None]
         self._shards = [shard for shard in shards if shard.samples > 0]
@@ -215,12 +213,9 @@ class TokenSplit:
             tokens[1:][tokens[:-1] == end_token] |= DOCUMENT_START
         return tokens
 
-    def _loading(self) -> AbstractContextManager[None]:
-        return self._progress.within(Phase.DATA) if self._progress is not None else nullcontext()
-
     def read(self, samples: Sequence[int]) -> npt.NDArray[np.int64]:
         """Read samples into an array of shape (samples, length + 1). Slow storage counts as data loading, not as a hung step."""
-        with self._loading():
+        with progress.phase(Phase.DATA):
             return np.array([self[sample] for sample in samples], dtype=np.int64)
 
     def find_shard(self, sample: int) -> int:

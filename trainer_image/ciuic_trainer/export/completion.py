@@ -8,10 +8,10 @@ from functools import partial
 import torch
 import torch.distributed
 
+from ciuic import progress
 from ciuic.engine.adapter import Engine, full_shape, partition_size
 from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
-from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.snapshot import get_persistent_buffers
 from ciuic_api.training.spec import Training
@@ -46,15 +46,14 @@ class CompletionExport:
             with self._claim_destination(self.claim[1]):
                 pass
 
-    def run(self, engine: Engine, step: int, device: Device, progress: ProgressWriter, log: Log) -> None:
+    def run(self, engine: Engine, step: int, device: Device, log: Log) -> None:
         """Write the model. All ranks must call this. Raises ConfigurationError if the destination cannot be written."""
         export, pretrained = self._training.export, self._pretrained
         if export is None:
             return
-        progress.enter(Phase.EXPORT)
         model, directory = (pretrained.spec, pretrained.directory) if pretrained else (self._training.model, None)
         description = describe_model(model, self._training.get_sequence_length(), directory, export.dtype)
-        weights = list(_list_weights(engine, description.dtype, device, progress))
+        weights = list(_list_weights(engine, description.dtype, device))
         if self._env.rank == 0:
             log.info(f"exporting the model to {export.path}")
             if self._data.overrides_tokenizer or not description.has_tokenizer():
@@ -96,24 +95,22 @@ class CompletionExport:
             log.info(f"the export has no tokenizer, because {path} has none")
 
 
-def _list_weights(engine: Engine, dtype: torch.dtype, device: Device, progress: ProgressWriter) -> Iterator[Weight]:
+def _list_weights(engine: Engine, dtype: torch.dtype, device: Device) -> Iterator[Weight]:
     """Yield the parameters, which all ranks must load together, and then the buffers, which keep their dtype."""
     for group in engine.sub_groups():
         offset = 0
         for name, parameter in group.parameters.items():
             partition = group.master_weights.detach()[offset : offset + partition_size(parameter)]
             shape = full_shape(parameter)
-            yield Weight(name, shape, dtype, partial(_gather, partition, math.prod(shape), dtype, device, progress))
+            yield Weight(name, shape, dtype, partial(_gather, partition, math.prod(shape), dtype, device))
             offset += len(partition)
     for name, buffer in get_persistent_buffers(engine).items():
         yield Weight(name.removeprefix("buffer."), tuple(buffer.shape), buffer.dtype, buffer.cpu)
 
 
-def _gather(
-    partition: torch.Tensor, elements: int, dtype: torch.dtype, device: Device, progress: ProgressWriter
-) -> torch.Tensor:
+def _gather(partition: torch.Tensor, elements: int, dtype: torch.dtype, device: Device) -> torch.Tensor:
     """Return a whole flattened parameter on the CPU of rank 0, and an empty tensor on the other ranks."""
-    progress.enter(Phase.EXPORT)
+    progress.heartbeat()
     world_size, is_writer = torch.distributed.get_world_size(), torch.distributed.get_rank() == 0
     whole = torch.empty(world_size, len(partition) if is_writer else 0, dtype=dtype)
     piece_size = max(1, GATHER_ELEMENTS // world_size)

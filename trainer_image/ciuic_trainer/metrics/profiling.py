@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 
 from torch.profiler import profile
 
+from ciuic import progress
 from ciuic.engine.device import Device
 from ciuic.ipc.messages import ProfileWritten, Sender
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Profile
 
@@ -35,14 +36,12 @@ class Profiler:
         env: RankEnv,
         device: Device,
         sender: Sender,
-        progress: ProgressWriter,
         log: Log,
     ) -> None:
         self._steps = steps if env.rank == 0 else None
         self._env = env
         self._device = device
         self._sender = sender
-        self._progress = progress
         self._log = log
         self._running: Any = None
 
@@ -58,7 +57,7 @@ class Profiler:
         if not final and step < self._steps.from_step + self._steps.steps - 1:
             return
         recorded, self._running = self._running, None
-        with self._progress.within(Phase.PROFILE):
+        with progress.phase(Phase.PROFILE):
             self._write(recorded, self._steps.from_step, step)
 
     def _write(self, recorded: Any, first: int, last: int) -> None:

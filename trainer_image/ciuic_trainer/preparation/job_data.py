@@ -15,8 +15,9 @@ import msgspec
 import torch.distributed
 from tokenizers import Tokenizer
 
+from ciuic import progress
 from ciuic.errors import ConfigurationError
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import RAW_DATA_FIELDS, Training
 from ciuic_store.data_requests import RUN_SCHEME, DataFile, Operation
@@ -57,25 +58,26 @@ class JobData:
         training: Training,
         model_dir: Path | None,
         env: RankEnv,
-        progress: ProgressWriter,
         log: Callable[[str], None],
     ) -> None:
-        """Open all sources. `model_dir` has the pretrained model's tokenizer. Raises ConfigurationError."""
+        """Locate the token files of each data source, and tokenize raw data that has none yet.
+
+        `model_dir` has the pretrained model's tokenizer. Raises ConfigurationError.
+        """
         self._training = training
         self._env = env
-        self._progress = progress
         self._log = log
         self._tokenizer_dir = model_dir
         self.locations = training.data.paths()
         """The location of each source's dataset. For raw data, it is a URL relative to the run."""
         self.first_directory = self.locations[0]
         """The directory or S3 prefix from which a rank can read the first dataset's tokenizer."""
-        with progress.within(Phase.DATA):
+        with progress.phase(Phase.DATA):
             opened = [open_dataset(path, index, env) for index, path in enumerate(self.locations)]
             if None not in opened:
                 self._reject_unused_settings()
             elif training.data.tokenizer is not None:
-                self._tokenizer_dir = open_tokenizer(training.data.tokenizer, env, progress)
+                self._tokenizer_dir = open_tokenizer(training.data.tokenizer, env)
             self.sources: tuple[TokenFiles, ...] = tuple(
                 files or self._open_raw(index) for index, files in enumerate(opened)
             )
@@ -224,7 +226,7 @@ class JobData:
 
     def _send_heartbeat(self) -> None:
         """Restart the data timeout. Waiting ranks send none, so a tokenizer that hangs is still reported as a stall."""
-        self._progress.enter(Phase.DATA)
+        progress.heartbeat()
 
     def _require_tokenizer_dir(self) -> Path:
         if self._tokenizer_dir is None:

@@ -13,8 +13,8 @@ import torch
 import torch.distributed
 from transformers import AutoModelForCausalLM
 
+from ciuic import progress
 from ciuic.errors import ConfigurationError
-from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
@@ -53,7 +53,7 @@ class Pretrained:
         )
 
 
-def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None, progress: ProgressWriter) -> Pretrained:
+def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None) -> Pretrained:
     """Fetch the small files of the pretrained model. All ranks must call this. Raises ConfigurationError.
 
     `saved_revision` comes from the checkpoint that the run resumes from, and takes precedence over `model.revision`.
@@ -61,7 +61,7 @@ def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None, prog
     assert model.pretrained is not None
     name = model.pretrained.rstrip("/")
     if hub.is_model_id(name):
-        return _open_from_hub(model, name, env, saved_revision, lambda: progress.enter(progress.current.phase))
+        return _open_from_hub(model, name, env, saved_revision, progress.heartbeat)
     if not name.startswith(remote_files.S3):
         revision = compute_revision(name, Path(name), saved_revision)
         return Pretrained(model, Path(name), revision, lambda: LocalWeightFiles(name, Path(name)))
@@ -76,7 +76,7 @@ def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None, prog
     )
 
 
-def open_tokenizer(name: str, env: RankEnv, progress: ProgressWriter) -> Path:
+def open_tokenizer(name: str, env: RankEnv) -> Path:
     """Return a local path with the tokenizer files of a model ID, directory or S3 prefix. Raises ConfigurationError."""
     field = "training.data.tokenizer"
     if name.startswith(remote_files.S3):
@@ -84,7 +84,7 @@ def open_tokenizer(name: str, env: RankEnv, progress: ProgressWriter) -> Path:
         return copy_model_files(open_folder(name, env, field), directory)
     if not hub.is_model_id(name):
         return Path(name)
-    return hub.download_model_files(name, None, lambda: progress.enter(progress.current.phase), field)
+    return hub.download_model_files(name, None, progress.heartbeat, field)
 
 
 def _open_from_hub(
