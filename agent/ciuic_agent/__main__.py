@@ -8,14 +8,14 @@ if __name__ == "__main__":
     # Install the handler before the slow imports, because the kernel drops signals for which PID 1 has no handler.
     signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
 
-    from .util import container
+    from ciuic_agent import container
 
     container.restore_stderr()
     try:
-        from .bootstrap import set_up_agent
+        from ciuic_agent.bootstrap import set_up_agent
 
         setup = set_up_agent(container.read_original_environ(os.environ))
-        from .main import main
+        from ciuic_agent.runtime import main
     except Exception as error:
         container.report_fatal_error(error)
         raise

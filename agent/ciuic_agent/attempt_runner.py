@@ -6,26 +6,24 @@ from concurrent.futures import Executor
 from pathlib import Path
 
 from ciuic.ipc import messages
+from ciuic_agent import supervisor
+from ciuic_agent.bootstrap import AgentSetup
+from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.data.cache import ShardCache
-from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_agent.health.gpu import GpuMonitor
+from ciuic_agent.log_upload import LogUploader
+from ciuic_agent.pod_state import AttemptMarker, PodState
 from ciuic_agent.preflight.runner import PreflightRunner
+from ciuic_agent.ranks import cleanup
 from ciuic_agent.ranks.group import RankGroup
-from ciuic_agent.util.attempt_marker import AttemptMarker
-from ciuic_agent.util.threads import Wakeup
+from ciuic_agent.readiness import Readiness
+from ciuic_agent.supervisor import Effect, Facts
+from ciuic_agent.threads import Wakeup
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_api.wire.messages import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
 from ciuic_store.backends.factory import open_store
-
-from . import supervisor
-from .bootstrap import AgentSetup
-from .checkpoint_coordinator import CheckpointCoordinator
-from .log_upload import LogUploader
-from .pod_state import PodState
-from .ranks import shm_cleanup
-from .readiness import Readiness
-from .supervisor import Effect, Facts
 
 logger = logging.getLogger(__name__)
 
@@ -60,12 +58,12 @@ class AttemptRunner:
         self.diagnostics = DiagnosticsRecorder(
             checkpoints.store, launcher.diagnostics_dir, threads, wakeup.set, self.gpus.get_diagnostics
         )
-        self._prefetcher: Prefetcher | None = None
+        self._request_server: DataRequestServer | None = None
         self._log_uploader: LogUploader | None = None
         if config.store is not None:
             cache_dir = setup.environ.get(CACHE_ENV)
             cache = ShardCache(Path(cache_dir) / "ciuic-tokens", config.cache_bytes) if cache_dir else None
-            self._prefetcher = Prefetcher(config.store, cache)
+            self._request_server = DataRequestServer(config.store, cache)
             if checkpoints.store is not None and launcher.trackers:
                 self._log_uploader = LogUploader(open_store(config.store), config.store.prefix, launcher.log_dir)
                 self._log_uploader.start()
@@ -175,7 +173,7 @@ class AttemptRunner:
             return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
 
         self.ranks.begin_attempt()
-        shm_cleanup.remove_unused_segments()
+        cleanup.remove_unused_segments()
         self.gpus.begin_attempt()
         self._checkpoints.begin_attempt()
         self._start_failure = None
@@ -190,8 +188,8 @@ class AttemptRunner:
             self._marker.write(directive.attempt)
             self._checkpoints.handle_ranks_starting()
             count = self.ranks.start(directive)
-            if self._prefetcher is not None:
-                self._prefetcher.serve_directory(self._pod.launcher.get_data_dir(directive.attempt))
+            if self._request_server is not None:
+                self._request_server.serve_directory(self._pod.launcher.get_data_dir(directive.attempt))
         except (OSError, RuntimeError) as error:  # RuntimeError means that a thread could not be created
             message = f"the ranks could not be started: {error}"
             logger.error(message)

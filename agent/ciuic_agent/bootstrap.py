@@ -3,20 +3,21 @@
 import os
 import resource
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 
+from ciuic.ipc import workers
+from ciuic_agent import log
 from ciuic_agent.prefork.fork_client import ForkServer
+from ciuic_agent.ranks import processes
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire import agent_config
 from ciuic_store.redaction import register_environment
-
-from .ranks import processes
-from .util import log, site_packages
 
 
 @dataclass(frozen=True)
@@ -52,6 +53,31 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     is_in_container = Path(__file__).is_relative_to(AGENT_PATH)
     if config.command and config.startup_hook and is_in_container:
         mount_points = {partition.mountpoint for partition in psutil.disk_partitions(all=True)}
-        site_packages.install_pth_files(environ.get("PATH", os.defpath), mount_points)
+        install_pth_files(environ.get("PATH", os.defpath), mount_points)
     launcher = Launcher(config, environ, memory_dir, scratch_dir)
     return AgentSetup(config, environ, memory_dir, launcher, launcher.start_fork_server())
+
+
+# --- Keeps the startup hook active when a shell script overwrites PYTHONPATH, through a `.pth` file in each installation ---
+
+PTH_FILE = "deepseekjob-hook.pth"
+_PATTERNS = ("lib/python3*/*-packages", "envs/*/lib/python3*/site-packages")
+# `site` runs this line before it imports `sitecustomize`.
+_PTH_LINE = (
+    f"import os, sys; {workers.ATTEMPT_DIR!r} in os.environ and not sys.flags.ignore_environment"
+    f" and sys.path.insert(0, {str(workers.SITE_DIR)!r})\n"
+)
+
+
+def install_pth_files(search_path: str, mount_points: Set[str]) -> None:
+    """Add the file to the writable Python installations on `search_path`, and to their conda environments.
+
+    Only the container's own file system is changed, because a volume outlives the pod and may be shared.
+    """
+    volumes = mount_points - {"/"}
+    for prefix in {Path(entry).parent for entry in search_path.split(os.pathsep) if entry.startswith("/")}:
+        with suppress(OSError):
+            for directory in {path.resolve() for pattern in _PATTERNS for path in prefix.glob(pattern)}:
+                if not any(map(directory.is_relative_to, volumes)):
+                    with suppress(OSError):
+                        (directory / PTH_FILE).write_text(_PTH_LINE)

@@ -8,17 +8,20 @@ from concurrent.futures import Executor
 
 from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, JOB_UID_ENV, RESUME_ENV
 from ciuic.ipc.progress import Progress, Source
+from ciuic_agent.checkpoints import snapshots
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
-from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import MAX_MESSAGE_CHARACTERS, Uploader
-from ciuic_agent.directories.uploader import DirectoryUploader
+from ciuic_agent.directories.source import DirectoryUploader
 from ciuic_agent.directories.watcher import DirectoryWatcher
-from ciuic_agent.peers.client import read_shard
+from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.handoff import HandoffReceiver
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
-from ciuic_agent.util.threads import Wakeup, run_in_thread
+from ciuic_agent.peers.transfer import read_shard
+from ciuic_agent.pod_state import PodState
+from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     DELETION_CONFIRMATION_SECONDS,
@@ -32,10 +35,6 @@ from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.redaction import redact
 from ciuic_store.repository import CheckpointRepository
-
-from .checkpoints import pod_tier
-from .peers import tls
-from .pod_state import PodState
 
 SCAN_INTERVAL_SECONDS = 2.0
 """Slot 0 scans the run at this interval while an attempt is waiting to start."""
@@ -56,7 +55,7 @@ class CheckpointCoordinator:
         self.scanner = RunScanner(pod.config, pod.boot_id, self.store, store_error)
         self.restorer = Restorer(threads, on_change)
         self.replicator = Replicator(pod.config, pod.launcher)
-        self.peers = PeerMonitor(tls.create_identity(), pod.launcher.address, self.replicator)
+        self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(pod.launcher, on_change)
         self._directive_at = time.monotonic()
         self._upload_pending_at: float | None = None
@@ -132,7 +131,7 @@ class CheckpointCoordinator:
         self._lineage_attempt = directive.attempt
         # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
         self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
-        pod_tier.discard_off_lineage(self._pod.get_tiers(), directive)
+        snapshots.discard_off_lineage(self._pod.get_tiers(), directive)
         self.replicator.begin_attempt(directive)
 
     def start_restore(self, directive: Directive) -> None:
@@ -151,20 +150,20 @@ class CheckpointCoordinator:
             peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
             read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
         fetch = functools.partial(
-            pod_tier.fetch_checkpoint, self._pod.get_tiers(), checkpoint, self.store, is_needed, read_from_peer
+            snapshots.fetch_checkpoint, self._pod.get_tiers(), checkpoint, self.store, is_needed, read_from_peer
         )
         self.restorer.start(checkpoint, fetch, is_needed)
 
     def list_local(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints of which this pod has its own part, without verifying them."""
-        return self._watcher.complete if self._watcher else pod_tier.list_snapshots(self._pod.get_tiers())
+        return self._watcher.complete if self._watcher else snapshots.list_snapshots(self._pod.get_tiers())
 
     def verify_local(self) -> tuple[CheckpointId, ...]:
         """Return the local checkpoints that the next attempt can restore. This blocks, so run it in a worker thread."""
         if self._watcher is not None and self._pod.directive is not None:
             return self._watcher.list_restorable(self._pod.directive)
         self.handoff.wait_until_idle()
-        return pod_tier.list_verified_snapshots(self._pod.get_tiers())
+        return snapshots.list_verified_snapshots(self._pod.get_tiers())
 
     def is_prepared(self) -> bool:
         """Return whether the script's checkpoint directory, if any, is ready for the current attempt."""

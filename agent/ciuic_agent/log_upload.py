@@ -11,7 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import IO
 
-from ciuic_agent.util.threads import Worker
+from ciuic_agent.threads import Worker
 from ciuic_store.backends.base import Store
 
 logger = logging.getLogger(__name__)

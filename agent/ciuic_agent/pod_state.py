@@ -1,15 +1,16 @@
-"""The state that the parts of the agent's main loop share."""
+"""The state that the parts of the agent's main loop share, and the part of it that survives a container restart."""
 
+import os
 import uuid
 from dataclasses import dataclass, field
+from pathlib import Path
 
-from ciuic_agent.checkpoints.pod_tier import Tiers
+from ciuic_agent.checkpoints.snapshots import Tiers
 from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.supervisor import SupervisorState
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
-
-from .supervisor import SupervisorState
 
 
 @dataclass(kw_only=True)
@@ -40,3 +41,29 @@ class PodState:
         if self.directive is None or self.directive.slot == SPARE or not has_checkpoints:
             return {}
         return self.launcher.get_tiers(self.directive.slot)
+
+
+WIDTH_BYTES = 20
+
+
+class AttemptMarker:
+    """A file in the memory tier that records the last attempt started in this pod.
+
+    The file is allocated at startup and overwritten in place, so that writing succeeds even when the volume is full.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        if not path.exists():
+            path.write_text("0".ljust(WIDTH_BYTES))
+
+    def read(self) -> int:
+        text = self._path.read_text().strip()
+        return int(text) if text.isdecimal() else 0
+
+    def write(self, attempt: int) -> None:
+        descriptor = os.open(self._path, os.O_WRONLY)
+        try:
+            os.pwrite(descriptor, str(attempt).ljust(WIDTH_BYTES).encode(), 0)
+        finally:
+            os.close(descriptor)

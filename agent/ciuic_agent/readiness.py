@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Executor
 
-from ciuic_agent.util.threads import run_in_thread
+from ciuic_agent.threads import run_in_thread
 from ciuic_api.wire.lineage import CheckpointId
 
 logger = logging.getLogger(__name__)

@@ -3,15 +3,14 @@
 import os
 import time
 
+from ciuic_agent.attempt_runner import AttemptRunner
+from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.health.resource_pressure import ResourceMonitor
+from ciuic_agent.pod_state import PodState
 from ciuic_agent.rdma.transport import explain_transport, has_detectable_transport
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, RankState, Report, TransportUse
 from ciuic_api.wire.preflight import Preflight
-
-from .attempt_runner import AttemptRunner
-from .checkpoint_coordinator import CheckpointCoordinator
-from .pod_state import PodState
 
 
 class Reporter:

@@ -2,26 +2,30 @@
 
 import asyncio
 import logging
+import os
 import signal
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 
 from ciuic.ipc import messages
+from ciuic_agent import log, supervisor
+from ciuic_agent.attempt_runner import AttemptRunner
+from ciuic_agent.bootstrap import AgentSetup
+from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
+from ciuic_agent.container import TERMINATION_LOG, report_fatal_error
 from ciuic_agent.health.resource_pressure import ResourceMonitor
-from ciuic_agent.ranks.reporting import StartupStage
-from ciuic_agent.util.attempt_marker import AttemptMarker
-from ciuic_agent.util.rank_messages import decode_rank_message
-from ciuic_agent.util.threads import Wakeup
+from ciuic_agent.operator_client import OperatorClient
+from ciuic_agent.pod_state import AttemptMarker, PodState
+from ciuic_agent.ranks.reporting import StartupStage, decode_rank_message
+from ciuic_agent.reporter import Reporter
+from ciuic_agent.threads import Wakeup
 from ciuic_api.names import SPARE
+from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive
-
-from . import supervisor
-from .attempt_runner import AttemptRunner
-from .bootstrap import AgentSetup
-from .checkpoint_coordinator import CheckpointCoordinator
-from .pod_state import PodState
-from .reporter import Reporter
+from ciuic_store.redaction import redact_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -142,3 +146,60 @@ class Runtime:
 def _is_stale(directive: Directive, current: Directive) -> bool:
     """Return whether `directive` was issued for an earlier attempt, or before this spare was given a slot."""
     return directive.attempt < current.attempt or (directive.slot == SPARE and current.slot != SPARE)
+
+
+# --- The agent's lifecycle after bootstrap: run the main loop and the operator connection, then exit ---
+
+
+FLUSH_TIMEOUT_SECONDS = 1.0
+RETRY_SECONDS = 5.0
+
+
+async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int]) -> int:
+    """Run the agent until it must exit, send a final report and return the exit code."""
+    runtime = Runtime(setup)
+    client = OperatorClient(setup.config, token_path, runtime.reporter.build_report, runtime.handle_directive)
+    connection = asyncio.create_task(maintain_connection(client))
+    try:
+        code = await runtime.run(client.request_report, early_signals)
+        await client.send_final_report(FLUSH_TIMEOUT_SECONDS)
+        return code
+    finally:
+        connection.cancel()
+
+
+async def maintain_connection(client: OperatorClient) -> None:
+    """Restart the operator client after an unexpected error, so that a bug cannot disconnect the pod permanently."""
+    while True:
+        task = asyncio.create_task(client.run())
+        try:
+            await asyncio.wait({task})
+        finally:
+            task.cancel()
+        error = task.exception()
+        if error is not None:
+            logger.error("the connection to the operator failed with an unexpected error", exc_info=error)
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def redact_termination_message(path: Path) -> None:
+    """Redact what ranks have written to the file that the kubelet copies into the pod's status."""
+    with suppress(OSError):
+        path.write_bytes(redact_bytes(path.read_bytes()))
+
+
+def main(setup: AgentSetup, early_signals: Sequence[int] = ()) -> None:
+    """Run the agent and exit the process. `early_signals` collects any SIGTERM that arrives before the main loop starts."""
+    token_path = Path(os.environ.get("CIUIC_TOKEN_PATH") or agent_config.TOKEN_PATH)
+    code = 1
+    try:
+        # asyncio.run would wait for worker threads at exit, and a DNS lookup can block one for a minute.
+        code = asyncio.new_event_loop().run_until_complete(serve(setup, token_path, early_signals))
+    except Exception as error:
+        report_fatal_error(error)
+        logger.exception("the agent failed with an unexpected error")
+    finally:
+        redact_termination_message(TERMINATION_LOG)
+        # Exit without joining threads, which may be blocked in S3 requests.
+        log.flush(FLUSH_TIMEOUT_SECONDS)
+        os._exit(code)

@@ -12,10 +12,10 @@ from pathlib import Path
 import msgspec
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.backends.memory_reader import RangeReader
+from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.layouts import FileVersion, Layout, read_version
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.shard_reader import ShardReader
+from ciuic_store.shards import ShardReader
 
 INDEX_NAME = ".ciuic-index-v1.json"
 

@@ -19,13 +19,11 @@ from ciuic_api.wire.lineage import Attempt
 from ciuic_store.archive import read_index
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.backends.factory import open_store
-from ciuic_store.backends.memory_reader import RangeReader
+from ciuic_store.backends.transfers import RangeReader
+from ciuic_store.errors import ExportError
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.shard_reader import ShardReader
-
-from .errors import ExportError
-from .run_options import (
+from ciuic_store.run_options import (
     add_checkpoint_option,
     add_export_options,
     add_run_options,
@@ -34,6 +32,7 @@ from .run_options import (
     open_run,
     select_checkpoint,
 )
+from ciuic_store.shards import ShardReader
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -35,13 +35,18 @@ from ciuic_store.backends.base import (
     WriteConflictError,
     call_with_retries,
 )
-from ciuic_store.backends.memory_reader import as_range_reader
-
-from .checksums import ChecksumReader
-from .claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
-from .manifest import DamagedCheckpointError, Manifest, ShardRecord, UnsupportedVersion, merge_attempts, read_manifest
-from .retention import find_abandoned, find_expired, find_incomplete
-from .shard_reader import ShardReader, ShardStream
+from ciuic_store.backends.transfers import as_range_reader
+from ciuic_store.claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
+from ciuic_store.manifest import (
+    DamagedCheckpointError,
+    Manifest,
+    ShardRecord,
+    UnsupportedVersion,
+    merge_attempts,
+    read_manifest,
+)
+from ciuic_store.retention import find_abandoned, find_expired, find_incomplete
+from ciuic_store.shards import ChecksumReader, ShardReader, ShardStream
 
 MAX_CONCURRENCY = 8
 """At most this many requests for per-rank or per-attempt objects run concurrently."""

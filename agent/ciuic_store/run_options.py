@@ -6,10 +6,9 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.factory import open_store, parse_url
+from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.repository import CheckpointRepository
-
-from .errors import ExportError
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:

@@ -25,17 +25,17 @@ import boto3
 from rich.progress import Progress
 
 from ciuic.snapshots.memory_tier import MemoryTier, Reservation
-from ciuic_agent.checkpoints import pod_tier
-from ciuic_agent.peers import tls
-from ciuic_agent.peers.client import read_shard
+from ciuic_agent.checkpoints import snapshots
+from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
+from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Listener
-from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from tests.benchmarks import corpus
@@ -133,7 +133,7 @@ def peer_server(directory: Path) -> Iterator[tuple[Listener, MemoryTier]]:
     thread.start()
     copies = Replicator(config, launch)
     copies.apply_directive(Directive(attempt=1, run=False, slot=0, token=TOKEN))
-    server = PeerMonitor(tls.create_identity(), "127.0.0.1", copies)
+    server = PeerMonitor(heartbeat.create_identity(), "127.0.0.1", copies)
     try:
         asyncio.run_coroutine_threadsafe(server.start(), loop).result()
         assert server.listener is not None
@@ -163,13 +163,13 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
         upload(run, job.tier(1), 1, checkpoint)
         assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
         with peer_server(job.directory / "peer") as (listener, peer_tier):
-            pod_tier.fetch_checkpoint({0: peer_tier}, checkpoint, run, lambda: True)
+            snapshots.fetch_checkpoint({0: peer_tier}, checkpoint, run, lambda: True)
             read_from_peer = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
             for _ in range(ROUNDS):
                 for name, how in (("S3", None), ("peer", read_from_peer)):
                     tier = MemoryTier(job.directory / "fetched", 0, WORLD)
                     samples[name].append(
-                        timed(partial(pod_tier.fetch_checkpoint, {0: tier}, checkpoint, run, lambda: True, how))
+                        timed(partial(snapshots.fetch_checkpoint, {0: tier}, checkpoint, run, lambda: True, how))
                     )
                     shutil.rmtree(job.directory / "fetched")
     finally:

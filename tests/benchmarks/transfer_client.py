@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic_agent.checkpoints.pod_tier import fetch_checkpoint
-from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.snapshots import fetch_checkpoint
+from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
-from ciuic_agent.peers import tls
-from ciuic_agent.peers.client import read_shard
+from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
+from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
@@ -81,7 +81,7 @@ class Pod:
         config = agent_config(nodes=1, ranks_per_node=SHARDS, memory_peers=1)
         replicator = Replicator(config, Launcher(config, {}, self.memory, self.directory / "scratch"))
         replicator.apply_directive(Directive(attempt=1, run=False, slot=0, token="token"))
-        server = PeerMonitor(tls.create_identity(), "127.0.0.1", replicator)
+        server = PeerMonitor(heartbeat.create_identity(), "127.0.0.1", replicator)
         await server.start()
         read = partial(read_shard, server.listener, "token", CHECKPOINT, lambda: True)
         replicas = build_tiers(self.directory / "replicas")
@@ -101,7 +101,7 @@ class Pod:
         store = import_module("obstore.store").S3Store(
             self.s3.bucket, endpoint=self.s3.endpoint, client_options={"allow_http": True, "timeout": "300s"}
         )
-        run_concurrently = import_module("ciuic_agent.util.threads").run_concurrently
+        run_concurrently = import_module("ciuic_agent.threads").run_concurrently
 
         def upload(rank: int) -> None:
             store.put(str(rank), self.memory / f"rank-{rank:05d}/buffer-0", chunk_size=8 * MIB, max_concurrency=8)

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from ciuic_agent.util.threads import Worker
+from ciuic_agent.threads import Worker
 from tests.support.waiting import GUARD_SECONDS
 
 

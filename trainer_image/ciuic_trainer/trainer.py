@@ -29,7 +29,7 @@ from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
-from ciuic_store.stored_state import RunMetadata
+from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.manager import CheckpointManager, require_consistent_ranks
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes

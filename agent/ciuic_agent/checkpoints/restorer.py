@@ -9,13 +9,12 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from ciuic.snapshots.memory_tier import MemoryTierError
-from ciuic_agent.util.threads import run_in_thread
+from ciuic_agent.checkpoints import snapshots
+from ciuic_agent.threads import run_in_thread
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
-
-from . import pod_tier
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +83,7 @@ class Restorer:
         if outcome is None:
             self.restored, self._delay, self._started_at = checkpoint, None, math.inf
         elif isinstance(
-            outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.BufferBusyError, UploadPendingError)
+            outcome, (StoreUnreachableError, StoreRejectedError, snapshots.BufferBusyError, UploadPendingError)
         ):
             # A transient error must not disqualify a valid checkpoint.
             message = f"waiting for checkpoint {checkpoint}; last error: {outcome}"
@@ -95,7 +94,7 @@ class Restorer:
             await asyncio.sleep(RETRY_SECONDS)
         elif checkpoint is not None and isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
             self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
-        elif isinstance(outcome, pod_tier.InsufficientMemoryError):
+        elif isinstance(outcome, snapshots.InsufficientMemoryError):
             logger.error("%s", outcome)
             self.pod_failure = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
         elif isinstance(outcome, OSError) and outcome.errno in (errno.EACCES, errno.EROFS):

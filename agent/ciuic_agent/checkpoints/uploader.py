@@ -15,17 +15,16 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 
 from ciuic.snapshots.memory_tier import MemoryTier, ShardCorrupt, SnapshotHeader, SnapshotNotFoundError
-from ciuic_agent.util.threads import Worker
+from ciuic_agent.checkpoints.run_scanner import RunNotOwnedError
+from ciuic_agent.checkpoints.source import UploadContext
+from ciuic_agent.threads import Worker
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy, UploadState
 from ciuic_store.backends.base import StoreError, WriteConflictError
-from ciuic_store.backends.memory_reader import MemoryReader, TransferCanceledError
+from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
 from ciuic_store.redaction import redact
 from ciuic_store.repository import CheckpointRepository
-
-from .run_scanner import RunNotOwnedError
-from .upload_context import UploadContext
 
 logger = logging.getLogger(__name__)
 

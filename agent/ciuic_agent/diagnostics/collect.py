@@ -1,25 +1,27 @@
 """Collection of diagnostics from stalled or failed ranks before they are killed.
 
-Only the flight recorder dump needs the rank's cooperation, and collection does not wait for it.
+py-spy reads stack traces from a rank's memory. The rank is neither signaled nor paused, so this works even if it is stopped
+or holds the GIL in native code. Only the flight recorder dump needs the rank's cooperation, and collection does not wait
+for it.
 """
 
 import os
+import subprocess
+import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
+import msgspec
 from msgspec.structs import asdict
 
 from ciuic.ipc import flight_recorder
 from ciuic.system import cgroup_memory
-from ciuic_agent.diagnostics.collectives import read_dump, select_for_report
 from ciuic_agent.ranks.group import RankInfo
 from ciuic_agent.ranks.processes import list_descendants
-from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS, MAX_OUTPUT_LINES, RankOutput, Stack
-
-from . import stacks
+from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS, MAX_OUTPUT_LINES, Collective, RankOutput, Stack
 
 SAMPLE_INTERVAL_SECONDS = 1.0
 MAX_FRAMES = 12
@@ -92,13 +94,13 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
     pid = reporting_pid if reporting_pid in descendant_pids else root_pid
     started_at, initial_cpu_seconds = time.monotonic(), _read_cpu_seconds(pid)
     flight_recorder.request_dump(target.collectives_file)
-    before, _ = stacks.read_stacks(pid)
+    before, _ = read_stacks(pid)
     second_sample_at = time.monotonic() + SAMPLE_INTERVAL_SECONDS
     others = [child for child in descendant_pids if child != pid]
     children = _inspect_children(others, started_at + CHILDREN_TIMEOUT_SECONDS)
     time.sleep(max(0.0, second_sample_at - time.monotonic()))
     state = _read_process_state(pid)
-    after, stack_error = stacks.read_stacks(pid)
+    after, stack_error = read_stacks(pid)
     main_frames = next((threads[0].frames for threads in (after, before) if threads), ())
     elapsed = max(time.monotonic() - started_at, 0.001)
     calls = read_dump(target.collectives_file)
@@ -134,7 +136,7 @@ def _inspect_children(pids: list[int], deadline: float) -> dict[str, Any]:
             "name": _read_file(f"/proc/{child}/comm").strip(),
             "process_state": _read_process_state(child),
             "waits_in_kernel": _read_file(f"/proc/{child}/wchan"),
-            "stacks": [asdict(thread) for thread in stacks.read_stacks(child)[0]],
+            "stacks": [asdict(thread) for thread in read_stacks(child)[0]],
         }
         for child in pids[:MAX_CHILDREN]
         if time.monotonic() < deadline
@@ -163,3 +165,114 @@ def _read_file(path: str) -> str:
         return Path(path).read_text(errors="replace")[:MAX_FILE_CHARACTERS]
     except OSError:
         return ""
+
+
+# --- Python stack traces, read from another process's memory with py-spy ---
+
+READ_TIMEOUT_SECONDS = 2.0
+"""The timeout for py-spy. It usually needs 16 ms, but can block on a process that is stuck in the kernel."""
+PATH_PARTS = 3
+
+
+class _Frame(msgspec.Struct, frozen=True):
+    name: str
+    filename: str
+    line: int
+
+
+class _Thread(msgspec.Struct, frozen=True):
+    """The relevant fields of one thread in py-spy's JSON output."""
+
+    frames: list[_Frame]
+    os_thread_id: int | None = None
+    thread_name: str | None = None
+    owns_gil: bool = False
+
+
+class ThreadStack(msgspec.Struct, frozen=True):
+    name: str
+    holds_gil: bool
+    frames: tuple[str, ...]
+    """The stack frames in the form `file:line function`, innermost first."""
+
+
+def read_stacks(pid: int) -> tuple[tuple[ThreadStack, ...], str]:
+    """Return the stacks of a process, main thread first, and an error message if they could not be read."""
+    program = str(Path(sys.executable).with_name("py-spy"))
+    command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
+    try:
+        # The exit code is unreliable, because the agent may reap the child before `run` does.
+        result = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=READ_TIMEOUT_SECONDS, check=False
+        )
+        threads = msgspec.json.decode(result.stdout or b"[]", type=list[_Thread])
+    except (OSError, subprocess.TimeoutExpired, msgspec.DecodeError) as error:
+        return (), str(error)
+    if not threads:
+        return (), result.stderr.decode(errors="replace").strip()
+    threads.sort(key=lambda thread: thread.os_thread_id != pid)
+    return tuple(_convert_thread(thread) for thread in threads), ""
+
+
+def _convert_thread(thread: _Thread) -> ThreadStack:
+    frames = tuple(f"{_shorten_path(frame.filename)}:{frame.line} {frame.name}" for frame in thread.frames)
+    return ThreadStack(thread.thread_name or "", thread.owns_gil, frames)
+
+
+def _shorten_path(path: str) -> str:
+    """Shorten a source path to its last components, such as `distributed/nn/functional.py`."""
+    return str(PurePosixPath(*PurePosixPath(path).parts[-PATH_PARTS:]))
+
+
+# --- Reads a rank's recent collectives from its PyTorch flight recorder dump ---
+
+RECENT_CALLS_PER_GROUP = 2
+"""This many of each process group's newest collectives are reported, whether or not they have completed."""
+MAX_REPORTED_CALLS = 1024
+"""Limits the collectives in a pod's report. With several kinds of parallelism, each rank can be in about 20 process groups."""
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    """The fields that we use from one entry of a PyTorch flight recorder dump."""
+
+    process_group: tuple[str, str]
+    collective_seq_id: int
+    profiling_name: str
+    is_p2p: bool = False
+    retired: bool = False
+
+
+class _Record(msgspec.Struct, frozen=True):
+    entries: list[_Entry] = []
+
+
+def read_dump(file: Path) -> tuple[Collective, ...]:
+    """Return the collectives in a rank's flight recorder dump, oldest first, or nothing if there is no dump."""
+    try:
+        dumps = file.read_bytes().splitlines()
+        entries = [entry for dump in dumps for entry in msgspec.json.decode(dump, type=_Record).entries]
+    except (OSError, msgspec.DecodeError):
+        return ()
+    return tuple(_to_collective(entry) for entry in entries if not entry.is_p2p)
+
+
+def _to_collective(entry: _Entry) -> Collective:
+    backend, _, operation = entry.profiling_name.rpartition(":")
+    return Collective(
+        group=f"{backend}:{entry.process_group[0]}",
+        number=entry.collective_seq_id,
+        operation=operation,
+        completed=entry.retired,
+    )
+
+
+def select_for_report(calls: Iterable[Collective], ranks: int) -> tuple[Collective, ...]:
+    """Select each process group's first incomplete collective and its newest ones. The pod's `ranks` share the size limit."""
+    groups: dict[str, list[Collective]] = {}
+    for call in calls:
+        groups.setdefault(call.group, []).append(call)
+    selected: list[Collective] = []
+    for group in groups.values():
+        first_pending = next((call for call in group if not call.completed), None)
+        selected += [call for call in group if call is first_pending or call in group[-RECENT_CALLS_PER_GROUP:]]
+    return tuple(selected[-MAX_REPORTED_CALLS // ranks :])

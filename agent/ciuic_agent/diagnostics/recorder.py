@@ -15,14 +15,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ciuic_agent.diagnostics import collect
 from ciuic_agent.ranks.group import RankInfo
 from ciuic_agent.rdma.ports import describe_ports
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_store.backends.base import StoreError
 from ciuic_store.redaction import redact_document
 from ciuic_store.repository import CheckpointRepository
-
-from . import collect
 
 logger = logging.getLogger(__name__)
 

@@ -8,17 +8,16 @@ from functools import partial
 from pathlib import Path
 
 from ciuic_agent.checkpoints.restorer import UploadPendingError
-from ciuic_agent.util.threads import run_concurrently
+from ciuic_agent.directories.volume import Volume
+from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store import layouts
 from ciuic_store.archive import Part, read_index
 from ciuic_store.backends.base import ObjectNotFoundError
-from ciuic_store.backends.memory_reader import TransferCanceledError
+from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.repository import MAX_CONCURRENCY, CheckpointRepository
-
-from .volume import Volume
 
 POLL_SECONDS = 0.1
 

@@ -18,8 +18,9 @@ import os
 import shutil
 import time
 import uuid
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Sequence, Set
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -30,8 +31,6 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store import layouts
 from ciuic_store.archive import Part
 from ciuic_store.layouts import FileVersion
-
-from . import ownership
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +52,7 @@ class Volume:
         self.root = root = root.resolve()
         self._state = find_state_dir(root, config.job_uid)
         run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
-        self._job = ownership.JobRecord(run, config.nodes, config.nodes * config.ranks_per_node)
+        self._job = JobRecord(run, config.nodes, config.nodes * config.ranks_per_node)
 
     # --- Attempts ---
 
@@ -81,7 +80,7 @@ class Volume:
             file.write(str(slot))
         if path.read_text() != str(slot) or self.is_prepared(attempt):
             return False
-        _write_json(self._state / ownership.JOB_FILE, self._job)
+        _write_json(self._state / JOB_FILE, self._job)
         if not (self._state / "initial.json").exists():
             _write_json(self._state / "initial.json", [name for _, name in layouts.list_candidates(self.root)])
         return True
@@ -89,7 +88,7 @@ class Volume:
     def record_heartbeat(self) -> None:
         """Show other jobs that this one may be writing to the directory."""
         with suppress(FileNotFoundError):
-            os.utime(self._state / ownership.JOB_FILE)
+            os.utime(self._state / JOB_FILE)
 
     def is_prepared(self, attempt: int) -> bool:
         return self.has_flag(attempt, "baseline.json")
@@ -164,16 +163,14 @@ class Volume:
         another pod's part. On a volume that all pods share, the files themselves show what is incomplete.
         `patterns` are the name patterns of entries that are known to be checkpoints.
         """
-        writers = ownership.list_writers(self._state.parent)
+        writers = list_writers(self._state.parent)
         for step, name in layouts.list_candidates(self.root):
             if step <= restored_step:
                 continue
             is_latest = layouts.read_deepspeed_tag(self.root) == name
             files = layouts.list_files(self.root, name)
             modified_ns = max((version.modified_ns for version in files.values()), default=0)
-            owner = ownership.find_owner(
-                writers, self._job.run, name, modified_ns or _read_modified_ns(self.root / name)
-            )
+            owner = find_owner(writers, self._job.run, name, modified_ns or _read_modified_ns(self.root / name))
             if owner is None:
                 continue
             is_checkpoint = layouts.has_framework_files(name, files) or layouts.detect_layout(self.root, name, files)
@@ -274,3 +271,54 @@ def _write_json(path: Path, value: object) -> None:
     partial = path.with_suffix(".partial")
     partial.write_bytes(msgspec.json.encode(value))
     partial.replace(path)
+
+
+# --- Determines which job wrote an entry of a checkpoint directory, from the records of all jobs that have used it ---
+
+JOB_FILE = "job.json"
+"""This file holds a JobRecord. Its modification time is a heartbeat on the same clock as the checkpoints' times."""
+HEARTBEAT_TIMEOUT_NS = 120 * 10**9
+"""This allows for the attribute cache of NFS clients, which lasts up to a minute."""
+
+
+class JobRecord(msgspec.Struct, frozen=True):
+    run: str
+    """The location of the run in the store, which stays the same when the job is deleted and applied again."""
+    nodes: int
+    world_size: int
+
+
+@dataclass(frozen=True)
+class Writer:
+    """A job that has used the directory."""
+
+    job: JobRecord
+    preexisting: set[str]
+    heartbeat_ns: int
+    is_shared: bool
+    """Whether all of the job's pods used this volume."""
+
+
+def list_writers(states_dir: Path) -> list[Writer]:
+    """Read the records in the state directory of each job."""
+    writers = []
+    for state in states_dir.iterdir():
+        with suppress(OSError, msgspec.DecodeError):
+            job = msgspec.json.decode((state / JOB_FILE).read_bytes(), type=JobRecord)
+            initial = msgspec.json.decode((state / "initial.json").read_bytes(), type=set[str])
+            moved = {path.name for path in state.glob("moved/*/*")}
+            is_shared = any(len(list(attempt.glob("slot-*"))) == job.nodes for attempt in state.glob("attempts/*"))
+            writers.append(Writer(job, initial - moved, (state / JOB_FILE).stat().st_mtime_ns, is_shared))
+    return writers
+
+
+def find_owner(writers: Sequence[Writer], run: str, name: str, modified_ns: int) -> Writer | None:
+    """Return the job of this run that wrote an entry, or None if there is none or another run may have written it."""
+    possible = [
+        writer
+        for writer in writers
+        if name not in writer.preexisting and modified_ns <= writer.heartbeat_ns + HEARTBEAT_TIMEOUT_NS
+    ]
+    if {writer.job.run for writer in possible} != {run}:
+        return None
+    return max(possible, key=lambda writer: writer.heartbeat_ns)

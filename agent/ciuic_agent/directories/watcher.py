@@ -11,16 +11,15 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, SAVES_LAST_FILE, TrainerInfo, read_trainer_info
+from ciuic_agent.directories.announcements import Announcement, Announcer
+from ciuic_agent.directories.restore import is_allowed_root, prepare_directory
+from ciuic_agent.directories.volume import Baseline, Volume
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
 from ciuic_store import layouts
 from ciuic_store.archive import Part
 from ciuic_store.repository import CheckpointRepository
-
-from .announcements import Announcement, Announcer
-from .restore import is_allowed_root, prepare_directory
-from .volume import Baseline, Volume
 
 logger = logging.getLogger(__name__)
 

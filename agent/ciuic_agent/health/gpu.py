@@ -10,9 +10,8 @@ from typing import Any, TypeVar
 from msgspec.structs import asdict, replace
 from pynvml import NVMLError
 
+from ciuic_agent.health.nvml import LOST_XID, GpuState, Nvml, Xid
 from ciuic_api.wire.messages import MAX_GPUS, GpuFault, GpuUsage
-
-from .nvml import LOST_XID, GpuState, Nvml, Xid
 
 logger = logging.getLogger(__name__)
 

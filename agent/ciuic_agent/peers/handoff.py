@@ -6,14 +6,13 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.checkpoints import snapshots
+from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_agent.util.threads import run_in_thread
+from ciuic_agent.threads import run_in_thread
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff
-
-from .client import read_shard
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +74,7 @@ class HandoffReceiver:
 
         checkpoint, tiers = handoff.checkpoint, self._launcher.get_tiers(handoff.slot)
         read = functools.partial(read_shard, handoff.source, token, checkpoint, is_needed)
-        fetch = functools.partial(pod_tier.fetch_checkpoint, tiers, checkpoint, None, is_needed, read)
+        fetch = functools.partial(snapshots.fetch_checkpoint, tiers, checkpoint, None, is_needed, read)
         error = await run_in_thread(self._thread, fetch)
         if error is None:
             self.received = (checkpoint,)

@@ -1,24 +1,51 @@
 """Heartbeats between agents: each agent runs a TLS server and pings the agents of adjacent slots every second.
 
-The operator considers a pod lost if neither it nor the pod's peers can reach it.
+The operator considers a pod lost if neither it nor the pod's peers can reach it. Each agent creates a self-signed
+certificate at startup. Peers verify only its fingerprint, which they receive from the operator.
 """
 
 import asyncio
+import hashlib
 import logging
+import ssl
+import subprocess
+import tempfile
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import aiohttp
 from aiohttp import web
 
+from ciuic_agent.peers.replicator import Replicator
+from ciuic_agent.peers.transfer import PATH, ShardServer
 from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
-from .client import PATH
-from .replicator import Replicator
-from .shard_server import ShardServer
-from .tls import Identity
+KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
+OPENSSL_COMMAND = ("openssl", "req", "-x509", *KEY_OPTIONS, "-days", "3650", "-subj", "/CN=agent")
+
+
+@dataclass(frozen=True)
+class Identity:
+    context: ssl.SSLContext
+    """The TLS context of the server that peers connect to."""
+    fingerprint: str
+    """The SHA-256 fingerprint of the certificate, in hexadecimal."""
+
+
+def create_identity() -> Identity:
+    """Generate a key and a self-signed certificate. The files that `ssl` needs to load them are deleted immediately."""
+    with tempfile.TemporaryDirectory() as directory:
+        key, certificate = Path(directory) / "key.pem", Path(directory) / "certificate.pem"
+        subprocess.run([*OPENSSL_COMMAND, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.load_cert_chain(certificate, key)
+        der = ssl.PEM_cert_to_DER_cert(certificate.read_text())
+    return Identity(context, hashlib.sha256(der).hexdigest())
+
 
 logger = logging.getLogger(__name__)
 

@@ -18,18 +18,17 @@ from contextlib import closing
 import msgspec
 
 from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
-from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.checkpoints import snapshots
+from ciuic_agent.peers.transfer import AUTH_SCHEME, read_shard
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_agent.util.threads import run_concurrently, run_in_thread
+from ciuic_agent.threads import run_concurrently, run_in_thread
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.base import StoreUnreachableError
-from ciuic_store.backends.memory_reader import TransferCanceledError
+from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
-
-from .client import AUTH_SCHEME, read_shard
 
 logger = logging.getLogger(__name__)
 
@@ -51,8 +50,8 @@ class Replicator:
         """The directive of the attempt whose snapshots are being replicated, or None between attempts."""
         self._token = ""
         """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
-        self._local_tiers: pod_tier.Tiers = {}
-        self.replica_tiers: pod_tier.Tiers = {}
+        self._local_tiers: snapshots.Tiers = {}
+        self.replica_tiers: snapshots.Tiers = {}
         """The memory tiers that hold replicas for the ranks of the previous slot."""
 
     def apply_directive(self, directive: Directive) -> None:
@@ -67,7 +66,7 @@ class Replicator:
     def begin_attempt(self, directive: Directive) -> None:
         """Start replicating the snapshots of a new attempt, and discard replicas that are not on its lineage."""
         if self._enabled:
-            pod_tier.discard_off_lineage(self.replica_tiers, directive)
+            snapshots.discard_off_lineage(self.replica_tiers, directive)
             self._attempt = directive
 
     def end_attempt(self) -> None:
@@ -81,7 +80,7 @@ class Replicator:
 
     def list_replicas(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
-        return pod_tier.list_snapshots(self.replica_tiers)
+        return snapshots.list_snapshots(self.replica_tiers)
 
     def get_holder_slot(self, directive: Directive) -> int:
         """Return the slot that holds the replicas of this pod's snapshots."""
@@ -102,8 +101,8 @@ class Replicator:
 
     def encode_offer(self) -> bytes:
         """Return a JSON list with the ID of the newest snapshot that a peer can replicate, or an empty list."""
-        snapshots = pod_tier.list_snapshots(self._local_tiers) if self._attempt is not None else ()
-        return msgspec.json.encode(snapshots[:1])
+        offered = snapshots.list_snapshots(self._local_tiers) if self._attempt is not None else ()
+        return msgspec.json.encode(offered[:1])
 
     def find_tier(self, rank: int) -> MemoryTier | None:
         """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
@@ -143,7 +142,7 @@ class Replicator:
 
         tiers = self.replica_tiers
         # Discard partially replicated checkpoints, or the new shards would overwrite the only complete replica.
-        useful = {*pod_tier.list_snapshots(tiers), checkpoint}
+        useful = {*snapshots.list_snapshots(tiers), checkpoint}
         for tier in tiers.values():
             for snapshot in tier.list_snapshots():
                 if snapshot.checkpoint not in useful:

@@ -8,11 +8,10 @@ from pathlib import Path
 
 import msgspec
 
+from ciuic_agent.preflight.software import find_rank_python
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import BenchmarkRequest, BenchmarkResult, Rate
 from ciuic_store.redaction import redact
-
-from .software import find_rank_python
 
 TIMEOUT_SECONDS = 300.0
 POLL_SECONDS = 0.1

@@ -2,14 +2,19 @@
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor
 
 from msgspec.structs import replace
 
 from ciuic.protocol.accelerators import parse_vendor
+from ciuic_agent.preflight.benchmark import run_benchmark
+from ciuic_agent.preflight.network import UPDATE_ADVICE, check_network, has_lost_link, run_probe, start_probe_server
+from ciuic_agent.preflight.software import check_software
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_agent.util.threads import run_in_thread
+from ciuic_agent.rdma.selection import check_rdma
+from ciuic_agent.threads import run_in_thread
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, find_counterpart
 from ciuic_api.wire.messages import Directive
@@ -17,6 +22,7 @@ from ciuic_api.wire.preflight import (
     RDMA_UNAVAILABLE,
     BenchmarkRequest,
     BenchmarkResult,
+    Finding,
     Preflight,
     PreflightMode,
     Probe,
@@ -25,10 +31,51 @@ from ciuic_api.wire.preflight import (
     apply_mode,
 )
 
-from .benchmark import run_benchmark
-from .checks import describe_failed_check, run_checks
-from .network import has_lost_link
-from .probes import run_probe, start_probe_server
+MIN_SHM_BYTES = 64 * 1024**2
+
+
+def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
+    """Check that /dev/shm is large enough for collective operations."""
+    volume = os.statvfs("/dev/shm")
+    size = volume.f_blocks * volume.f_frsize
+    if size >= MIN_SHM_BYTES:
+        return Preflight()
+    message = f"/dev/shm has {size // 2**20} MiB, but collective operations need at least 64 MiB"
+    return Preflight(
+        findings=(Finding(code="SharedMemory", message=message, remedy=f"{UPDATE_ADVICE} a larger memory.shm"),)
+    )
+
+
+CHECKS: tuple[Callable[[AgentConfig, Mapping[str, str]], Preflight], ...] = (
+    check_network,
+    check_rdma,
+    check_shared_memory,
+    check_software,
+)
+
+
+def describe_failed_check(error: Exception) -> Preflight:
+    """Return the result of a check that raised an exception."""
+    message = f"a preflight check could not run: {error!r}"
+    remedy = "set preflight.mode: Warn to start without it"
+    return Preflight(findings=(Finding(code="CheckFailed", message=message, remedy=remedy),))
+
+
+def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
+    """Run all checks and combine their results. `environ` is the container's environment."""
+    results = []
+    for check in CHECKS:
+        try:
+            results.append(check(config, environ))
+        except Exception as error:  # noqa: BLE001 - In mode Warn, ranks need the variables from the other checks.
+            results.append(describe_failed_check(error))
+    return Preflight(
+        findings=tuple(finding for result in results for finding in result.findings),
+        variables=tuple(variable for result in results for variable in result.variables),
+        facts={name: value for result in results for name, value in result.facts.items()},
+        interfaces=tuple(interface for result in results for interface in result.interfaces),
+    )
+
 
 logger = logging.getLogger(__name__)
 

@@ -20,8 +20,7 @@ import msgspec
 
 from ciuic.prefork.fork_server import MAX_MESSAGE_BYTES, ForkReply, ForkRequest
 from ciuic.prefork.script_imports import Preload, find_preload
-
-from .interpreter import is_python
+from ciuic_agent.prefork.interpreter import is_python
 
 logger = logging.getLogger(__name__)
 

@@ -16,6 +16,20 @@ from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.system import cgroup_memory
 from ciuic_agent.prefork import fork_client
 from ciuic_agent.prefork.fork_client import ForkServer
+from ciuic_agent.ranks.activity import ActivityTracker
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.ranks.log_watch import LogWatcher
+from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
+from ciuic_agent.ranks.processes import RankProcess, RankProcesses, list_descendants
+from ciuic_agent.ranks.reporting import (
+    MetricsTracker,
+    StartupStage,
+    add_step_origin,
+    find_first_failure,
+    find_startup_stage,
+    read_rank_states,
+    summarize_phase_times,
+)
 from ciuic_agent.rdma.transport import TransportDetector, has_open_device
 from ciuic_api.wire.messages import (
     AgentFailure,
@@ -28,22 +42,6 @@ from ciuic_api.wire.messages import (
     Rollback,
 )
 from ciuic_store.redaction import redact
-
-from .activity import ActivityTracker
-from .discovery import WorkerDiscovery
-from .launch import Launcher
-from .log_watch import LogWatcher
-from .per_node import LauncherProcesses
-from .phase_times import summarize_phase_times
-from .processes import RankProcess, RankProcesses, list_descendants
-from .reporting import (
-    MetricsTracker,
-    StartupStage,
-    add_step_origin,
-    find_first_failure,
-    find_startup_stage,
-    read_rank_states,
-)
 
 logger = logging.getLogger(__name__)
 

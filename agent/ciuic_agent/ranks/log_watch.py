@@ -5,11 +5,10 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from ciuic_agent.ranks.exit_cause import classify_error
 from ciuic_api.spec.patterns import Matcher, compile_pattern
 from ciuic_api.wire.messages import FailureKind, LogObservation, LogPattern
 from ciuic_store.redaction import redact
-
-from .exit_cause import classify_error
 
 logger = logging.getLogger(__name__)
 

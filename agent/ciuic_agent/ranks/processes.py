@@ -17,13 +17,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ciuic.ipc import rank_env
+from ciuic_agent.log import write_line
 from ciuic_agent.prefork.fork_client import CannotForkError, ForkServer
-from ciuic_agent.util.log import write_line
+from ciuic_agent.ranks.output import RankOutput, render_line
 from ciuic_api.launchers import SHELLS
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_store.redaction import redact
-
-from .output import RankOutput, render_line
 
 logger = logging.getLogger(__name__)
 

@@ -6,11 +6,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from ciuic.protocol.accelerators import TRANSPORT_BACKENDS, parse_vendor
+from ciuic_agent.rdma.ports import DEVICE_DIR
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Transport, TransportUse
 from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight
-
-from .ports import DEVICE_DIR
 
 REQUIRED_SAMPLES = 3
 """Open files are sampled at this many different steps. The first may precede NCCL's initialization and the last may

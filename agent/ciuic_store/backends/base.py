@@ -11,8 +11,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import IO, TypeVar
 
-from .memory_reader import RangeReader, RequestBody, TransferCanceledError, as_range_reader
-from .transfer_pool import TransferPool
+from ciuic_store.backends.transfers import (
+    RangeReader,
+    RequestBody,
+    TransferCanceledError,
+    TransferPool,
+    as_range_reader,
+)
 
 Result = TypeVar("Result")
 PART_BYTES = 8 * 1024**2

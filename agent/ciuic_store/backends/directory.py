@@ -14,8 +14,7 @@ from stat import S_ISVTX
 from typing import IO
 
 from ciuic_api.wire.agent_config import StoreConfig
-
-from .base import (
+from ciuic_store.backends.base import (
     IncompleteUpload,
     ObjectInfo,
     ObjectNotFoundError,
@@ -26,7 +25,7 @@ from .base import (
     StoreUnreachableError,
     WriteConflictError,
 )
-from .memory_reader import RangeReader, RequestBody
+from ciuic_store.backends.transfers import RangeReader, RequestBody
 
 PARTIAL_PREFIX = ".ciuic-partial-"
 HIDDEN_PREFIXES = (PARTIAL_PREFIX, ".nfs", ".fuse_hidden")

@@ -3,10 +3,9 @@
 from pathlib import Path
 
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
-
-from .base import Store
-from .directory import DirectoryStore
-from .s3 import S3Store
+from ciuic_store.backends.base import Store
+from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.backends.s3 import S3Store
 
 
 def open_store(config: StoreConfig) -> Store:

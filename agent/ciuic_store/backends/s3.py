@@ -1,12 +1,17 @@
 """A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import boto3
+import botocore.session
 from botocore.config import Config
+from botocore.credentials import CredentialProvider, Credentials, ReadOnlyCredentials
 from botocore.exceptions import (
     BotoCoreError,
     ClientError,
@@ -19,11 +24,8 @@ from botocore.exceptions import (
 from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
-from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
-from ciuic_store.redaction import redact
-
-from . import credentials
-from .base import (
+from ciuic_api.wire.agent_config import ADDRESSING, STORE_KEYS_ENV, StoreConfig
+from ciuic_store.backends.base import (
     PART_BYTES,
     IncompleteUpload,
     ObjectInfo,
@@ -38,7 +40,8 @@ from .base import (
     call_with_retries,
     compute_backoff_seconds,
 )
-from .memory_reader import RangeReader, RequestBody, TransferCanceledError
+from ciuic_store.backends.transfers import RangeReader, RequestBody, TransferCanceledError
+from ciuic_store.redaction import redact, register_access_key_id, register_secret
 
 CONNECT_SECONDS, READ_SECONDS = 3, 10
 SEND_SECONDS = 20
@@ -82,7 +85,7 @@ class S3Store(Store):
         self.bucket = config.bucket
         self._field = field
         self.location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
-        session = credentials.create_session()
+        session = create_session()
         # botocore's retries are disabled, because only the caller knows how long retrying is useful.
         self._client = self._create_client(session, config, CONNECT_SECONDS)
         self._client.meta.events.register("before-parameter-build.s3.PutObject", _extract_extra_headers)
@@ -337,3 +340,59 @@ def _extend_completion_timeout(context: dict[str, Any], **_: object) -> None:
 
 class _NoSuchRange(StoreError):
     """The requested byte range starts after the end of the object."""
+
+
+# --- Credentials. The kubelet updates the mounted Secret, so they can be rotated or corrected while a job runs ---
+
+DATA_SYMLINK = "..data"
+"""The kubelet switches this symlink to a new directory to update all files of a Secret atomically."""
+
+
+def create_session() -> boto3.session.Session:
+    """Create a boto3 session that uses the mounted Secret, or boto3's default credential chain if there is none."""
+    core = botocore.session.get_session()
+    if STORE_KEYS_ENV in os.environ:
+        core.get_component("credential_provider").insert_before(
+            "env", _MountedSecretProvider(Path(os.environ[STORE_KEYS_ENV]))
+        )
+    return boto3.session.Session(botocore_session=core)
+
+
+class _MountedSecretProvider(CredentialProvider):  # type: ignore[misc]
+    METHOD = "mounted-secret"
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self._directory = directory
+
+    def load(self) -> Credentials | None:
+        return _ReloadingCredentials(self._directory) if (self._directory / DATA_SYMLINK).exists() else None
+
+
+class _ReloadingCredentials(Credentials):  # type: ignore[misc]
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._version = (directory / DATA_SYMLINK).readlink()
+        self._newest = _read_credentials(directory / self._version)
+        super().__init__(*self._newest[:3], method=_MountedSecretProvider.METHOD)
+
+    def get_frozen_credentials(self) -> ReadOnlyCredentials:
+        """Return the current credentials for a request, or the previous ones if the Secret cannot be read right now."""
+        with suppress(OSError):
+            version = (self._directory / DATA_SYMLINK).readlink()
+            if version != self._version:
+                self._newest, self._version = _read_credentials(self._directory / version), version
+        return self._newest
+
+
+def _read_credentials(directory: Path) -> ReadOnlyCredentials:
+    token = directory / "AWS_SESSION_TOKEN"
+    keys = ReadOnlyCredentials(
+        (directory / "AWS_ACCESS_KEY_ID").read_text().strip(),
+        (directory / "AWS_SECRET_ACCESS_KEY").read_text().strip(),
+        token.read_text().strip() if token.exists() else None,
+    )
+    register_access_key_id(keys.access_key)
+    register_secret(keys.secret_key)
+    register_secret(keys.token or "")
+    return keys

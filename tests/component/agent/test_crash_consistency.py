@@ -19,13 +19,13 @@ import pytest
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.run_scanner import RunScanner
-from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import RetentionPolicy
-from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, compute_checksums, merge_attempts
 from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config

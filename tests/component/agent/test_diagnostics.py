@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_agent.diagnostics import stacks
+from ciuic_agent.diagnostics import collect
 from ciuic_agent.diagnostics.collect import MAX_CHILDREN, _read_cpu_seconds, inspect_ranks
 from ciuic_agent.diagnostics.recorder import MAX_LOCAL_FILES, DiagnosticsRecorder
 from ciuic_agent.ranks.group import RankInfo
@@ -112,7 +112,7 @@ def test_busy_process_survives_repeated_stack_dumps() -> None:
     with subprocess.Popen([sys.executable, "-c", CALLS], stdout=subprocess.PIPE) as busy:
         try:
             assert busy.stdout is not None and busy.stdout.readline() == b"calls\n"
-            samples = [stacks.read_stacks(busy.pid) for _ in range(100)]
+            samples = [collect.read_stacks(busy.pid) for _ in range(100)]
             assert _read_cpu_seconds(busy.pid) > 0
             assert busy.poll() is None
         finally:
@@ -138,7 +138,7 @@ def make_rank_info(rank: int, pid: int, directory: Path) -> RankInfo:
 def test_all_ranks_and_a_limited_number_of_children_are_inspected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stacks, "READ_TIMEOUT_SECONDS", 600.0)
+    monkeypatch.setattr(collect, "READ_TIMEOUT_SECONDS", 600.0)
     monkeypatch.setattr("ciuic_agent.diagnostics.collect.CHILDREN_TIMEOUT_SECONDS", 600.0)
     workers = [MAX_CHILDREN + 3, *[16] * 7]
     ranks = [
@@ -176,7 +176,7 @@ signal.pause()
 
 def test_diagnostics_include_all_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Collectives and data readers usually hang in background threads."""
-    monkeypatch.setattr(stacks, "READ_TIMEOUT_SECONDS", 600.0)
+    monkeypatch.setattr(collect, "READ_TIMEOUT_SECONDS", 600.0)
     with subprocess.Popen([sys.executable, "-c", WITH_A_THREAD], stdout=subprocess.PIPE) as rank:
         try:
             assert rank.stdout is not None and rank.stdout.readline() == b"\n"
@@ -213,10 +213,10 @@ class TimeoutClock:
         self._local.now = self.monotonic() + seconds
         self.longest_seconds = max(self.longest_seconds, self._local.now)
 
-    def read(self, pid: int) -> tuple[tuple[stacks.ThreadStack, ...], str]:
+    def read(self, pid: int) -> tuple[tuple[collect.ThreadStack, ...], str]:
         if self.monotonic() == 0.0:
             self._barrier.wait(60.0)
-        self.sleep(stacks.READ_TIMEOUT_SECONDS)
+        self.sleep(collect.READ_TIMEOUT_SECONDS)
         return (), "timed out"
 
 
@@ -226,7 +226,7 @@ def test_unreadable_processes_do_not_exceed_the_diagnostics_timeout(
     time = TimeoutClock(threads=8)
     monkeypatch.setattr("ciuic_agent.diagnostics.collect.time", time)
     monkeypatch.setattr("ciuic_agent.diagnostics.collect._read_cpu_seconds", lambda pid: time.monotonic() / 2)
-    monkeypatch.setattr(stacks, "read_stacks", time.read)
+    monkeypatch.setattr(collect, "read_stacks", time.read)
     monkeypatch.setattr("ciuic_agent.diagnostics.collect.list_descendants", lambda pid: [1] * MAX_CHILDREN)
     summaries, details = inspect_ranks([make_rank_info(number, os.getpid(), tmp_path) for number in range(8)])
     assert len(summaries) == 8 and all(rank["children_left_out"] > 0 for rank in details["ranks"])

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from ciuic.protocol.chaos import Chaos
-from ciuic_agent.diagnostics import stacks
+from ciuic_agent.diagnostics import collect
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Report
 from ciuic_operator.diagnosis import hang_attribution
@@ -61,7 +61,7 @@ async def test_crash_faults_give_the_expected_exit_code(agent_server: FakeAgentS
 
 
 def is_stalled_in(pid: int, function: str) -> bool:
-    return function in str(stacks.read_stacks(pid))
+    return function in str(collect.read_stacks(pid))
 
 
 async def test_hang_faults_stall_in_the_expected_function(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:

@@ -25,7 +25,7 @@ SCRIPT = "import os, time; print(f\"training from {os.environ['CIUIC_RESUME_FROM
 
 def read_saved_files(run: str, *checkpoints: str) -> dict[str, bytes]:
     """Read the stored archives with the standard library, so that the expectation does not depend on the code under test."""
-    files = {}
+    files: dict[str, bytes] = {}
     for checkpoint in checkpoints:
         for shard in GOLDEN.glob(f"{run}/steps/{checkpoint}.*/rank-?????"):
             with tarfile.open(shard) as archive:

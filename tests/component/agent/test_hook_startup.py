@@ -11,8 +11,8 @@ import pytest
 from ciuic.hook.startup import find_launcher
 from ciuic.ipc import workers
 from ciuic.ipc.progress import Phase, Source
+from ciuic_agent.bootstrap import install_pth_files
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_agent.util.site_packages import install_pth_files
 from tests.support.builders import agent_config
 from tests.support.processes.hooked import HookedAttempt
 

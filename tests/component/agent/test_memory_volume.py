@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from ciuic.snapshots.memory_tier import GROWTH_BYTES, HEADER_BYTES, MemoryTier, MemoryTierFull, SnapshotNotFoundError
-from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.checkpoints import snapshots
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.volumes import small_volume
 
@@ -86,12 +86,12 @@ def test_previous_snapshot_survives_a_kill_during_any_write(volume: Path) -> Non
         if writer.exitcode == 0:
             break
         assert writer.exitcode == -signal.SIGKILL
-        stored = pod_tier.list_snapshots({0: rank_tier})
-        assert stored[0].step == newer and pod_tier.list_verified_snapshots({0: rank_tier}) == stored, (
+        stored = snapshots.list_snapshots({0: rank_tier})
+        assert stored[0].step == newer and snapshots.list_verified_snapshots({0: rank_tier}) == stored, (
             f"killed at point {point}"
         )
     assert point == 2 * (3 + CHUNKS + 2), "each chunk is a write, with three before them and two after them"
-    assert [checkpoint.step for checkpoint in pod_tier.list_verified_snapshots({0: rank_tier})] == [torn, newer]
+    assert [checkpoint.step for checkpoint in snapshots.list_verified_snapshots({0: rank_tier})] == [torn, newer]
 
 
 def test_snapshot_lookup_does_not_lock_other_buffers(tmp_path: Path) -> None:

@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from ciuic_agent.peers import tls
-from ciuic_agent.peers.client import read_shard
+from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
+from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt, CheckpointId
@@ -162,7 +162,7 @@ async def start_peers(tmp_path: Path) -> tuple[list[Launcher], Replicator, PeerM
         directive = Directive(attempt=1, run=True, slot=slot, lineage=(Attempt(attempt=1),), token="token")
         replicator.apply_directive(directive)
         replicator.begin_attempt(directive)
-    server = PeerMonitor(tls.create_identity(), "127.0.0.1", source)
+    server = PeerMonitor(heartbeat.create_identity(), "127.0.0.1", source)
     await server.start()
     return launchers, holder, server
 

@@ -22,8 +22,8 @@ from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_store.backends.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
-from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, compute_checksums
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link

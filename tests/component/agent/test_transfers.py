@@ -10,16 +10,15 @@ from typing import Any
 import pytest
 
 from ciuic.snapshots.memory_tier import MemoryTier, ShardCorrupt
-from ciuic_agent.checkpoints.pod_tier import fetch_checkpoint, list_verified_snapshots
-from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.snapshots import fetch_checkpoint, list_verified_snapshots
+from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
-from ciuic_store.backends.memory_reader import MemoryReader, TransferCanceledError
-from ciuic_store.backends.transfer_pool import TransferPool
-from ciuic_store.checksums import ChecksumReader
+from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError, TransferPool
 from ciuic_store.manifest import compute_checksums
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.shards import ChecksumReader
 from tests.component.agent.test_uploader import CHECKPOINT, DATA, make_filled_tier, start_uploader, upload_other_shard
 from tests.support.processes.runs import FIRST, PREFIX, WORLD, content, read, save
 from tests.support.processes.s3_server import S3Server

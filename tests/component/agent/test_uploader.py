@@ -13,9 +13,9 @@ import pytest
 
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import uploader
-from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
-from ciuic_agent.util.threads import Worker
+from ciuic_agent.threads import Worker
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.base import (
@@ -25,8 +25,8 @@ from ciuic_store.backends.base import (
     StoreUnreachableError,
     compute_backoff_seconds,
 )
-from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, compute_checksums
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link

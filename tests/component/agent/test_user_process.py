@@ -9,7 +9,7 @@ import pytest
 
 from ciuic.ipc import messages
 from ciuic_agent.prefork.interpreter import build_python_path
-from ciuic_agent.util.rank_messages import decode_rank_message
+from ciuic_agent.ranks.reporting import decode_rank_message
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import start_ranks

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_agent.data.cache import ShardCache
-from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import Split, read_manifest
 from tests.component.train.test_training import training
@@ -39,7 +39,7 @@ def test_s3_and_local_data_give_the_same_losses(
         for path in (str(tokens), "s3://checkpoints/tokens"):
             directory = tmp_path / str(len(losses))
             (directory / "data").mkdir(parents=True)
-            Prefetcher(s3.config(), disk).serve_directory(directory / "data")
+            DataRequestServer(s3.config(), disk).serve_directory(directory / "data")
             fields = training(data, steps=STEPS, microBatchSize=16) | {"data": {"path": path}}
             with job(context, directory, fields) as running:
                 attempt = running.start(1, data_dir=directory / "data")

@@ -21,8 +21,7 @@ from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.manifest import Manifest
-from ciuic_store.stored_state import RunMetadata
+from ciuic_store.manifest import Manifest, RunMetadata
 from ciuic_trainer.commands.export import list_weights, read_model
 from ciuic_trainer.data.dataset import read_manifest
 from ciuic_trainer.export.completion import CompletionExport

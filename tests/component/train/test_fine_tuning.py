@@ -13,7 +13,7 @@ from tokenizers import Tokenizer
 
 from ciuic import progress
 from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
-from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import StoreConfig
@@ -95,7 +95,7 @@ def train_with_plain_loop(
 def start(running: Job, number: int, store: StoreConfig, **options: Any) -> Attempt:
     requests = running.directory / f"requests-{number}"
     requests.mkdir(parents=True)
-    Prefetcher(store, None).serve_directory(requests)
+    DataRequestServer(store, None).serve_directory(requests)
     return running.start(number, data_dir=requests, has_store=True, **options)
 
 
@@ -214,7 +214,7 @@ def test_raw_data_is_tokenized_again_only_after_a_change(
     for name in ("train-0.jsonl.gz", "train-1.jsonl.gz", "test.jsonl.gz"):
         (s3.bucket_path / "raw" / name).write_bytes(gzip.compress((LINES * 5).encode()))
     (tmp_path / "requests").mkdir()
-    Prefetcher(s3.config(), None).serve_directory(tmp_path / "requests")
+    DataRequestServer(s3.config(), None).serve_directory(tmp_path / "requests")
     assert call(context, open_data, tmp_path, data | {"path": "s3://checkpoints/raw/train-*"})[1] == digest
 
     (tmp_path / "chat.jsonl").write_text(LINES + "{")
@@ -245,7 +245,7 @@ def test_data_that_was_tokenized_in_advance_must_fit_the_model(
     tokenize([tmp_path / "chat.jsonl"], tmp_path / "chat", Options(tokenizer=instruct))
     tokenize([tmp_path / "text.txt"], s3.bucket_path / "bytes", Options(vocabulary=257))
     (tmp_path / "requests").mkdir()
-    Prefetcher(s3.config(), None).serve_directory(tmp_path / "requests")
+    DataRequestServer(s3.config(), None).serve_directory(tmp_path / "requests")
 
     def open_path(path: object) -> str:
         return str(call(context, open_data, tmp_path, {"path": str(path)}, base)[0])

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
@@ -40,7 +40,7 @@ def test_training_resumes_at_the_saved_step_and_data_cursor(
         run = CheckpointRepository(
             store, PREFIX, world_size=world_size, compatibility_key=build_compatibility_key(running.training)
         )
-        pod_tier.fetch_checkpoint(
+        snapshots.fetch_checkpoint(
             {rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True
         )
         attempt = running.start(3, restore=CHECKPOINT, patch=partial(print_cursors, {}))

@@ -13,7 +13,7 @@ import pytest
 
 from ciuic.ipc import messages
 from ciuic.ipc.progress import ProgressReader
-from ciuic_agent.util.rank_messages import decode_rank_message
+from ciuic_agent.ranks.reporting import decode_rank_message
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Rollback
 from ciuic_trainer.commands.tokenize import Options, tokenize

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ciuic.snapshots.shard_format import parse_shard
-from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.s3 import S3Store
@@ -140,7 +140,7 @@ def test_training_resumes_from_an_imported_checkpoint(
 
     with job(context, tmp_path / "after", training(data, steps=STEPS + 1), world_size=1) as running:
         run = CheckpointRepository(S3Store(s3.config()), RUN, world_size=1, compatibility_key=key)
-        pod_tier.fetch_checkpoint({0: running.tier(0)}, checkpoint, run, lambda: True)
+        snapshots.fetch_checkpoint({0: running.tier(0)}, checkpoint, run, lambda: True)
         resumed = running.start(2, restore=checkpoint)
         assert resumed.wait() == (0,), resumed.outputs()
         assert list(resumed.losses()) == [STEPS + 1]

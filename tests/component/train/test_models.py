@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ciuic.ipc.progress import Phase, ProgressReader
-from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
 from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS
@@ -98,7 +98,7 @@ def test_training_starts_from_pretrained_weights(
     assert len(sizes) > 1
     downloads = tmp_path / "downloads"
     downloads.mkdir()
-    Prefetcher(s3.config(), None).serve_directory(downloads)
+    DataRequestServer(s3.config(), None).serve_directory(downloads)
     path = str(directory) if storage == "directory" else "s3://checkpoints/models/tiny"
     fields = training(data, model={"pretrained": path}, **SHORT_RUN | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:

@@ -14,13 +14,13 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from ciuic.errors import ConfigurationError
-from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_store.backends.factory import open_store, parse_url
-from ciuic_store.backends.memory_reader import MemoryReader
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_trainer.commands import export
@@ -109,7 +109,7 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
     (moved / "tokenizer_config.json").write_text('{"chat_template": "second"}')
     downloads, exported = tmp_path / "downloads", s3.bucket_path / "exported"
     downloads.mkdir()
-    Prefetcher(s3.config(), None).serve_directory(downloads)
+    DataRequestServer(s3.config(), None).serve_directory(downloads)
     settings = {
         "model": {"pretrained": "org/tiny"},
         "expertParallel": 2,

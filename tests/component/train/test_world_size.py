@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import ciuic_api.wire.lineage
-from ciuic_agent.checkpoints import pod_tier
+from ciuic_agent.checkpoints import snapshots
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, compute_checksums
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.ranks import Attempt, Job, job
@@ -73,7 +73,7 @@ class Run:
         self.lineage.append(ciuic_api.wire.lineage.Attempt(attempt=self.attempts, parent=parent, restored=restore))
         if restore is not None:
             tiers = {rank: running.tier(rank) for rank in range(running.world_size)}
-            pod_tier.fetch_checkpoint(tiers, restore, self.store(running.world_size), lambda: True)
+            snapshots.fetch_checkpoint(tiers, restore, self.store(running.world_size), lambda: True)
         return running.start(self.attempts, restore=restore)
 
     def upload(self, running: Job, checkpoint: CheckpointId) -> CheckpointId:

@@ -23,9 +23,9 @@ from tests.support.waiting import eventually
 RANK_SCRIPT = WORKLOADS / "rank.py"
 JOB_UID = "11111111-2222-3333-4444-555555555555"
 NO_HEARTBEAT_PROGRAM = (
-    "import os\nfrom ciuic_agent import bootstrap, main, operator_client\n"
+    "import os\nfrom ciuic_agent import bootstrap, operator_client, runtime\n"
     "operator_client.REPORT_INTERVAL_SECONDS = operator_client.MAX_REPORT_INTERVAL_SECONDS = 3600.0\n"
-    "main.main(bootstrap.set_up_agent(os.environ))\n"
+    "runtime.main(bootstrap.set_up_agent(os.environ))\n"
 )
 """This program runs an agent without periodic heartbeats, so every report is triggered by a change."""
 

@@ -6,8 +6,8 @@ from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Owner, RunState
-from ciuic_store.backends.memory_reader import MemoryReader
 from ciuic_store.backends.s3 import S3Store
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, compute_checksums, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config

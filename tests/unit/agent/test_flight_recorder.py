@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from ciuic_agent.diagnostics.collectives import read_dump, select_for_report
+from ciuic_agent.diagnostics.collect import read_dump, select_for_report
 from ciuic_api.wire.messages import Collective
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ciuic_agent.util import log
+from ciuic_agent import log
 
 
 def test_blocked_output_drops_lines_and_reports_their_number(monkeypatch: pytest.MonkeyPatch) -> None:

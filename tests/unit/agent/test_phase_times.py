@@ -9,7 +9,7 @@ import pytest
 
 from ciuic.ipc import phase_durations, progress
 from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
-from ciuic_agent.ranks.phase_times import percentile, summarize_phase_times
+from ciuic_agent.ranks.reporting import percentile, summarize_phase_times
 
 Update = Callable[[ProgressWriter], None]
 

@@ -5,9 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_agent.preflight import checks
-from ciuic_agent.preflight.network import resolve_interfaces
-from ciuic_agent.preflight.probes import run_probe, start_probe_server
+from ciuic_agent.preflight import runner
+from ciuic_agent.preflight.network import resolve_interfaces, run_probe, start_probe_server
 from ciuic_agent.preflight.software import check_software
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.preflight import Finding, Interface, PreflightMode, ProbeTarget, Severity, apply_mode
@@ -105,7 +104,7 @@ def test_enforced_finding_ignores_the_mode(mode: PreflightMode) -> None:
 def test_crashed_check_keeps_the_results_of_other_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     config = agent_config(interface="ib1")
     network = resolve_interfaces(config, {}, INTERFACES)
-    monkeypatch.setattr(checks, "CHECKS", (lambda *_: 1 / 0, lambda *_: network))
-    result = checks.run_checks(config, {})
+    monkeypatch.setattr(runner, "CHECKS", (lambda *_: 1 / 0, lambda *_: network))
+    result = runner.run_checks(config, {})
     assert [finding.code for finding in result.errors] == ["CheckFailed"]
     assert result.variables == network.variables

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_agent.util.rank_messages import decode_rank_message
+from ciuic_agent.ranks.reporting import decode_rank_message
 
 
 @pytest.mark.parametrize(

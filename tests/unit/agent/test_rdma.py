@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_agent.rdma.check import read_nccl_settings
 from ciuic_agent.rdma.ports import Gid, Port
-from ciuic_agent.rdma.selection import Inventory, matches_hca, select_ports
+from ciuic_agent.rdma.selection import Inventory, matches_hca, read_nccl_settings, select_ports
 from ciuic_agent.rdma.transport import TransportDetector
 from ciuic_api.wire.messages import Transport
 

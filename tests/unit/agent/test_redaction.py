@@ -8,12 +8,12 @@ import msgspec.inspect
 import pytest
 from botocore.stub import Stubber
 
-from ciuic_agent import main
+from ciuic_agent import runtime
 from ciuic_agent.ranks.output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreState
 from ciuic_store import redaction
-from ciuic_store.backends import base, credentials, s3
+from ciuic_store.backends import base, s3
 from ciuic_store.redaction import redact, redact_bytes, redact_report, register_secret
 
 
@@ -63,10 +63,10 @@ def test_long_lines_are_not_split_inside_a_secret(secret: bytes, boundary: int) 
 
 def test_the_termination_message_is_redacted(tmp_path: Path) -> None:
     path = tmp_path / "termination-log"
-    main.redact_termination_message(path)
+    runtime.redact_termination_message(path)
     assert not path.exists()
     path.write_text("cannot get https://bob:password@host")
-    main.redact_termination_message(path)
+    runtime.redact_termination_message(path)
     assert path.read_text() == "cannot get https://bob:***@host"
 
 
@@ -118,14 +118,14 @@ def mount_store_keys(directory: Path, version: str) -> None:
     (directory / version).mkdir()
     (directory / version / "AWS_ACCESS_KEY_ID").write_text(f"{version}-access-key-id")
     (directory / version / "AWS_SECRET_ACCESS_KEY").write_text(f"{version}-secret")
-    (directory / credentials.DATA_SYMLINK).unlink(missing_ok=True)
-    (directory / credentials.DATA_SYMLINK).symlink_to(version)
+    (directory / s3.DATA_SYMLINK).unlink(missing_ok=True)
+    (directory / s3.DATA_SYMLINK).symlink_to(version)
 
 
 def test_rotated_store_keys_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
-    keys = credentials.create_session().get_credentials()
+    keys = s3.create_session().get_credentials()
     mount_store_keys(tmp_path, "new")
     keys.get_frozen_credentials()
     assert redact("old-secret new-secret new-access-key-id") == "*** *** ***"
@@ -140,7 +140,7 @@ def test_short_access_key_ids_are_not_masked(
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
     (tmp_path / "old/AWS_ACCESS_KEY_ID").write_text(key_id)
-    credentials.create_session().get_credentials()
+    s3.create_session().get_credentials()
     assert redact(f"{key_id} old-secret") == f"{expected} ***"
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from ciuic_agent.diagnostics.collectives import select_for_report
+from ciuic_agent.diagnostics.collect import select_for_report
 from ciuic_api.wire.messages import Collective, Stack
 from ciuic_operator.diagnosis.hang_attribution import find_suspect
 

@@ -21,7 +21,7 @@ import msgspec
 from ciuic.probes import verbs_probe
 from ciuic.system import cgroup_memory
 from ciuic_agent.health.resource_pressure import compute_headroom, update_warnings
-from ciuic_agent.rdma import check, ports, transport
+from ciuic_agent.rdma import ports, selection, transport
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Preflight
 from ciuic_operator import huge_pages
@@ -37,7 +37,7 @@ CONFIG = AgentConfig(
 
 
 def run_check(**environ: str) -> Preflight:
-    return check.check_rdma(CONFIG, environ)
+    return selection.check_rdma(CONFIG, environ)
 
 
 def wait_for_ipv4_gids(count: int) -> None:
@@ -47,7 +47,7 @@ def wait_for_ipv4_gids(count: int) -> None:
 
 
 def observe_rdma() -> dict[str, Any]:
-    check.PROBE_TIMEOUT_SECONDS = TIMEOUT_SECONDS
+    selection.PROBE_TIMEOUT_SECONDS = TIMEOUT_SECONDS
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (8 * MIB, 8 * MIB))
     results: dict[str, Any] = {"no device": run_check()}
     run("modprobe -a crc32_generic dummy rdma_rxe")

@@ -25,7 +25,7 @@ from ciuic.snapshots.async_writer import SnapshotWriter
 from ciuic.snapshots.snapshot import get_persistent_buffers, is_state_finite
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.stored_state import RunMetadata
+from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.state import TrainState, restore_snapshot, take_snapshot
 from ciuic_trainer.metrics.evaluate import is_better
 from ciuic_trainer.metrics.log import Log

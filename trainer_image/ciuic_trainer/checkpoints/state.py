@@ -11,7 +11,7 @@ from ciuic.snapshots.shard_format import Shard, parse_shard
 from ciuic.snapshots.snapshot import Snapshot, capture_engine, restore_engine
 from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.stored_state import RunMetadata, Stored, convert_strictly
+from ciuic_store.manifest import RunMetadata, Stored, convert_strictly
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import LATEST_ORDER, OrderVersion
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState

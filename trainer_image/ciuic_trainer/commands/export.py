@@ -28,7 +28,7 @@ from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.errors import ExportError
-from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.manifest import DamagedCheckpointError, Manifest, RunMetadata, convert_strictly
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
     add_checkpoint_option,
@@ -37,7 +37,6 @@ from ciuic_store.run_options import (
     open_run,
     select_checkpoint,
 )
-from ciuic_store.stored_state import RunMetadata, convert_strictly
 from ciuic_trainer.commands.inputs import fetch_pretrained, open_input
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.description import Description, describe_model

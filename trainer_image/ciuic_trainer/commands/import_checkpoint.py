@@ -29,12 +29,11 @@ from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_store.backends.base import StoreError
-from ciuic_store.backends.memory_reader import MemoryReader
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.errors import ExportError
-from ciuic_store.manifest import ShardRecord
+from ciuic_store.manifest import RunMetadata, ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import add_run_options, open_run
-from ciuic_store.stored_state import RunMetadata
 from ciuic_trainer.checkpoints.state import TrainState
 from ciuic_trainer.data.dataset import read_manifest
 from ciuic_trainer.model.build import build_model, build_transformers_config

@@ -15,7 +15,7 @@ from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.snapshot import get_persistent_buffers
 from ciuic_api.training.spec import Training
-from ciuic_store.stored_state import RunMetadata
+from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.export.writer import Weight
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.preparation.job_data import JobData

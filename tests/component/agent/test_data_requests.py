@@ -12,7 +12,7 @@ import pytest
 from botocore.stub import Stubber
 
 from ciuic_agent.data.cache import CacheFullError, ShardCache
-from ciuic_agent.data.prefetcher import Prefetcher
+from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_store import data_requests
 from ciuic_store.data_requests import DataFile
@@ -48,14 +48,14 @@ def source(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 class Pod:
-    """A prefetcher as its ranks see it: they request files, which then appear in a directory."""
+    """A request server as its ranks see it: they request files, which then appear in a directory."""
 
     def __init__(self, s3: S3Server, root: Path, disk: Path, limit_bytes: int = 0) -> None:
         self.directory = root
         self.directory.mkdir()
         self.cache = ShardCache(disk, limit_bytes, min_free_fraction=0.0)
-        self.prefetcher = Prefetcher(s3.config(), self.cache)
-        self.prefetcher.serve_directory(self.directory)
+        self.request_server = DataRequestServer(s3.config(), self.cache)
+        self.request_server.serve_directory(self.directory)
 
     def request(self, *numbers: int, requester: str = "0") -> None:
         data_requests.request_files(self.directory, requester, [shard(number) for number in numbers])
@@ -227,7 +227,7 @@ async def test_rank_receives_data_without_credentials(
 
 def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: S3Server, tmp_path: Path) -> None:
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.prefetcher._get_store("checkpoints")._client) as stubber:
+    with Stubber(pod.request_server._get_store("checkpoints")._client) as stubber:
         for _ in range(20):
             stubber.add_client_error("get_object", "ExpiredToken", http_status_code=400)
         pod.request(0)
@@ -243,7 +243,7 @@ def test_missing_optional_file_appears_empty(
 ) -> None:
     """S3 returns 403 for a missing object if the credentials may not list the bucket."""
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.prefetcher._get_store("models")._client) as stubber:
+    with Stubber(pod.request_server._get_store("models")._client) as stubber:
         stubber.add_client_error("get_object", code, http_status_code=status)
         index = DataFile(name="index", url="s3://models/small/model.safetensors.index.json", optional=True)
         data_requests.request_files(pod.directory, "0", [index])

@@ -7,13 +7,13 @@ from contextlib import closing
 from typing import NamedTuple
 
 from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierFull, ShardCorrupt, SnapshotNotFoundError
-from ciuic_agent.util.threads import run_concurrently
+from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.shard_reader import ShardStream
+from ciuic_store.shards import ShardStream
 
 logger = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
-"""Download of token data and model weights from S3 before the ranks need them.
+"""Serves the requests with which ranks download, list, upload and delete objects, since they have no store credentials.
 
-Ranks list the files that they need, in reading order, in the attempt's data directory (see `ipc.data_requests`).
+Ranks list their requests, most urgent first, in the attempt's data directory. See `ciuic_store.data_requests`.
 """
 
 import logging
@@ -11,7 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from ciuic_agent.util.threads import Worker
+from ciuic_agent.data.cache import CacheFullError, ShardCache
+from ciuic_agent.threads import Worker
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store import data_requests
 from ciuic_store.backends.base import (
@@ -27,8 +28,6 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.data_requests import RUN_SCHEME, DataFile, DownloadProblem, ObjectSummary, Operation
 from ciuic_store.manifest import DamagedCheckpointError
 
-from .cache import CacheFullError, ShardCache
-
 logger = logging.getLogger(__name__)
 
 CONCURRENCY = 10
@@ -40,11 +39,11 @@ CREDENTIAL_RENEWAL_SECONDS = 300.0
 """Rejected S3 credentials are retried for this long, because an updated Secret takes up to two minutes to reach a pod."""
 
 
-class Prefetcher:
-    """Downloads the files that ranks request, in one background thread."""
+class DataRequestServer:
+    """Performs the operations that ranks request, in one background thread."""
 
     def __init__(self, config: StoreConfig, cache: ShardCache | None) -> None:
-        """Create a prefetcher that uses the endpoint, region and credentials of the checkpoint store."""
+        """Create a server that uses the endpoint, region and credentials of the checkpoint store."""
         self._config = config
         self._cache = cache
         self._directory: Path | None = None
@@ -54,7 +53,7 @@ class Prefetcher:
         self._stores: dict[str, S3Store] = {}
         self._run_store: Store | None = None
         self._denied_since: float | None = None
-        self._worker = Worker("prefetch", self._fetch_until_stopped)
+        self._worker = Worker("data requests", self._fetch_until_stopped)
 
     def serve_directory(self, directory: Path) -> None:
         """Serve the download requests in the data directory of a new attempt. The first call starts the thread."""
@@ -67,7 +66,7 @@ class Prefetcher:
             try:
                 made_progress = self._fetch_next()
             except Exception:
-                logger.exception("data prefetch failed with an unexpected error")
+                logger.exception("serving a data request failed with an unexpected error")
                 made_progress = False
             if not made_progress:
                 self._worker.sleep(RETRY_SECONDS if self._problems else POLL_SECONDS)

@@ -1,19 +1,27 @@
-"""A blocking HTTPS client that streams a checkpoint shard from a peer's memory and verifies its checksum."""
+"""The blocking HTTPS client and server that stream a shard from one pod's memory to another and verify its checksum."""
 
 import hashlib
+import socket
 import ssl
+import threading
 import zlib
 from collections.abc import Callable, Generator
+from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any, Protocol
 
-from ciuic_agent.checkpoints.pod_tier import PeerShard
+from ciuic.snapshots.memory_tier import MemoryTier, SnapshotNotFoundError
+from ciuic_agent.checkpoints.snapshots import PeerShard
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
-from ciuic_store.backends.memory_reader import TransferCanceledError
+from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.shard_reader import ShardStream
+from ciuic_store.shards import ShardStream
 
 PATH = "/v1/peer"
 AUTH_SCHEME = "Bearer"
@@ -92,3 +100,76 @@ def _create_unverified_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
+
+
+# --- The server has its own threads, so that it cannot delay heartbeats ---
+
+MAX_CONNECTIONS = 64
+"""Any pod in the cluster can connect, so the number of threads is limited."""
+SEND_TIMEOUT_SECONDS = 300.0
+"""The receiver allocates its buffers after it has learned the shard's size, and does not read in the meantime."""
+
+
+class ShardHolder(Protocol):
+    def is_authorized(self, authorization: str) -> bool: ...
+
+    def find_tier(self, rank: int) -> MemoryTier | None: ...
+
+
+class ShardServer(ThreadingTCPServer):
+    """Listens on a free port. Call `handle_request` whenever the socket is readable."""
+
+    daemon_threads = True
+    request_queue_size = MAX_CONNECTIONS
+
+    def __init__(self, address: str, context: ssl.SSLContext, holder: ShardHolder) -> None:
+        self.address_family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        super().__init__((address, 0), partial(_Handler, holder))
+        self.socket.setblocking(False)
+        self._context = context
+        self._connections = threading.Semaphore(MAX_CONNECTIONS)
+
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        return self._connections.acquire(blocking=False)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        try:
+            request.settimeout(TIMEOUT_SECONDS)
+            with suppress(OSError), self._context.wrap_socket(request, server_side=True) as connection:
+                super().finish_request(connection, client_address)
+        finally:
+            self._connections.release()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    disable_nagle_algorithm = True
+
+    def __init__(self, holder: ShardHolder, *arguments: Any) -> None:
+        self._holder = holder
+        super().__init__(*arguments)
+
+    def do_GET(self) -> None:
+        """Stream a snapshot or replica. The body ends early if its buffer is overwritten."""
+        if not self._holder.is_authorized(self.headers.get("Authorization", "")):
+            self.send_error(HTTPStatus.FORBIDDEN)
+            return
+        rank, _, name = self.path.removeprefix(f"{PATH}/").partition("/")
+        tier = self._holder.find_tier(int(rank)) if rank.isdecimal() else None
+        checkpoint = CheckpointId.parse(name)
+        if tier is None or checkpoint is None:
+            self.send_error(HTTPStatus.NOT_FOUND)
+            return
+        try:
+            with tier.open_unlocked(checkpoint, CHUNK_BYTES) as (snapshot, chunks):
+                self.send_response(HTTPStatus.OK)
+                self.send_header("Content-Length", str(snapshot.size_bytes))
+                self.send_header(CHECKSUM_HEADER, str(snapshot.crc32))
+                self.send_header(PERSIST_HEADER, str(int(snapshot.persist)))
+                self.end_headers()
+                self.connection.settimeout(SEND_TIMEOUT_SECONDS)
+                self.wfile.writelines(chunks)
+        except SnapshotNotFoundError:
+            self.send_error(HTTPStatus.NOT_FOUND)
+
+    def log_message(self, *_: object) -> None:
+        """Keep requests out of the training log."""

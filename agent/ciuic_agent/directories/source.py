@@ -7,15 +7,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ciuic_agent.checkpoints.upload_context import UploadContext
+from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
+from ciuic_agent.directories.watcher import DirectoryWatcher
 from ciuic_api.wire.lineage import CheckpointId, trace_lineage
 from ciuic_store import layouts
 from ciuic_store.archive import ArchiveReader, FileChangedError, Part
-from ciuic_store.backends.memory_reader import TransferCanceledError
+from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import ShardRecord
-
-from .watcher import DirectoryWatcher
 
 logger = logging.getLogger(__name__)
 

@@ -1,1 +1,0 @@
-"""Utilities shared by all parts of the agent."""
