@@ -1,7 +1,20 @@
 """The training loop of one rank: setup, restore and optimizer steps.
 
-Control flow depends only on values that are equal on all ranks: the step, the data cursor, the reduced loss and the stop request.
-Every rank therefore runs the same collectives in the same order.
+Lifecycle
+---------
+1. `Trainer()` joins the process group, opens the data, and builds the model and the ZeRO-3 engine.
+2. `restore` loads the checkpoint that the operator selected. The agent has already put this rank's shard into the memory tier.
+3. `run` repeats a step, an evaluation if one is due, and a snapshot if one is due. The agent uploads the snapshots.
+4. After the last step, the model is exported if the job asks for it. After SIGTERM, all ranks save the same step and exit.
+
+Invariants
+----------
+- Control flow depends only on values that are equal on all ranks: the step, the data cursor, the reduced loss and the stop
+  request. Every rank therefore runs the same collectives in the same order.
+- Whatever a later step depends on is in `TrainState`, the engine or the random number generators. A snapshot has all three, so a
+  resumed run continues as the interrupted one would have.
+- Slow work runs in a phase of `ciuic.progress`, because the watchdog applies a separate hang timeout to each phase.
+- The trainer never recovers by itself. It raises an error or exits, and the operator decides what happens next.
 """
 
 import math

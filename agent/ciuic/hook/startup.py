@@ -1,4 +1,20 @@
-"""The entry point of the startup hook, for new interpreters and for ranks from the fork server."""
+"""The entry point of the startup hook, which observes a training script that imports nothing of ours.
+
+Lifecycle
+---------
+1. The agent puts `site/sitecustomize.py` on the PYTHONPATH, so every Python process below the job's command calls `install`
+   before it runs its own code. A rank from the fork server calls it after the fork.
+2. The process finds out what it is. A launcher, such as torchrun, is fitted to the job. A process with LOCAL_RANK, or one that
+   joins a process group, registers as a worker. A child of a training process, such as a data loader, gets no hook.
+3. When the script imports a library that we know, the hook wraps the functions that show steps, phases and saves.
+4. The wrappers write to the rank's progress record, until the script calls `ciuic.progress` itself.
+
+Invariants
+----------
+- The hook never imports a library for the script. An earlier import could change which settings the library reads.
+- A bug in the hook does not reach the script. `guarded` reports it, and the script continues unobserved.
+- The hook talks to the agent only through files, so the agent can still read them when a worker hangs or has been killed.
+"""
 
 from __future__ import annotations
 
