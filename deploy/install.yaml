@@ -88,15 +88,22 @@ spec:
             - message: 'args and launchMode: PerNode require command; set command (the image''s ENTRYPOINT is not used), or
                 remove them'
               rule: has(self.command) || !has(self.args) && self.launchMode != 'PerNode'
+            - message: checkpoint.mode Directory requires command, because the built-in trainer saves snapshots; remove it
+              rule: '!has(self.training) || !has(self.checkpoint) || !has(self.checkpoint.mode) || self.checkpoint.mode ==
+                ''Snapshots'''
             - message: checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove
-                them, or set checkpoint.memory.sizeLimit if the script calls ciuic.checkpoint
-              rule: '!has(self.command) || !has(self.checkpoint) || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)
-                || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100) && (!has(self.checkpoint.memory)
-                || self.checkpoint.memory.everySteps == 10 && self.checkpoint.memory.peers == 0)'
-            - message: checkpoint.directory cannot be combined with training or checkpoint.memory.sizeLimit, which save checkpoints
+                them, or set checkpoint.mode to Snapshots if the script calls ciuic.checkpoint
+              rule: '!has(self.checkpoint) || (has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode ==
+                ''Snapshots'') || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100) && (!has(self.checkpoint.memory)
+                || self.checkpoint.memory.everySteps == 10 && self.checkpoint.memory.peers == 0 && !has(self.checkpoint.memory.sizeLimit))'
+            - message: checkpoint.directory cannot be combined with training or checkpoint.mode Snapshots, which save checkpoints
                 to memory; remove one of the two
-              rule: '!has(self.checkpoint) || !has(self.checkpoint.directory) || has(self.command) && !(has(self.checkpoint.memory)
-                && has(self.checkpoint.memory.sizeLimit))'
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.directory) || !(has(self.training) || has(self.checkpoint.mode)
+                && self.checkpoint.mode == ''Snapshots'')'
+            - message: checkpoint.mode Snapshots requires checkpoint.memory.sizeLimit with command; set it to 3 times the
+                checkpoint size of one pod
+              rule: '!has(self.checkpoint) || has(self.training) || !(has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode
+                == ''Snapshots'') || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)'
             - message: training.rankWeights must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || size(self.training.rankWeights) == self.nodes
                 * self.ranksPerNode'
@@ -1235,6 +1242,14 @@ spec:
                   rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
                     < 1 || self.everySteps % self.memory.everySteps == 0'
                 properties:
+                  mode:
+                    type: string
+                    description: How checkpoints are saved. With `Directory`, the default for a `command`, the script writes
+                      its own files. With `Snapshots`, the ranks copy their state to the memory tier; choose it if the script
+                      calls `ciuic.checkpoint`. The built-in trainer always uses `Snapshots`.
+                    enum:
+                    - Directory
+                    - Snapshots
                   path:
                     type: string
                     description: 'The checkpoint location: `s3://bucket/prefix` for an S3-compatible store, or `pvc://claim/directory`
@@ -1338,8 +1353,7 @@ spec:
                       sizeLimit:
                         type: string
                         description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
-                          of 3 snapshots per rank, or 5 with `peers`. With `command`, set it only if the script calls `ciuic.checkpoint`,
-                          which requires it.
+                          of 3 snapshots per rank, or 5 with `peers`. A `command` in the mode `Snapshots` must set it.
                         pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                   keep:
@@ -3197,6 +3211,10 @@ spec:
             || self.spec.training.data.overlongRecords == oldSelf.spec.training.data.overlongRecords)
           message: 'training.data.overlongRecords cannot be changed; delete the job and apply it again with another checkpoint.run:
             existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.mode)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.mode))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.mode)) || self.spec.checkpoint.mode == oldSelf.spec.checkpoint.mode)
+          message: checkpoint.mode cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path)

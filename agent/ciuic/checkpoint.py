@@ -202,7 +202,8 @@ def _get_checkpointer() -> _Checkpointer | None:
         return None
     if RESUME_ENV in os.environ:
         raise TrainerError(
-            "ciuic.checkpoint requires checkpoint.memory.sizeLimit in the job's spec; set it to 3 times the"
+            "ciuic.checkpoint requires checkpoint.mode: Snapshots in the job's spec; set it, and set checkpoint.memory.sizeLimit"
+            " to 3 times the"
             " checkpoint size per pod, for example 24Gi"
         )
     env = RankEnv.from_environ(os.environ)

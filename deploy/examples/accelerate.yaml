@@ -76,6 +76,7 @@ spec:
   accelerator: cpu
   command: [python, /scripts/train.py, "300"]
   checkpoint:
+    mode: Snapshots # the script calls ciuic.checkpoint
     path: s3://ckpt/demo
     secretName: tiny-s3
     s3:

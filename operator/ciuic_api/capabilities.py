@@ -50,7 +50,7 @@ def read_capabilities(spec: Mapping[str, Any]) -> Capabilities:
     """Return the capabilities of a spec in JSON form, which does not have to be valid."""
     is_built_in = "command" not in spec
     checkpoint = spec.get("checkpoint")
-    has_snapshots = is_built_in or "sizeLimit" in (checkpoint or {}).get("memory", {})
+    has_snapshots = is_built_in or (checkpoint or {}).get("mode") == "Snapshots"
     return derive_capabilities(
         is_built_in=is_built_in,
         has_store="path" in (checkpoint or {}),

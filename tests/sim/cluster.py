@@ -624,5 +624,5 @@ def make_spec(nodes: int, steps: int, peers: int = 0, workload: Workload = Workl
         checkpoint["memory"] = {"peers": peers}
         return builders.spec(nodes, training={"steps": steps}, checkpoint=checkpoint, **fields)
     if workload is Workload.SNAPSHOT_SCRIPT:
-        checkpoint["memory"] = {"peers": peers, "sizeLimit": "64Mi"}
+        checkpoint |= {"mode": "Snapshots", "memory": {"peers": peers, "sizeLimit": "64Mi"}}
     return builders.spec(nodes, command=["python", "train.py"], checkpoint=checkpoint, **fields)

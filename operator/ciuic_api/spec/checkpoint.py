@@ -13,6 +13,11 @@ PVC_SCHEME = "pvc://"
 CHECKPOINT_URI_PATTERN = f"({S3_URI_PATTERN}|{PVC_SCHEME}[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)"
 
 
+class CheckpointMode(enum.StrEnum):
+    DIRECTORY = "Directory"
+    SNAPSHOTS = "Snapshots"
+
+
 class Resume(enum.StrEnum):
     AUTO = "Auto"
     NEVER = "Never"
@@ -51,7 +56,7 @@ class MemoryTier(Schema):
     crash."""
     size_limit: Quantity | None = None
     """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. With `command`, set it only if the script calls `ciuic.checkpoint`, which requires it."""
+    with `peers`. A `command` in the mode `Snapshots` must set it."""
 
 
 class RetentionPolicy(Schema):
@@ -82,6 +87,10 @@ class Checkpoint(Schema):
         )
     )
 
+    mode: CheckpointMode | None = None
+    """How checkpoints are saved. With `Directory`, the default for a `command`, the script writes its own files. With
+    `Snapshots`, the ranks copy their state to the memory tier; choose it if the script calls `ciuic.checkpoint`. The
+    built-in trainer always uses `Snapshots`."""
     path: Annotated[
         str | None,
         Field(

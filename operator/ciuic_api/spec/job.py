@@ -17,7 +17,7 @@ from ciuic_api.spec.pod.template import POD_TEMPLATE_SCHEMA
 from ciuic_api.training.spec import Training
 
 from .alerts import AlertRoute
-from .checkpoint import Checkpoint
+from .checkpoint import Checkpoint, CheckpointMode
 from .elastic import ELASTIC_RULES, Elastic
 from .scheduling import DEFAULT_RELEASE_AFTER_SECONDS, Scheduling
 from .watchdog import Watchdog
@@ -111,6 +111,9 @@ class RunPolicy(Schema):
     in which only a sidecar is running is stopped but not deleted, so that its logs are kept."""
 
 
+_SAVES_SNAPSHOTS = "(has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode == 'Snapshots')"
+
+
 class JobSpec(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -124,19 +127,28 @@ class JobSpec(Schema):
                 "args and launchMode: PerNode require command; set command (the image's ENTRYPOINT is not used), or remove them",
             ),
             cel(
-                "!has(self.command) || !has(self.checkpoint)"
-                " || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)"
-                " || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100)"
-                " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
-                " && self.checkpoint.memory.peers == 0)",
-                "checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove"
-                " them, or set checkpoint.memory.sizeLimit if the script calls ciuic.checkpoint",
+                "!has(self.training) || !has(self.checkpoint) || !has(self.checkpoint.mode)"
+                " || self.checkpoint.mode == 'Snapshots'",
+                "checkpoint.mode Directory requires command, because the built-in trainer saves snapshots; remove it",
             ),
             cel(
-                "!has(self.checkpoint) || !has(self.checkpoint.directory)"
-                " || has(self.command) && !(has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit))",
-                "checkpoint.directory cannot be combined with training or checkpoint.memory.sizeLimit, which save"
+                f"!has(self.checkpoint) || {_SAVES_SNAPSHOTS}"
+                " || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100)"
+                " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
+                " && self.checkpoint.memory.peers == 0 && !has(self.checkpoint.memory.sizeLimit))",
+                "checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove"
+                " them, or set checkpoint.mode to Snapshots if the script calls ciuic.checkpoint",
+            ),
+            cel(
+                f"!has(self.checkpoint) || !has(self.checkpoint.directory) || !{_SAVES_SNAPSHOTS}",
+                "checkpoint.directory cannot be combined with training or checkpoint.mode Snapshots, which save"
                 " checkpoints to memory; remove one of the two",
+            ),
+            cel(
+                f"!has(self.checkpoint) || has(self.training) || !{_SAVES_SNAPSHOTS}"
+                " || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)",
+                "checkpoint.mode Snapshots requires checkpoint.memory.sizeLimit with command; set it to 3 times the"
+                " checkpoint size of one pod",
             ),
             cel(
                 "!has(self.training) || !has(self.training.rankWeights)"
@@ -239,12 +251,11 @@ class JobSpec(Schema):
     @property
     def capabilities(self) -> Capabilities:
         checkpoint, is_built_in = self.checkpoint, self.training is not None
+        has_snapshots = is_built_in or (checkpoint is not None and checkpoint.mode is CheckpointMode.SNAPSHOTS)
         return derive_capabilities(
             is_built_in=is_built_in,
             has_store=checkpoint is not None and checkpoint.path is not None,
-            has_checkpoint_directory=not is_built_in
-            and checkpoint is not None
-            and checkpoint.memory.size_limit is None,
+            has_checkpoint_directory=checkpoint is not None and not has_snapshots,
         )
 
     @property

@@ -94,7 +94,11 @@ def fake_gpus() -> Iterator[SpecFields]:
         ]
         _patch_nodes([{"op": "add", "path": path, "value": "1"} for path in GPUS])
         try:
-            yield spec | {"accelerator": "nvidia", "training": None, "checkpoint": {"memory": {"sizeLimit": "16Mi"}}}
+            yield spec | {
+                "accelerator": "nvidia",
+                "training": None,
+                "checkpoint": {"mode": "Snapshots", "memory": {"sizeLimit": "16Mi"}},
+            }
         finally:
             _patch_nodes([{"op": "remove", "path": path} for path in GPUS])
 

@@ -41,6 +41,7 @@ async def train_and_stop_store(
                 "path": f"s3://{s3.bucket}/run",
                 "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},
                 "everySteps": 10,
+                "mode": "Snapshots",
                 "memory": {"sizeLimit": "16Mi", "peers": peers},
             },
         )

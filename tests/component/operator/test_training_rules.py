@@ -256,10 +256,12 @@ def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Js
     [
         ({}, ""),
         ({"directory": "/output"}, ""),
-        ({"everySteps": 50, "memory": {"sizeLimit": "1Gi"}}, ""),
+        ({"everySteps": 50, "mode": "Snapshots", "memory": {"sizeLimit": "1Gi"}}, ""),
+        ({"mode": "Snapshots"}, "requires checkpoint.memory.sizeLimit"),
+        ({"memory": {"sizeLimit": "1Gi"}}, "set checkpoint.mode to Snapshots"),
         ({"directory": "output"}, "must be an absolute path"),
         ({"memory": {"peers": 1}}, "have no effect on a script that saves to a directory"),
-        ({"directory": "/output", "memory": {"sizeLimit": "1Gi"}}, "cannot be combined"),
+        ({"directory": "/output", "mode": "Snapshots", "memory": {"sizeLimit": "1Gi"}}, "cannot be combined"),
     ],
 )
 def test_script_uses_either_a_directory_or_the_memory_tier(api: ApiServer, checkpoint: Json, message: str) -> None:

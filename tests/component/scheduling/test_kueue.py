@@ -83,7 +83,7 @@ class Team:
         if "training" not in spec:
             (self.directory / f"{name}.until").write_text("13")
             spec |= {"command": rank_command("train", self.directory / f"{name}.until"), "prefork": "Never"}
-            checkpoint["memory"] = {"sizeLimit": "16Mi"}
+            checkpoint |= {"mode": "Snapshots", "memory": {"sizeLimit": "16Mi"}}
         containers = [{"name": "trainer", "resources": {"limits": {GPU: gpus}}}]
         job.apply(checkpoint=checkpoint, podTemplate={"spec": {"containers": containers}}, **spec)
         if name not in self.kubelets:

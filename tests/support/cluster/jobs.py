@@ -324,7 +324,7 @@ def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (),
         "nodes": 2,
         "accelerator": "cpu",
         "command": ["python", "-u", f"/scripts/{COUNTING.name}", *map(str, (steps, *holds))],
-        "checkpoint": merge(checkpoint(run), {"memory": {"sizeLimit": "16Mi"}}),
+        "checkpoint": merge(checkpoint(run), {"mode": "Snapshots", "memory": {"sizeLimit": "16Mi"}}),
         "memory": {"shm": "64Mi"},
         "podTemplate": {"spec": {"volumes": [volume], "containers": [container]}},
     }
