@@ -1381,35 +1381,25 @@ spec:
                 - message: watchdog.logRules must have different names; rename one
                   rule: '!has(self.logRules) || self.logRules.all(a, self.logRules.exists_one(b, b.name == a.name))'
                 properties:
-                  mode:
-                    type: string
-                    description: '`Restart` restarts ranks that hang. `Notify` only reports the hang, with stack traces. Ranks
-                      that crash are restarted in both modes.'
-                    default: Restart
-                    enum: &id001
-                    - Restart
-                    - Notify
-                  modes:
-                    type: object
-                    description: Overrides watchdog.mode for individual failure detectors.
-                    default: {}
-                    properties:
-                      hang:
-                        type: string
-                        description: The watchdog mode for hangs, in which no rank makes progress within its phase timeout.
-                        enum: *id001
-                      lostPod:
-                        type: string
-                        description: The watchdog mode for a pod that neither the operator nor its peers can reach.
-                        enum: *id001
-                      gpuFault:
-                        type: string
-                        description: The watchdog mode for ranks that stall while one of their GPUs is unusable.
-                        enum: *id001
-                      nodeTermination:
-                        type: string
-                        description: The watchdog mode for a pod whose node has a taint that announces its termination.
-                        enum: *id001
+                  notifyOnly:
+                    type: array
+                    description: 'The detectors that only report a failure, instead of restarting the ranks, or `[All]`. `Hang`:
+                      no rank makes progress within its phase timeout. `LostPod`: neither the operator nor its peers can reach
+                      a pod. `GpuFault`: ranks stall while one of their GPUs is unusable. `NodeTermination`: a taint announces
+                      the termination of a pod''s node. `LogRule`: a log rule with the action Restart triggers. Ranks that
+                      crash are always restarted.'
+                    default: []
+                    maxItems: 6
+                    items:
+                      type: string
+                      description: A failure detector that can restart ranks that are still running.
+                      enum:
+                      - All
+                      - Hang
+                      - LostPod
+                      - GpuFault
+                      - NodeTermination
+                      - LogRule
                   timeouts:
                     type: object
                     description: The time that all ranks can spend in one training phase without progress before the job counts
@@ -1539,8 +1529,8 @@ spec:
                             rule: '''''.matches(self) || !''''.matches(self)'
                   replaceStragglers:
                     type: object
-                    description: Moves the pod of a persistent straggler to another node, in any watchdog mode. Training continues
-                      until the new pod is ready. Without this field, stragglers are only reported.
+                    description: Moves the pod of a persistent straggler to another node, regardless of `notifyOnly`. Training
+                      continues until the new pod is ready. Without this field, stragglers are only reported.
                     properties:
                       afterSeconds:
                         type: integer
@@ -2304,7 +2294,7 @@ spec:
                       type: object
                       description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
                         restarted at step 0.
-                      required: &id004
+                      required: &id003
                       - step
                       - attempt
                       properties:
@@ -2318,7 +2308,7 @@ spec:
                       type: string
                       description: 'The source of the restored checkpoint: memory, directory, peer (a replica in another pod),
                         s3 or none. Absent until the ranks restart.'
-                      enum: &id002
+                      enum: &id001
                       - memory
                       - directory
                       - peer
@@ -2793,7 +2783,7 @@ spec:
                   lastCheckpoint:
                     type: object
                     description: The latest complete checkpoint, either in the memory of all pods or in S3.
-                    required: &id003
+                    required: &id002
                     - step
                     - attempt
                     - tier
@@ -2808,7 +2798,7 @@ spec:
                       tier:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory or s3.'
-                        enum: *id002
+                        enum: *id001
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
@@ -2816,7 +2806,7 @@ spec:
                     type: object
                     description: The latest checkpoint in S3 that the job can resume from. While it is set, the job never
                       restarts at step 0.
-                    required: *id003
+                    required: *id002
                     properties:
                       step:
                         type: integer
@@ -2827,14 +2817,14 @@ spec:
                       tier:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory or s3.'
-                        enum: *id002
+                        enum: *id001
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                   restored:
                     type: object
                     description: The checkpoint that the current attempt started from. Absent if it started at step 0.
-                    required: *id004
+                    required: *id003
                     properties:
                       step:
                         type: integer
@@ -2894,7 +2884,7 @@ spec:
                           type: integer
                         restored:
                           type: object
-                          required: *id004
+                          required: *id003
                           properties:
                             step:
                               type: integer
@@ -2908,7 +2898,7 @@ spec:
                           maxItems: 8
                           items:
                             type: object
-                            required: &id005
+                            required: &id004
                             - first
                             - end
                             properties:
@@ -2932,7 +2922,7 @@ spec:
                         description: The newest step that may be restored.
                       skip:
                         type: object
-                        required: *id005
+                        required: *id004
                         properties:
                           first:
                             type: integer

@@ -23,31 +23,15 @@ class Restarts(Schema):
     """The length in seconds of the sliding window in which restarts are counted."""
 
 
-class WatchdogMode(enum.StrEnum):
-    RESTART = "Restart"
-    NOTIFY = "Notify"
-
-
 class Detector(enum.StrEnum):
     """A failure detector that can restart ranks that are still running."""
 
-    HANG = "hang"
-    LOST_POD = "lost_pod"
-    GPU_FAULT = "gpu_fault"
-    NODE_TERMINATION = "node_termination"
-
-
-class Modes(Schema):
-    """Overrides watchdog.mode for individual failure detectors."""
-
-    hang: WatchdogMode | None = None
-    """The watchdog mode for hangs, in which no rank makes progress within its phase timeout."""
-    lost_pod: WatchdogMode | None = None
-    """The watchdog mode for a pod that neither the operator nor its peers can reach."""
-    gpu_fault: WatchdogMode | None = None
-    """The watchdog mode for ranks that stall while one of their GPUs is unusable."""
-    node_termination: WatchdogMode | None = None
-    """The watchdog mode for a pod whose node has a taint that announces its termination."""
+    ALL = "All"
+    HANG = "Hang"
+    LOST_POD = "LostPod"
+    GPU_FAULT = "GpuFault"
+    NODE_TERMINATION = "NodeTermination"
+    LOG_RULE = "LogRule"
 
 
 def _timeout_field(name: str) -> Any:
@@ -88,7 +72,7 @@ class Timeouts(Schema):
 
 
 class ReplaceStragglers(Schema):
-    """Moves the pod of a persistent straggler to another node, in any watchdog mode. Training continues until the new pod
+    """Moves the pod of a persistent straggler to another node, regardless of `notifyOnly`. Training continues until the new pod
     is ready. Without this field, stragglers are only reported."""
 
     after_seconds: Annotated[
@@ -112,10 +96,11 @@ class Watchdog(Schema):
         )
     )
 
-    mode: WatchdogMode = WatchdogMode.RESTART
-    """`Restart` restarts ranks that hang. `Notify` only reports the hang, with stack traces. Ranks that crash are
-    restarted in both modes."""
-    modes: Modes = Modes()
+    notify_only: Annotated[tuple[Detector, ...], Field(max_length=len(Detector))] = ()
+    """The detectors that only report a failure, instead of restarting the ranks, or `[All]`. `Hang`: no rank makes progress
+    within its phase timeout. `LostPod`: neither the operator nor its peers can reach a pod. `GpuFault`: ranks stall while
+    one of their GPUs is unusable. `NodeTermination`: a taint announces the termination of a pod's node. `LogRule`: a log
+    rule with the action Restart triggers. Ranks that crash are always restarted."""
     timeouts: Timeouts = Timeouts()
     log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MAX_LOG_RULES)] = ()
     """Rules that detect failures in the ranks' logs, in addition to the built-in rules for fatal CUDA, NCCL and CANN
@@ -127,6 +112,5 @@ class Watchdog(Schema):
     libraries and passed the preflight checks, so it can replace a lost pod immediately. It requests the same resources as
     a training pod."""
 
-    def get_mode(self, detector: Detector) -> WatchdogMode:
-        configured: WatchdogMode | None = getattr(self.modes, detector)
-        return configured or self.mode
+    def restarts_on(self, detector: Detector) -> bool:
+        return detector not in self.notify_only and Detector.ALL not in self.notify_only

@@ -14,7 +14,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.schedulers import select_schedulers
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, GroupOperation, Request
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
+from ciuic_api.spec.watchdog import Detector, Watchdog
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, Revision
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
@@ -132,7 +132,7 @@ class Job:
 
     def restarts_on(self, detector: Detector) -> bool:
         """Return whether the given fault detector is allowed to restart ranks that are still running."""
-        return self.watchdog and self.watchdog_config.get_mode(detector) is WatchdogMode.RESTART
+        return self.watchdog and self.watchdog_config.restarts_on(detector)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction, LogRule, find_rule_errors
-from ciuic_api.spec.watchdog import WatchdogMode
+from ciuic_api.spec.watchdog import Detector
 from ciuic_api.wire.messages import AgentState, FailureKind, LogObservation, Report
 from ciuic_operator.core.model import Job, World
 from ciuic_operator.core.status import find_warning
@@ -49,7 +49,7 @@ def get_active_rules(job: Job) -> tuple[LogRule, ...]:
 def requires_action(job: Job, finding: Finding) -> bool:
     """Return whether a triggered log rule restarts or fails the job instead of only producing a warning."""
     if finding.rule.action is LogAction.RESTART:
-        return job.watchdog_config.mode is WatchdogMode.RESTART
+        return job.watchdog_config.restarts_on(Detector.LOG_RULE)
     return finding.rule.action is LogAction.FAIL
 
 

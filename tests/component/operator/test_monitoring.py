@@ -210,7 +210,7 @@ async def train_and_recover(job: LiveJob, pods: Pods, s3: S3Server, output: Path
             "s3": store,
             "directory": str(output),
         },
-        watchdog={"mode": "Notify", "timeouts": {"stepSeconds": 10}},
+        watchdog={"notifyOnly": ["All"], "timeouts": {"stepSeconds": 10}},
     )
     await eventually("a checkpoint is stored", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
     (rank,) = pods.agents["tiny-0-0"].ranks()

@@ -341,9 +341,7 @@ def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> N
         return (0, content) if content else (1, "cat: '': No such file or directory")
 
     monkeypatch.setattr(Cluster, "execute", execute)
-    message = (
-        "No rank has made progress for 700 s. The job is not restarted because the watchdog's mode for hangs is Notify."
-    )
+    message = "No rank has made progress for 700 s. The job is not restarted because watchdog.notifyOnly covers hangs."
     failed = load_recording("restarting")["job"]["status"]["lastFailure"]
     stalled = FakeApi(responses("running", reason="NoProgress", message=message, attempt=7, lastFailure=failed))
     early = run(monkeypatch, stalled, "diagnostics", "tiny")

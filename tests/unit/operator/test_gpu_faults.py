@@ -195,10 +195,10 @@ def test_failed_gpu_is_blamed_for_a_rank_failure_in_another_pod(fault: GpuFault,
     assert (plan.status.last_failure.reason, plan.status.last_failure.slot) == (reason, slot)
 
 
-@pytest.mark.parametrize("fields", [{"watchdog": False}, {"mode": "Notify"}])
+@pytest.mark.parametrize("fields", [{"watchdog": False}, {"notifyOnly": ["All"]}])
 def test_gpu_fault_is_only_reported_if_restarts_are_disabled(fields: dict[str, Any]) -> None:
     item = job(QUICK, watchdog=fields.get("watchdog", True))
-    if "mode" in fields:
+    if "notifyOnly" in fields:
         item = replace(item, spec=item.spec.model_copy(update={"watchdog": Watchdog.model_validate(fields)}))
     plan = plan_for(training_report(0), report_with_fault(UNCONTAINED, 31.0), target=item)
     assert plan.reason is Reason.TRAINING and get_warning(plan)

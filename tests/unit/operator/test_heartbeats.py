@@ -64,8 +64,8 @@ class Case:
 
 
 THREE = dict.fromkeys((1, 2, 3), 60.0)
-NOTIFY_ONLY = replace(job(status()), spec=spec(watchdog={"mode": "Notify"}))
-REPLACES = replace(job(status()), spec=spec(watchdog={"mode": "Notify", "modes": {"lostPod": "Restart"}}))
+NOTIFY_ONLY = replace(job(status()), spec=spec(watchdog={"notifyOnly": ["All"]}))
+REPLACES = replace(job(status()), spec=spec(watchdog={"notifyOnly": ["Hang", "GpuFault"]}))
 CASES = (
     Case("all pods are reachable", make_ring(3, {}, {})),
     Case("unreachable for operator and peer", make_ring(2, {1: 11.0}, {1: 10.0}), (1,)),

@@ -78,7 +78,7 @@ def handle_hang(world: World) -> Plan | None:
             world, status, f"{fault.message} The job is not restarted because the watchdog is disabled.", fault
         )
     if not job.restarts_on(Detector.HANG):
-        message = f"{fault.message} The job is not restarted because the watchdog's mode for hangs is Notify."
+        message = f"{fault.message} The job is not restarted because watchdog.notifyOnly covers hangs."
         return _report_stall(world, status, message, fault)
     known_seconds = seconds_since(status.diagnostics_request_time, world.now)
     uri = select_diagnostics_uri(diagnostics, fault.slot)

@@ -167,7 +167,10 @@ def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: 
             name="node1", ready=True, unreachable=False, termination_taint="cloud.google.com/impending-node-termination"
         )
     }
-    base = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
+    base = replace(
+        job(status(), watchdog=watchdog),
+        spec=spec(watchdog={"notifyOnly": ["NodeTermination"] if mode == "Notify" else []}),
+    )
     observed = world(base, PODS, {0: training_report(0), 1: training_report(1)}, nodes=nodes)
     assert planner.plan(observed).reason is reason
 

@@ -242,8 +242,7 @@ def test_unresponsive_driver_causes_no_restart_in_notify_mode() -> None:
         for slot in (0, 1)
     ]
     assert (
-        plan(make_hang_world(diagnostics_requested(), *reports, modes={"gpuFault": "Notify"})).reason
-        is Reason.NO_PROGRESS
+        plan(make_hang_world(diagnostics_requested(), *reports, notifyOnly=["GpuFault"])).reason is Reason.NO_PROGRESS
     )
 
 
@@ -346,8 +345,8 @@ def test_late_report_does_not_clear_the_stall() -> None:
     ("fields", "fragment"),
     [
         ({"watchdog": False}, "the watchdog is disabled"),
-        ({"mode": "Notify"}, "the watchdog's mode for hangs is Notify"),
-        ({"modes": {"hang": "Notify"}}, "the watchdog's mode for hangs is Notify"),
+        ({"notifyOnly": ["All"]}, "watchdog.notifyOnly covers hangs"),
+        ({"notifyOnly": ["Hang"]}, "watchdog.notifyOnly covers hangs"),
     ],
 )
 def test_hang_is_only_reported_when_restarts_are_disabled(fields: dict[str, Any], fragment: str) -> None:
@@ -370,7 +369,9 @@ def test_manual_restart_clears_the_stall() -> None:
         stalled_report(1, 900.0, diagnostics=make_diagnostics(1, IN_A_LOOP)),
     )
     still = make_hang_world(
-        plan(make_hang_world(diagnostics_requested(), *reports, mode="Notify")).status, *reports, mode="Notify"
+        plan(make_hang_world(diagnostics_requested(), *reports, notifyOnly=["All"])).status,
+        *reports,
+        notifyOnly=["All"],
     )
     restarted = plan(replace(still, job=replace(still.job, restart_request="now")))
     assert (restarted.reason, restarted.status.attempt) == (Reason.RESTART_REQUESTED, 2)

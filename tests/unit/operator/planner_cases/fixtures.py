@@ -121,7 +121,7 @@ def log_rule_world(
     **fields: Any,
 ) -> World:
     """Build a running job with a log rule and its matches. `exit_code` applies to rank 1. `old` agents report no pattern."""
-    watchdog = {"mode": mode, "logRules": [rule] if rule is not None else []}
+    watchdog = {"notifyOnly": ["LogRule"] if mode == "Notify" else [], "logRules": [rule] if rule is not None else []}
     test_job = replace(job(status(**fields)), spec=spec(watchdog=watchdog))
     patterns = {item.name: item.pattern for item in get_active_rules(test_job) if not old}
     lines = {slot: changed(line, pattern=patterns.get(line.name, "")) for slot, line in lines.items()}
