@@ -27,7 +27,8 @@ spec:
       path: s3://my-bucket/tokens # created by `ciuic-tokenize`, or raw data; see docs/data.md
     sequenceLength: 4096
     microBatchSize: 4
-    gradientAccumulation: 16 # 64 ranks x 4 samples x 16 micro-steps x 4096 tokens = 16.8M tokens per step
+    accumulation:
+      steps: 16 # 64 ranks x 4 samples x 16 micro-steps x 4096 tokens = 16.8M tokens per step
     precision: bf16
     learningRate:
       peak: 4.2e-4

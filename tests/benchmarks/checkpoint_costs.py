@@ -237,7 +237,7 @@ def main() -> None:
         data = corpus.tokens(directory, VOCABULARY)
         task = progress.add_task("training", total=STEPS)
         deepspeed_dir = directory / "deepspeed"
-        body = training(data, STEPS, model=LARGE, microBatchSize=4, gradientAccumulation=4)
+        body = training(data, STEPS, model=LARGE, microBatchSize=4, accumulation={"steps": 4})
         with ranks.job(context, directory / "large", body, memory_every=EVERY_STEPS) as job:
             first = job.start(1, patch=partial(patch_save, deepspeed_dir))
             wait(first, lambda step: progress.update(task, completed=step))

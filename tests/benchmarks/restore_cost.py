@@ -31,7 +31,9 @@ def restore_after_saving(directory: Path) -> None:
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="restore-", dir="/dev/shm") as name:
         directory = Path(name)
-        body = training(corpus.tokens(directory, VOCABULARY), 1, model=LARGE, microBatchSize=1, gradientAccumulation=1)
+        body = training(
+            corpus.tokens(directory, VOCABULARY), 1, model=LARGE, microBatchSize=1, accumulation={"steps": 1}
+        )
         with ranks.job(ranks.fork_server(), directory / "job", body, memory_every=1) as job:
             attempt = job.start(1, patch=partial(restore_after_saving, directory / "deepspeed"))
             wait(attempt)

@@ -39,7 +39,7 @@ from ciuic.snapshots.snapshot import compute_state_digests
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.memory_estimate import estimate_memory
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import RankWeightsMode, Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_store.manifest import RunMetadata
@@ -286,7 +286,7 @@ class Trainer:
         balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
         compute_timer = ComputeTimer(self.engine, self.device)
         speeds = None
-        if self.training.auto_rank_weights:
+        if self.training.rank_weights is not None and self.training.rank_weights.mode is RankWeightsMode.AUTO:
             with progress.phase(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
                 speeds = measure_rank_speeds(self.engine, compute_timer, self.training, self.device)
         self.stepper = Stepper(

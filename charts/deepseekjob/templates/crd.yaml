@@ -99,9 +99,9 @@ spec:
                 checkpoint size of one pod
               rule: '!has(self.checkpoint) || has(self.training) || !(has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode
                 == ''Snapshots'') || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)'
-            - message: training.rankWeights must have a number for each rank; list nodes x ranksPerNode values
-              rule: '!has(self.training) || !has(self.training.rankWeights) || size(self.training.rankWeights) == self.nodes
-                * self.ranksPerNode'
+            - message: training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values
+              rule: '!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values) || size(self.training.rankWeights.values)
+                == self.nodes * self.ranksPerNode'
             - message: training.expertParallel must divide nodes x ranksPerNode; lower it, or change the number of ranks
               rule: '!has(self.training) || self.training.expertParallel <= 1 || self.nodes * self.ranksPerNode % self.training.expertParallel
                 == 0'
@@ -123,9 +123,9 @@ spec:
               rule: '!has(self.elastic) || has(self.training)'
             - message: elastic.minNodes must be less than nodes; lower it, or remove elastic
               rule: '!has(self.elastic) || self.elastic.minNodes < self.nodes'
-            - message: elastic cannot be combined with training.rankWeights or autoRankWeights, because ranks move between
-                nodes; remove one of them
-              rule: '!has(self.elastic) || !has(self.training) || !has(self.training.rankWeights) && !self.training.autoRankWeights'
+            - message: elastic cannot be combined with training.rankWeights, because ranks move between nodes; remove one
+                of them
+              rule: '!has(self.elastic) || !has(self.training) || !has(self.training.rankWeights)'
             - message: training.expertParallel must divide elastic.minNodes x ranksPerNode; lower it, or change elastic.minNodes
               rule: '!has(self.elastic) || !has(self.training) || self.training.expertParallel <= 1 || self.elastic.minNodes
                 * self.ranksPerNode % self.training.expertParallel == 0'
@@ -206,19 +206,17 @@ spec:
                   rule: has(self.steps) != has(self.epochs)
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode
                   rule: '!has(self.epochs) || self.accumulation.mode != ''Dynamic'''
-                - message: training.rankWeights has no effect with autoRankWeights; remove one of the two
-                  rule: '!has(self.rankWeights) || !self.autoRankWeights'
-                - message: training.rankWeights and autoRankWeights require a microBatchSize above 1, because each rank gets
-                    at least one sample; raise microBatchSize, or remove these fields
-                  rule: '!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int && self.microBatchSize
-                    > 1) || has(self.deepspeedConfigMap) || has(self.deepspeed)'
+                - message: training.rankWeights requires a microBatchSize above 1, because each rank gets at least one sample;
+                    raise microBatchSize, or remove rankWeights
+                  rule: '!has(self.rankWeights) || (type(self.microBatchSize) == int && self.microBatchSize > 1) || has(self.deepspeedConfigMap)
+                    || has(self.deepspeed)'
                 - message: training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to
                     a number, or remove accumulation.mode
                   rule: type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'
-                - message: training.microBatchSize auto requires gradientAccumulation above 1; set it to the number of samples
+                - message: training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples
                     per rank and optimizer step, for example 16
-                  rule: type(self.microBatchSize) == int || (has(self.gradientAccumulation) && self.gradientAccumulation >
-                    1) || has(self.deepspeedConfigMap) || has(self.deepspeed)
+                  rule: type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)
+                    || has(self.deepspeedConfigMap) || has(self.deepspeed)
                 - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million
                     parameters, and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
                   rule: (!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) || self.model.parameters
@@ -658,7 +656,7 @@ spec:
                     x-kubernetes-int-or-string: true
                   microBatchSize:
                     description: The number of samples per rank in one micro-step (forward and backward pass). With `auto`,
-                      each rank processes gradientAccumulation samples per optimizer step, in the largest micro-batches that
+                      each rank processes accumulation.steps samples per optimizer step, in the largest micro-batches that
                       fit in memory.
                     default: 4
                     x-kubernetes-validations:
@@ -671,33 +669,36 @@ spec:
                       If false, each sample is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data.
                     default: true
                   rankWeights:
-                    type: array
+                    type: object
                     description: The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step
                       are split in this proportion, so a fast rank gets more than microBatchSize samples and needs more memory.
                       The sample order and the mean loss do not change.
-                    minItems: 1
-                    maxItems: 4096
-                    items:
-                      type: integer
-                      x-kubernetes-validations:
-                      - message: training.rankWeights[] must be from 1 to 1000; a rank with twice the weight gets twice the
-                          samples
-                        rule: self >= 1 && self <= 1000
-                  autoRankWeights:
-                    type: boolean
-                    description: If true, rankWeights are measured each time the ranks start. The last digits of the loss
-                      can then differ between attempts.
-                    default: false
-                  gradientAccumulation:
-                    type: integer
-                    description: The number of micro-steps per optimizer step. Defaults to 1, or to 8 if accumulation.mode
-                      is ByStep.
                     x-kubernetes-validations:
-                    - message: training.gradientAccumulation must be from 1 to 65536; 1 disables gradient accumulation
-                      rule: self >= 1 && self <= 65536
+                    - message: 'training.rankWeights needs either values or mode: Auto; set exactly one of the two'
+                      rule: has(self.values) == (self.mode == 'Fixed')
+                    properties:
+                      mode:
+                        type: string
+                        description: '`Fixed` uses `values`. `Auto` measures the weights each time the ranks start, so the
+                          last digits of the loss can differ between attempts.'
+                        default: Fixed
+                        enum:
+                        - Fixed
+                        - Auto
+                      values:
+                        type: array
+                        description: One weight for each rank.
+                        minItems: 1
+                        maxItems: 4096
+                        items:
+                          type: integer
+                          x-kubernetes-validations:
+                          - message: training.rankWeights.values[] must be from 1 to 1000; a rank with twice the weight gets
+                              twice the samples
+                            rule: self >= 1 && self <= 1000
                   accumulation:
                     type: object
-                    description: Controls how the number of gradient accumulation steps changes during training.
+                    description: Sets the number of gradient accumulation steps, and how it changes during training.
                     default:
                       mode: Fixed
                       stages:
@@ -715,12 +716,18 @@ spec:
                     - message: training.accumulation.prometheus has no effect without mode Dynamic; set it, or remove prometheus
                       rule: '!has(self.prometheus) || self.mode == ''Dynamic'''
                     properties:
+                      steps:
+                        type: integer
+                        description: The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep.
+                        x-kubernetes-validations:
+                        - message: training.accumulation.steps must be from 1 to 65536; 1 disables gradient accumulation
+                          rule: self >= 1 && self <= 65536
                       mode:
                         type: string
-                        description: '`Fixed` always uses gradientAccumulation micro-steps. `ByStep` multiplies that number
+                        description: '`Fixed` always uses accumulation.steps micro-steps. `ByStep` multiplies that number
                           according to `stages`. `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below
                           60% for 3 consecutive steps and 20% of GPU memory is free. It halves the number when less than 5%
-                          is free, but never below gradientAccumulation.'
+                          is free, but never below accumulation.steps.'
                         default: Fixed
                         enum:
                         - Fixed
@@ -747,14 +754,14 @@ spec:
                               description: The number of completed optimizer steps after which this stage applies.
                               x-kubernetes-validations:
                               - message: training.accumulation.stages[].fromStep must be from 1 to 1000000000; earlier steps
-                                  use gradientAccumulation
+                                  use accumulation.steps
                                 rule: self >= 1 && self <= 1000000000
                             factor:
                               type: number
-                              description: The multiplier for gradientAccumulation in this stage. The result is rounded down
+                              description: The multiplier for accumulation.steps in this stage. The result is rounded down
                                 and is at least 1.
                               x-kubernetes-validations:
-                              - message: training.accumulation.stages[].factor must be from 0.001 to 1000; 2 doubles gradientAccumulation
+                              - message: training.accumulation.stages[].factor must be from 0.001 to 1000; 2 doubles accumulation.steps
                                 rule: self >= 0.001 && self <= 1000
                       prometheus:
                         type: object
@@ -785,7 +792,7 @@ spec:
                             maxLength: 1024
                       rateScaling:
                         type: string
-                        description: Scales the learning rate when a step has f times as many micro-steps as gradientAccumulation.
+                        description: Scales the learning rate when a step has f times as many micro-steps as accumulation.steps.
                           `Linear` multiplies it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW.
                         default: None
                         enum:
@@ -1090,7 +1097,7 @@ spec:
                       batches:
                         type: integer
                         description: The number of batches per evaluation. A batch has microBatchSize samples per rank, or
-                          gradientAccumulation samples if microBatchSize is `auto`.
+                          accumulation.steps samples if microBatchSize is `auto`.
                         default: 4
                         x-kubernetes-validations:
                         - message: training.eval.batches must be from 1 to 1000000; 4 is the default
@@ -3346,20 +3353,6 @@ spec:
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.rankWeights cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.autoRankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.autoRankWeights))
-            && (!(has(self.spec.training) && has(self.spec.training.autoRankWeights)) || self.spec.training.autoRankWeights
-            == oldSelf.spec.training.autoRankWeights)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
-          message: training.autoRankWeights cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.gradientAccumulation)) == (has(oldSelf.spec.training)
-            && has(oldSelf.spec.training.gradientAccumulation)) && (!(has(self.spec.training) && has(self.spec.training.gradientAccumulation))
-            || self.spec.training.gradientAccumulation == oldSelf.spec.training.gradientAccumulation)) || !has(oldSelf.status)
-            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
-          message: training.gradientAccumulation cannot be changed after the job has completed; delete the job and apply it
-            again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.accumulation)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.accumulation))
             && (!(has(self.spec.training) && has(self.spec.training.accumulation)) || self.spec.training.accumulation == oldSelf.spec.training.accumulation))

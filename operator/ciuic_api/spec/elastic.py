@@ -16,9 +16,8 @@ ELASTIC_RULES = (
         "elastic.minNodes must be less than nodes; lower it, or remove elastic",
     ),
     cel(
-        "!has(self.elastic) || !has(self.training) || !has(self.training.rankWeights) && !self.training.autoRankWeights",
-        "elastic cannot be combined with training.rankWeights or autoRankWeights, because ranks move between nodes; remove"
-        " one of them",
+        "!has(self.elastic) || !has(self.training) || !has(self.training.rankWeights)",
+        "elastic cannot be combined with training.rankWeights, because ranks move between nodes; remove one of them",
     ),
     cel(
         "!has(self.elastic) || !has(self.training) || self.training.expertParallel <= 1"

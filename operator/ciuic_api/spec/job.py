@@ -151,9 +151,9 @@ class JobSpec(Schema):
                 " checkpoint size of one pod",
             ),
             cel(
-                "!has(self.training) || !has(self.training.rankWeights)"
-                " || size(self.training.rankWeights) == self.nodes * self.ranksPerNode",
-                "training.rankWeights must have a number for each rank; list nodes x ranksPerNode values",
+                "!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values)"
+                " || size(self.training.rankWeights.values) == self.nodes * self.ranksPerNode",
+                "training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values",
             ),
             cel(
                 "!has(self.training) || self.training.expertParallel <= 1"

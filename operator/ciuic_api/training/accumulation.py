@@ -25,17 +25,17 @@ class Stage(Schema):
     """One stage of a gradient accumulation schedule."""
 
     from_step: Annotated[
-        int, bounded("training.accumulation.stages[].fromStep", 1, 10**9, "earlier steps use gradientAccumulation")
+        int, bounded("training.accumulation.stages[].fromStep", 1, 10**9, "earlier steps use accumulation.steps")
     ]
     """The number of completed optimizer steps after which this stage applies."""
     factor: Annotated[
-        float, bounded("training.accumulation.stages[].factor", 0.001, 1000, "2 doubles gradientAccumulation")
+        float, bounded("training.accumulation.stages[].factor", 0.001, 1000, "2 doubles accumulation.steps")
     ]
-    """The multiplier for gradientAccumulation in this stage. The result is rounded down and is at least 1."""
+    """The multiplier for accumulation.steps in this stage. The result is rounded down and is at least 1."""
 
 
 DEFAULT_BY_STEP_ACCUMULATION = 8
-"""The default for gradientAccumulation when the accumulation mode is ByStep."""
+"""The default for accumulation.steps when the accumulation mode is ByStep."""
 _DEFAULT_STAGES = (Stage(from_step=1000, factor=1.5), Stage(from_step=5000, factor=2.0))
 _HAS_DEFAULT_STAGES = " && ".join(
     f"self.stages.map(stage, stage.{name}) == {[getattr(stage, field) for stage in _DEFAULT_STAGES]}"
@@ -69,7 +69,7 @@ class LoadQueries(Schema):
 
 
 class Accumulation(Schema):
-    """Controls how the number of gradient accumulation steps changes during training."""
+    """Sets the number of gradient accumulation steps, and how it changes during training."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -88,17 +88,21 @@ class Accumulation(Schema):
         )
     )
 
+    steps: Annotated[
+        int | None, bounded("training.accumulation.steps", 1, 65536, "1 disables gradient accumulation")
+    ] = None
+    """The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep."""
     mode: AccumulationMode = AccumulationMode.FIXED
-    """`Fixed` always uses gradientAccumulation micro-steps. `ByStep` multiplies that number according to `stages`.
+    """`Fixed` always uses accumulation.steps micro-steps. `ByStep` multiplies that number according to `stages`.
     `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below 60% for 3 consecutive steps and 20% of GPU
-    memory is free. It halves the number when less than 5% is free, but never below gradientAccumulation."""
+    memory is free. It halves the number when less than 5% is free, but never below accumulation.steps."""
     stages: Annotated[tuple[Stage, ...], Field(max_length=16)] = _DEFAULT_STAGES
     """The gradient accumulation schedule for the ByStep mode."""
     prometheus: LoadQueries | None = None
     """The Prometheus queries that measure GPU load for the Dynamic mode. By default, the load is read from the NVIDIA
     driver."""
     rate_scaling: RateScaling = RateScaling.NONE
-    """Scales the learning rate when a step has f times as many micro-steps as gradientAccumulation. `Linear` multiplies
+    """Scales the learning rate when a step has f times as many micro-steps as accumulation.steps. `Linear` multiplies
     it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW."""
 
 

@@ -19,7 +19,7 @@ AUTO_KEYS = frozenset(
 
 REPLACED_FIELDS = {
     "train_micro_batch_size_per_gpu": "microBatchSize",
-    "gradient_accumulation_steps": "gradientAccumulation",
+    "gradient_accumulation_steps": "accumulation.steps",
     "gradient_clipping": "gradientClipping",
     "optimizer.params.lr": "learningRate.peak",
     "optimizer.params.betas": "adam.beta1 and beta2",

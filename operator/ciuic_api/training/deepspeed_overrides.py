@@ -29,7 +29,7 @@ def compute_overrides(training: "Training", world_size: int) -> dict[str, Any]:
     micro_batch_size, micro_steps = _resolve_batch(training, config, world_size)
     return _without_none(
         micro_batch_size=micro_batch_size,
-        gradient_accumulation=micro_steps,
+        accumulation=_replace(training.accumulation, steps=micro_steps),
         gradient_clipping=settings.gradient_clipping,
         precision=_resolve_precision(training.precision, settings),
         weight_decay=optimizer.weight_decay,
@@ -64,11 +64,11 @@ def _resolve_batch(training: "Training", config: ParsedConfig, world_size: int) 
     """Return the micro-batch size and the number of micro-steps. Like DeepSpeed, derive a missing one from the total."""
     settings = config.settings
     size = settings.train_micro_batch_size_per_gpu or training.micro_batch_size
-    micro_steps = settings.gradient_accumulation_steps or training.gradient_accumulation
+    micro_steps = settings.gradient_accumulation_steps or training.accumulation.steps
     if settings.train_batch_size is None:
         return size, micro_steps
     samples_per_rank = max(1, settings.train_batch_size // world_size)
-    if not isinstance(size, int):  # With an automatic size, gradientAccumulation counts samples.
+    if not isinstance(size, int):  # With an automatic size, accumulation.steps counts samples.
         return size, micro_steps or samples_per_rank
     is_size_fixed = settings.train_micro_batch_size_per_gpu or "train_micro_batch_size_per_gpu" in config.auto_keys
     if micro_steps is None and (is_size_fixed or samples_per_rank % size == 0):
@@ -98,14 +98,14 @@ def _find_batch_conflicts(training: "Training", world_size: int) -> Iterator[str
             f"train_batch_size is {total}, but {size} samples x {micro_steps} micro-steps x {world_size} ranks is"
             f' {size * micro_steps * world_size} (change one of them, or write "auto")'
         )
-    if (training.rank_weights or training.auto_rank_weights) and size == 1:
-        yield "training.rankWeights and autoRankWeights require a microBatchSize above 1 (raise it, or remove them)"
+    if training.rank_weights is not None and size == 1:
+        yield "training.rankWeights requires a microBatchSize above 1 (raise it, or remove rankWeights)"
     if (
         training.micro_batch_size == "auto"
         and micro_steps == 1
         and training.accumulation.mode is AccumulationMode.FIXED
     ):
-        yield "training.microBatchSize auto requires gradientAccumulation above 1 (set it to the samples per rank and step)"
+        yield "training.microBatchSize auto requires accumulation.steps above 1 (set it to the samples per rank and step)"
 
 
 def _find_precision_conflicts(training: "Training") -> Iterator[str]:

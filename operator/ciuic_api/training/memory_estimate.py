@@ -156,7 +156,7 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
 
 def count_micro_batch_tokens(training: "Training") -> int:
     """Return the number of tokens in the largest micro-batch of any rank."""
-    ranks = training.rank_weights or (1,)
+    ranks = training.get_rank_weights() or (1,)
     return max(split_samples(training.get_micro_batch_size() * len(ranks), ranks)) * training.get_sequence_length()
 
 
@@ -288,7 +288,8 @@ def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
     """Regroup the samples of each step and evaluation batch into `micro_steps` micro-batches, keeping the totals
     unchanged."""
     evaluation = training.eval.model_copy(update={"batches": training.eval.batches * micro_steps})
-    changed = {"micro_batch_size": training.get_micro_steps() // micro_steps, "gradient_accumulation": micro_steps}
+    accumulation = training.accumulation.model_copy(update={"steps": micro_steps})
+    changed = {"micro_batch_size": training.get_micro_steps() // micro_steps, "accumulation": accumulation}
     return training.model_copy(update={**changed, "eval": evaluation})
 
 

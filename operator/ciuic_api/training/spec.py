@@ -139,7 +139,7 @@ class Evaluation(Schema):
     every_steps: Annotated[int, bounded("training.eval.everySteps", 0, 10**9, "0 turns evaluation off")] = 20
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is the default")] = 4
-    """The number of batches per evaluation. A batch has microBatchSize samples per rank, or gradientAccumulation samples
+    """The number of batches per evaluation. A batch has microBatchSize samples per rank, or accumulation.steps samples
     if microBatchSize is `auto`."""
 
 
@@ -162,6 +162,37 @@ class Profile(Schema):
     """The first optimizer step to profile."""
     steps: Annotated[int, bounded("training.profile.steps", 1, 100, "2 is usually enough")] = 2
     """The number of optimizer steps to profile."""
+
+
+class RankWeightsMode(enum.StrEnum):
+    FIXED = "Fixed"
+    AUTO = "Auto"
+
+
+RankWeight = Annotated[
+    int, bounded("training.rankWeights.values[]", 1, 1000, "a rank with twice the weight gets twice the samples")
+]
+
+
+class RankWeights(Schema):
+    """The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step are split in this
+    proportion, so a fast rank gets more than microBatchSize samples and needs more memory. The sample order and the mean
+    loss do not change."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            cel(
+                "has(self.values) == (self.mode == 'Fixed')",
+                "training.rankWeights needs either values or mode: Auto; set exactly one of the two",
+            )
+        )
+    )
+
+    mode: RankWeightsMode = RankWeightsMode.FIXED
+    """`Fixed` uses `values`. `Auto` measures the weights each time the ranks start, so the last digits of the loss can
+    differ between attempts."""
+    values: Annotated[tuple[RankWeight, ...] | None, Field(min_length=1, max_length=4096)] = None
+    """One weight for each rank."""
 
 
 def _number_or_auto(value: Any) -> Any:
@@ -199,14 +230,10 @@ class Training(Schema):
                 "training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode",
             ),
             cel(
-                "!has(self.rankWeights) || !self.autoRankWeights",
-                "training.rankWeights has no effect with autoRankWeights; remove one of the two",
-            ),
-            cel(
-                "!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int"
+                "!has(self.rankWeights) || (type(self.microBatchSize) == int"
                 " && self.microBatchSize > 1) || has(self.deepspeedConfigMap) || has(self.deepspeed)",
-                "training.rankWeights and autoRankWeights require a microBatchSize above 1, because each rank gets at least"
-                " one sample; raise microBatchSize, or remove these fields",
+                "training.rankWeights requires a microBatchSize above 1, because each rank gets at least"
+                " one sample; raise microBatchSize, or remove rankWeights",
             ),
             cel(
                 "type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'",
@@ -214,9 +241,9 @@ class Training(Schema):
                 " remove accumulation.mode",
             ),
             cel(
-                "type(self.microBatchSize) == int || (has(self.gradientAccumulation) && self.gradientAccumulation > 1)"
+                "type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
                 " || has(self.deepspeedConfigMap) || has(self.deepspeed)",
-                "training.microBatchSize auto requires gradientAccumulation above 1; set it to the number of samples per rank"
+                "training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples per rank"
                 " and optimizer step, for example 16",
             ),
             cel(
@@ -285,30 +312,11 @@ class Training(Schema):
         _bounded_or_auto("training.microBatchSize", 1, 65536, "smaller values use less memory"),
     ] = 4
     """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
-    gradientAccumulation samples per optimizer step, in the largest micro-batches that fit in memory."""
+    accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each sample
     is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data."""
-    rank_weights: Annotated[
-        tuple[
-            Annotated[
-                int, bounded("training.rankWeights[]", 1, 1000, "a rank with twice the weight gets twice the samples")
-            ],
-            ...,
-        ]
-        | None,
-        Field(min_length=1, max_length=4096),
-    ] = None
-    """The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step are split in this
-    proportion, so a fast rank gets more than microBatchSize samples and needs more memory. The sample order and the mean
-    loss do not change."""
-    auto_rank_weights: bool = False
-    """If true, rankWeights are measured each time the ranks start. The last digits of the loss can then differ between
-    attempts."""
-    gradient_accumulation: Annotated[
-        int | None, bounded("training.gradientAccumulation", 1, 65536, "1 disables gradient accumulation")
-    ] = None
-    """The number of micro-steps per optimizer step. Defaults to 1, or to 8 if accumulation.mode is ByStep."""
+    rank_weights: RankWeights | None = None
     accumulation: Accumulation = Accumulation()
     precision: Precision = Precision.AUTO
     """The precision of the forward and backward passes. `auto` selects bf16 on accelerators and fp32 on CPUs. `fp16` uses
@@ -373,10 +381,14 @@ class Training(Schema):
             return MIN_AUTO_SEQUENCE_LENGTH
         return self.sequence_length or TEST_SEQUENCE_LENGTH
 
+    def get_rank_weights(self) -> tuple[int, ...] | None:
+        """Return the fixed weight of each rank, or None if the ranks are equal or their weights are measured."""
+        return self.rank_weights.values if self.rank_weights is not None else None
+
     def get_micro_steps(self) -> int:
         """Return the number of micro-steps per optimizer step, before any accumulation schedule is applied."""
         default = DEFAULT_BY_STEP_ACCUMULATION if self.accumulation.mode is AccumulationMode.BY_STEP else 1
-        return self.gradient_accumulation or default
+        return self.accumulation.steps or default
 
     def deepspeed_config(self) -> ParsedConfig:
         """Return the parsed inline DeepSpeed configuration, which is empty if the job has none."""

@@ -35,8 +35,8 @@ def job(training: Json, **spec: Any) -> Json:
         ({"data": {"heldOutEvery": 1}}, "training.data.heldOutEvery 1 leaves no records for training"),
         ({"epochs": 2}, "training needs exactly one of steps and epochs"),
         ({"steps": None, "epochs": 2, "accumulation": {"mode": "Dynamic"}}, "training.epochs needs a known number"),
-        ({"rankWeights": [1, 2, 3]}, "training.rankWeights must have a number for each rank"),
-        ({"rankWeights": [1, 2], "autoRankWeights": True}, "training.rankWeights has no effect with autoRankWeights"),
+        ({"rankWeights": {"values": [1, 2, 3]}}, "training.rankWeights.values must have a number for each rank"),
+        ({"rankWeights": {"mode": "Auto", "values": [1, 2]}}, "training.rankWeights needs either values or mode: Auto"),
     ],
 )
 def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
@@ -46,10 +46,10 @@ def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json,
 
 def test_only_weights_can_change(api: ApiServer) -> None:
     def changed(*sources: Json, **settings: Any) -> str:
-        body = job({"data": {"sources": list(sources), **settings}, "rankWeights": [1, 2]}, cache={})
+        body = job({"data": {"sources": list(sources), **settings}, "rankWeights": {"values": [1, 2]}}, cache={})
         return api.run("apply", "--dry-run=server", "-f", "-", stdin=body).stderr
 
-    first = job({"data": {"sources": [WEB, CODE]}, "rankWeights": [1, 2]}, cache={})
+    first = job({"data": {"sources": [WEB, CODE]}, "rankWeights": {"values": [1, 2]}}, cache={})
     assert (result := api.run("apply", "-f", "-", stdin=first)).returncode == 0, result.stderr
     assert changed({**WEB, "weight": 5}, CODE) == ""
     assert "training.data cannot be changed" in changed({**WEB, "path": "s3://tokens/other"}, CODE)

@@ -32,7 +32,7 @@ Record = dict[str, Any]
     [
         (None, {"command": ["true"]}, "elastic requires the built-in trainer"),
         ({}, {"nodes": 2}, "elastic.minNodes must be less than nodes"),
-        ({"autoRankWeights": True}, {}, "elastic cannot be combined with training.rankWeights or autoRankWeights"),
+        ({"rankWeights": {"mode": "Auto"}}, {}, "elastic cannot be combined with training.rankWeights"),
         ({"expertParallel": 4}, {}, "training.expertParallel must divide elastic.minNodes x ranksPerNode"),
     ],
 )

@@ -52,7 +52,7 @@ class Run:
                 "data": {"path": str(data)},
                 "model": {"numHiddenLayers": 2},
                 "sequenceLength": 32,
-                "gradientAccumulation": 1,
+                "accumulation": {"steps": 1},
                 "eval": {"everySteps": STEPS},
             },
             "checkpoint": {

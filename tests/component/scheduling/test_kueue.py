@@ -222,7 +222,7 @@ async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -
         "data": {"path": str(tmp_path / "tokens")},
         "model": {"numHiddenLayers": 2},
         "sequenceLength": 32,
-        "gradientAccumulation": 1,
+        "accumulation": {"steps": 1},
     }
     low = team.submit("low", training=training)
     await eventually("it trains", lambda: len(team.read_losses(low)) >= 3, TRAINING_SECONDS, pause=0.2)

@@ -82,13 +82,13 @@ def compare_with_one_process() -> None:
 
 def test_gradients_match_a_single_process(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """The ranks have unequal batch sizes, and the auxiliary loss is enabled."""
-    stages = {"mode": "ByStep", "stages": STAGES}
+    stages = {"steps": 2, "mode": "ByStep", "stages": STAGES}
     fields = training(
         data,
         steps=4,
         accumulation=stages,
         eval={"everySteps": 0},
-        rankWeights=[3, 1],
+        rankWeights={"values": [3, 1]},
         auxLossCoefficient=BALANCE_FACTOR,
     )
     with job(context, tmp_path, fields) as running:
@@ -114,9 +114,8 @@ def test_gradients_of_16_bits_are_summed_in_fp32(
             data,
             steps=4,
             deepspeed={precision: {"enabled": True, **scale}},
-            gradientAccumulation=2 // ranks,
+            accumulation={"steps": 2 // ranks},
             gradientClipping=0,
-            accumulation={},
             eval={"everySteps": 0},
         )
         with job(context, tmp_path / str(ranks), fields, world_size=ranks, patch=with_fp16) as running:
@@ -151,8 +150,8 @@ def test_dynamic_accumulation_is_consistent_across_ranks_and_restarts(
 ) -> None:
     """The checkpoint is made between the second and the third idle step."""
     prometheus = {"url": "http://127.0.0.1:1", "utilization": "x", "freeMemory": "x"}
-    accumulation = {"mode": "Dynamic", "prometheus": prometheus, "rateScaling": "SquareRoot"}
-    fields = training(data, steps=10, gradientAccumulation=1, accumulation=accumulation, eval={"everySteps": 0})
+    accumulation = {"steps": 1, "mode": "Dynamic", "prometheus": prometheus, "rateScaling": "SquareRoot"}
+    fields = training(data, steps=10, accumulation=accumulation, eval={"everySteps": 0})
     with job(context, tmp_path, fields, memory_every=6) as running:
         attempt = running.start(1, patch=partial(read_loads, 1))
         assert attempt.wait() == (0, 0), attempt.outputs()
@@ -182,7 +181,7 @@ def test_dynamic_accumulation_averages_the_gpus_of_all_ranks(
 ) -> None:
     install_driver(tmp_path)
     patch = partial(use_fake_gpus, tmp_path, set_driver_state(tmp_path, "0 0", "idle 0"))
-    fields = training(data, steps=6, gradientAccumulation=1, accumulation={"mode": "Dynamic"}, eval={"everySteps": 0})
+    fields = training(data, steps=6, accumulation={"steps": 1, "mode": "Dynamic"}, eval={"everySteps": 0})
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1, patch=patch)
         assert attempt.wait() == (0, 0), attempt.outputs()

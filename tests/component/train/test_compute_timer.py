@@ -20,7 +20,7 @@ TIME_SLICE_SECONDS = 0.0005
 """The time slice is much shorter than a step's compute time, so every step is affected."""
 PAUSE_FACTOR = 8
 """The rank is paused for this multiple of the time that it actually ran."""
-STEP = {"microBatchSize": 4, "gradientAccumulation": 1}
+STEP = {"microBatchSize": 4, "accumulation": {"steps": 1}}
 """This batch takes at least 20 ms to compute, so even a late pause affects it."""
 
 

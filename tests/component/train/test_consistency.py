@@ -54,7 +54,7 @@ def test_every_world_size_starts_with_the_same_model_and_samples(
     """The first step always has twelve samples, so the mean loss differs only by summation order."""
     starts = []
     for size in (2, world_size):
-        fields = training(data, steps=1, microBatchSize=12 // size, gradientAccumulation=1, eval={"everySteps": 0})
+        fields = training(data, steps=1, microBatchSize=12 // size, accumulation={"steps": 1}, eval={"everySteps": 0})
         with job(context, tmp_path / str(size), fields, world_size=size) as running:
             attempt = running.start(1)
             assert attempt.wait() == (0,) * size, attempt.outputs()
@@ -92,8 +92,7 @@ def test_deterministic_training_is_reproducible(context: ForkServerContext, data
     """Otherwise two threads add the gradients of a token's four experts in any order."""
     short_run: dict[str, Any] = {
         "steps": 3,
-        "gradientAccumulation": 1,
-        "accumulation": {},
+        "accumulation": {"steps": 1},
         "eval": {"everySteps": 0},
     }
     fields = training(data, deterministic=True, model={"numExpertsPerTok": 4}, **short_run)

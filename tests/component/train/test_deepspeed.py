@@ -25,8 +25,7 @@ DISK = {"device": "nvme", "nvme_path": tempfile.gettempdir()}
 STEPS, MIDDLE = 8, 4
 SHORT_RUN: dict[str, Any] = {
     "steps": STEPS,
-    "gradientAccumulation": 1,
-    "accumulation": {},
+    "accumulation": {"steps": 1},
     "eval": {"everySteps": 0},
 }
 
@@ -191,7 +190,7 @@ def test_communication_settings_do_not_change_the_result(
     for name, zero in {"plain": {}, "stage 1": {"stage": 1}, "hpZ": {"zero_hpz_partition_size": 2}}.items():
         zero = zero | {"stage3_max_reuse_distance": 0} if name == "hpZ" else zero
         ranks, samples = (4, 1) if name == "hpZ" else (2, 2)
-        changes = {"steps": 3, "gradientAccumulation": 3, "microBatchSize": samples, "sequenceLength": 16}
+        changes = {"steps": 3, "accumulation": {"steps": 3}, "microBatchSize": samples, "sequenceLength": 16}
         fields = training(data, deepspeed={"zero_optimization": zero}, **SHORT_RUN | changes)
         with job(context, tmp_path / name, fields, world_size=ranks, memory_every=2) as running:
             attempt = attempts[name] = running.start(1, patch=print_collectives)

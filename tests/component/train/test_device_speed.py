@@ -1,4 +1,4 @@
-"""Tests that `autoRankWeights` gives a slower rank fewer samples per micro-step."""
+"""Tests that `rankWeights: {mode: Auto}` gives a slower rank fewer samples per micro-step."""
 
 import importlib
 import os
@@ -30,7 +30,7 @@ def test_restore_replaces_weights_gathered_during_measurement(
 ) -> None:
     """Below stage 3, the placeholder weights stay gathered after the measurement and must not be used for training."""
     stage_2 = {"zero_optimization": {"stage": 2}}
-    fields = training(data, autoRankWeights=True, deepspeed=stage_2, **SHORT_RUN | {"steps": 12})
+    fields = training(data, rankWeights={"mode": "Auto"}, deepspeed=stage_2, **SHORT_RUN | {"steps": 12})
     with job(context, tmp_path, fields, memory_every=10) as running:
         first = running.start(1)
         assert first.wait() == (0, 0), first.outputs()
@@ -42,7 +42,7 @@ def test_restore_replaces_weights_gathered_during_measurement(
 
 
 def test_a_slow_rank_gets_fewer_samples(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    fields = training(data, autoRankWeights=True, microBatchSize=4, **SHORT_RUN | {"steps": 2})
+    fields = training(data, rankWeights={"mode": "Auto"}, microBatchSize=4, **SHORT_RUN | {"steps": 2})
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1, patch=slow_down_rank_1)
         assert attempt.wait() == (0, 0), attempt.outputs()

@@ -37,7 +37,7 @@ def lock_buffers(running: Job, rank: int) -> Iterator[None]:
 def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    training = {"steps": STEPS, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
+    training = {"steps": STEPS, "accumulation": {"steps": 1}, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
     with job(context, tmp_path, training, checkpoint_every=STEPS) as running:
         attempt = running.start(1, grace_seconds=GRACE_SECONDS, patch=partial(inject_at_steps, {4: "stop"}))
         attempt.wait_stopped()
@@ -61,7 +61,7 @@ def test_stop_request_defers_evaluation_to_the_next_attempt(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     """An evaluation can take longer than the grace period."""
-    training = {"steps": 8, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 4}}
+    training = {"steps": 8, "accumulation": {"steps": 1}, "data": {"path": str(data)}, "eval": {"everySteps": 4}}
     with job(context, tmp_path, training, checkpoint_every=100) as running:
         stopped = running.start(1, patch=partial(inject_at_steps, {4: "stop"}))
         stopped.wait_stopped()

@@ -113,7 +113,7 @@ def finished(
         "data": {"path": str(directory / "chat.jsonl"), "chatTemplate": TEMPLATE, "heldOutEvery": 10},
         "sequenceLength": 128,
         "microBatchSize": 2,
-        "gradientAccumulation": 2,
+        "accumulation": {"steps": 2},
         "weightDecay": 0,
         "learningRate": {"peak": 1e-3, "warmupSteps": 1},
         "eval": {"batches": 1},

@@ -53,7 +53,7 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
     return {
         "data": {"path": str(data)},
         "microBatchSize": MICRO_BATCH,
-        "gradientAccumulation": ACCUMULATION,
+        "accumulation": {"steps": ACCUMULATION},
         "eval": {"everySteps": 0},
         "guards": {"spikeSigma": 0},
     } | changes

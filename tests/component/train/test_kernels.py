@@ -142,7 +142,7 @@ def test_kernels_train_under_zero_and_resume_exactly(context: ForkServerContext,
     """The baseline has a faulty attention kernel, so it falls back to the reference implementations."""
     model = {"config": SIZES | {"model_type": "llama", "tie_word_embeddings": True}, "parameters": 60_000}
     release_weights = {"zero_optimization": {"stage3_max_reuse_distance": 0}}
-    changes = {"steps": 3, "gradientAccumulation": 2, "eval": {"everySteps": 3, "batches": 1}}
+    changes = {"steps": 3, "accumulation": {"steps": 2}, "eval": {"everySteps": 3, "batches": 1}}
     fields = training(data, model=model, precision="bf16", deepspeed=release_weights, **SHORT_RUN | changes)
     with job(context, tmp_path / "reference", fields) as running:
         reference = running.start(1, patch=partial(with_varlen_attention, ignore_boundaries=True))

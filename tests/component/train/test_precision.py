@@ -14,7 +14,7 @@ from tests.component.train.patches import with_fp8
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, call, job
 
-SHORT_RUN: dict[str, Any] = {"accumulation": {}, "gradientAccumulation": 1, "eval": {"everySteps": 0}}
+SHORT_RUN: dict[str, Any] = {"accumulation": {"steps": 1}, "eval": {"everySteps": 0}}
 SHORT_STEPS, LONG_STEPS = 10, 200
 TOLERANCE = 0.02
 """This is the allowed relative difference between the FP8 and bf16 losses."""

@@ -48,7 +48,7 @@ CASES: dict[str, dict[str, Any]] = {
 def recorded(
     request: pytest.FixtureRequest, context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt]]:
-    short_run = {"gradientAccumulation": 1, "accumulation": {}, "eval": {"everySteps": 0}}
+    short_run = {"accumulation": {"steps": 1}, "eval": {"everySteps": 0}}
     defaults = short_run | {"model": MODEL, "sequenceLength": 128}
     fields = training(data, steps=2, profile={"fromStep": 2, "steps": 9}, **defaults | CASES[request.param])
     row = serialize_vendor(CustomAccelerator(device="cpu", backend="gloo").vendor())

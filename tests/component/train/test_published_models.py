@@ -27,7 +27,7 @@ def test_pretrained_model_starts_with_a_low_loss(context: ForkServerContext, tmp
         "model": {"pretrained": name},
         "sequenceLength": 256,
         "microBatchSize": 1,
-        "gradientAccumulation": 1,
+        "accumulation": {"steps": 1},
         "learningRate": {"peak": 1e-5, "warmupSteps": 0},
         "eval": {"everySteps": 2, "batches": 4},
     }

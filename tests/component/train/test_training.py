@@ -39,8 +39,7 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
     return {
         "steps": STEPS,
         "data": {"path": str(data)},
-        "gradientAccumulation": 2,
-        "accumulation": {"mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
+        "accumulation": {"steps": 2, "mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
         "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": PLATEAU},
         "eval": {"everySteps": 20, "batches": 2},
     } | changes

@@ -43,7 +43,7 @@ def training(data: Path, world_size: int) -> dict[str, Any]:
         "microBatchSize": samples,
         "learningRate": {"warmup": "LayerWise", "warmupSteps": 4},
         "eval": {"everySteps": 0},
-    } | (THREE_RANK_OVERRIDES | {"gradientAccumulation": samples} if world_size == 3 else {})
+    } | (THREE_RANK_OVERRIDES | {"accumulation": {"steps": samples}} if world_size == 3 else {})
 
 
 @dataclass

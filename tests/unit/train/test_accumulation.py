@@ -46,13 +46,13 @@ def test_custom_stages() -> None:
 
 def test_by_step_defaults_to_eight_micro_steps() -> None:
     def counts(**fields: Any) -> list[int]:
-        training = Training.model_validate({"steps": 9999, "accumulation": {"mode": "ByStep"}} | fields)
+        training = Training.model_validate({"steps": 9999, "accumulation": {"mode": "ByStep", **fields}})
         return [
             compute_micro_steps(training.get_micro_steps(), training.accumulation, step)
             for step in (999, 1000, 4999, 5000)
         ]
 
-    assert counts() == [8, 12, 12, 16] and counts(gradientAccumulation=2) == [2, 3, 3, 4]
+    assert counts() == [8, 12, 12, 16] and counts(steps=2) == [2, 3, 3, 4]
     assert Training(steps=1).get_micro_steps() == 1
 
 
@@ -64,7 +64,7 @@ def test_learning_rate_scales_with_accumulation(scaling: str, factor: float) -> 
 
 def test_plotted_schedule_matches_the_trainer() -> None:
     fields = {"mode": "ByStep", "stages": [{"fromStep": 50, "factor": 4}], "rateScaling": "SquareRoot"}
-    training = Training.model_validate({"steps": 100, "gradientAccumulation": 2, "accumulation": fields})
+    training = Training.model_validate({"steps": 100, "accumulation": {"steps": 2, **fields}})
     schedule = build_chart(training, points=100)
     for step, factor in ((50, 1), (51, 2)):
         assert schedule.rates_at(step)[0] == compute_learning_rate(training.learning_rate, step, 100, 10) * factor

@@ -36,7 +36,7 @@ def test_common_configurations_are_accepted_and_stored_unchanged(config: dict[st
 def test_auto_takes_the_values_of_the_job() -> None:
     fields = {
         "microBatchSize": 3,
-        "gradientAccumulation": 5,
+        "accumulation": {"steps": 5},
         "gradientClipping": 0.3,
         "precision": "fp16",
         "weightDecay": 0.02,
@@ -78,7 +78,7 @@ def test_explicit_values_replace_fields_with_a_note() -> None:
 )
 def test_batch_sizes_are_derived_from_each_other(config: dict[str, Any], fields: dict[str, Any], expected: Any) -> None:
     training = resolve(config, **fields)
-    assert (training.micro_batch_size, training.gradient_accumulation) == expected
+    assert (training.micro_batch_size, training.accumulation.steps) == expected
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_keys_without_effect_are_noted() -> None:
         ({"train_batch_size": 60}, {}, "train_batch_size is 60, but 7 samples x 1 micro-steps x 8 ranks is 56"),
         (
             AUTO_STAGE_3 | {"train_batch_size": 64},
-            {"gradientAccumulation": 4},
+            {"accumulation": {"steps": 4}},
             "train_batch_size is 64, but 4 samples x 4",
         ),
         ({"gradient_cliping": 1}, {}, "gradient_cliping is unknown (did you mean gradient_clipping?)"),
@@ -135,8 +135,8 @@ def test_keys_without_effect_are_noted() -> None:
         ({"optimizer": {"type": "Adam", "params": {"adam_w_mode": False}}}, {}, "adam_w_mode is false"),
         ({"scheduler": {"params": {"warmup_num_steps": 5}}}, {}, "scheduler.type is missing"),
         ({"scheduler": {"type": "WarmupLR", "params": {"cos_min_ratio": 0.1}}}, {}, "is not a parameter of WarmupLR"),
-        ({}, {"microBatchSize": "auto"}, "microBatchSize auto requires gradientAccumulation above 1"),
-        ({"train_micro_batch_size_per_gpu": 1}, {"autoRankWeights": True}, "require a microBatchSize above 1"),
+        ({}, {"microBatchSize": "auto"}, "microBatchSize auto requires accumulation.steps above 1"),
+        ({"train_micro_batch_size_per_gpu": 1}, {"rankWeights": {"mode": "Auto"}}, "requires a microBatchSize above 1"),
         ({}, {"linearPrecision": {"bf16": ["*.o_proj"]}}, "linearPrecision.bf16 requires precision fp8"),
     ],
 )

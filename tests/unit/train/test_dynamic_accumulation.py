@@ -22,7 +22,7 @@ DYNAMIC = Accumulation.model_validate(
         pytest.param([FULL] * 6, [4] * 6, id="no increase without free memory"),
         pytest.param([IDLE] * 12, [4] * 2 + [8] * 3 + [16] * 7, id="up to fourfold"),
         pytest.param(
-            [LOW_MEMORY, BUSY, LOW_MEMORY, LOW_MEMORY, LOW_MEMORY], [4] * 5, id="never below gradientAccumulation"
+            [LOW_MEMORY, BUSY, LOW_MEMORY, LOW_MEMORY, LOW_MEMORY], [4] * 5, id="never below accumulation.steps"
         ),
         pytest.param([IDLE] * 6 + [LOW_MEMORY] * 3, [4, 4, 8, 8, 8, 16, 8, 4, 4], id="low memory undoes increases"),
         pytest.param([IDLE, IDLE, LOW_MEMORY, IDLE, IDLE, IDLE], [4] * 5 + [8], id="low memory resets the idle count"),
@@ -37,7 +37,7 @@ def test_accumulation_follows_the_load(loads: list[GpuLoad], counts: list[int]) 
 
 
 def test_spec_changes_apply_after_resume() -> None:
-    assert compute_micro_steps(8, DYNAMIC, 9, load_factor=2.0) == 16, "another gradientAccumulation"
+    assert compute_micro_steps(8, DYNAMIC, 9, load_factor=2.0) == 16, "another accumulation.steps"
     assert compute_micro_steps(8, Accumulation(), 9, load_factor=2.0) == 8, "another mode"
 
 

@@ -73,7 +73,7 @@ def test_communication_settings_change_the_estimate(
     base: dict[str, Any], config: dict[str, Any], extra_bytes: float
 ) -> None:
     before, after = (
-        estimate_memory(training(deepspeed=c, gradientAccumulation=2), 64, cpu=False) for c in (base, config)
+        estimate_memory(training(deepspeed=c, accumulation={"steps": 2}), 64, cpu=False) for c in (base, config)
     )
     assert after.device - before.device == pytest.approx(extra_bytes, rel=0.01)
 
@@ -81,7 +81,7 @@ def test_communication_settings_change_the_estimate(
 def test_estimate_uses_the_largest_rank_batch() -> None:
     even, uneven = (
         estimate_memory(training(microBatchSize=samples, **weights), 2, cpu=False)
-        for samples, weights in ((6, {}), (4, {"rankWeights": [3, 1]}))
+        for samples, weights in ((6, {}), (4, {"rankWeights": {"values": [3, 1]}}))
     )
     assert even == uneven
 
@@ -169,10 +169,10 @@ def test_error_suggests_a_shorter_sequence_length() -> None:
 
 @pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (30, 1), (40, 6), (50, 12), (80, 24)])
 def test_auto_micro_batch_size_fits_the_memory(gibibytes: int, batch_size: int) -> None:
-    requested = training(microBatchSize="auto", gradientAccumulation=24, eval={"batches": 3})
+    requested = training(microBatchSize="auto", accumulation={"steps": 24}, eval={"batches": 3})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest=10**6)
     assert resolved.micro_batch_size == batch_size
-    assert (resolved.gradient_accumulation, resolved.eval.batches) == (24 // batch_size, 3 * 24 // batch_size)
+    assert (resolved.accumulation.steps, resolved.eval.batches) == (24 // batch_size, 3 * 24 // batch_size)
     assert resolve_auto_sizes(resolved, 16, make_budget(1), longest=10**6) is resolved, "explicit sizes are unchanged"
 
 
@@ -195,7 +195,7 @@ LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_h
 def test_auto_sequence_length_is_the_longest_that_fits(
     model: dict[str, Any], longest: int, gibibytes: int, length: int
 ) -> None:
-    requested = training(model=model, sequenceLength="auto", microBatchSize="auto", gradientAccumulation=8)
+    requested = training(model=model, sequenceLength="auto", microBatchSize="auto", accumulation={"steps": 8})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest)
     assert resolved.sequence_length == length
 

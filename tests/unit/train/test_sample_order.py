@@ -60,7 +60,7 @@ def test_overlong_records(overlong: OverlongRecords, ranges: list[slice], trunca
     assert (packing.truncated, packing.skipped) == (truncated, skipped)
 
 
-STAGES = {"gradientAccumulation": 1, "accumulation": {"mode": "ByStep", "stages": [{"fromStep": 4, "factor": 3}]}}
+STAGES = {"accumulation": {"steps": 1, "mode": "ByStep", "stages": [{"fromStep": 4, "factor": 3}]}}
 
 
 @pytest.mark.parametrize(
@@ -69,8 +69,8 @@ STAGES = {"gradientAccumulation": 1, "accumulation": {"mode": "ByStep", "stages"
         ({"steps": 7}, 0, 0, 7),
         ({"epochs": 1.1}, 0, 0, 11),
         ({"epochs": 1.1}, 5, 50, 11),
-        ({"epochs": 1, "gradientAccumulation": 3}, 0, 0, 4),
-        ({"epochs": 1, "gradientAccumulation": 5}, 5, 50, 6),
+        ({"epochs": 1, "accumulation": {"steps": 3}}, 0, 0, 4),
+        ({"epochs": 1, "accumulation": {"steps": 5}}, 5, 50, 6),
         ({"epochs": 1, **STAGES}, 0, 0, 6),
         ({"epochs": 1, **STAGES}, 5, 70, 6),
         ({"epochs": 0.1}, 5, 50, 5),

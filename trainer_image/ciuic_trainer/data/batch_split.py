@@ -13,11 +13,11 @@ from ciuic_api.training.spec import Training
 
 
 def compute_rank_batch_sizes(training: Training, world_size: int, speeds: Sequence[int] | None) -> tuple[int, ...]:
-    """Return each rank's micro-batch size. `speeds` holds the measurements for training.autoRankWeights, if enabled."""
-    weights = speeds or training.rank_weights or (1,) * world_size
+    """Return each rank's micro-batch size. `speeds` holds the measurements for training.rankWeights, if any."""
+    weights = speeds or training.get_rank_weights() or (1,) * world_size
     if len(weights) != world_size:
         raise ConfigurationError(
-            f"training.rankWeights has {len(weights)} numbers; give one for each of {world_size} ranks"
+            f"training.rankWeights.values has {len(weights)} numbers; give one for each of {world_size} ranks"
         )
     return split_samples(training.get_micro_batch_size() * world_size, weights)
 

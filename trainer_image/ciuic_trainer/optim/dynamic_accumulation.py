@@ -24,7 +24,7 @@ IDLE_PERCENT = 60.0
 IDLE_STEPS = 3
 SPARE_MEMORY_PERCENT, LOW_MEMORY_PERCENT = 20.0, 5.0
 MAX_FACTOR = 4
-"""Dynamic accumulation grows to at most this multiple of gradientAccumulation."""
+"""Dynamic accumulation grows to at most this multiple of accumulation.steps."""
 
 
 class GpuLoad(NamedTuple):
@@ -36,14 +36,14 @@ class AccumulationState(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the state of dynamic gradient accumulation. It is checkpointed, so a resumed job keeps its batch size."""
 
     factor: float = 1.0
-    """The multiplier on gradientAccumulation. It is relative, because that setting can change between attempts."""
+    """The multiplier on accumulation.steps. It is relative, because that setting can change between attempts."""
     consecutive_idle_steps: int = msgspec.field(default=0, name="consecutive_idle_steps")
 
 
 def update_accumulation(state: AccumulationState, load: GpuLoad) -> AccumulationState:
     """Return the accumulation state after one load reading.
 
-    Low memory only undoes earlier increases. Going below `gradientAccumulation` would shrink the batch without freeing memory.
+    Low memory only undoes earlier increases. Going below `accumulation.steps` would shrink the batch without freeing memory.
     """
     if load.free_memory_percent < LOW_MEMORY_PERCENT:
         return AccumulationState(factor=max(1.0, state.factor / 2))

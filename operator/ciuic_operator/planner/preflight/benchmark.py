@@ -124,7 +124,7 @@ def _schedule_pairs(world: World, results: Sequence[Preflight], pairs: list[_Pai
 
 def _find_slow_devices(world: World, gigaflops: Mapping[int, float]) -> dict[int, Finding]:
     training = world.job.spec.training
-    if training is not None and (training.rank_weights or training.auto_rank_weights):
+    if training is not None and training.rank_weights is not None:
         return {}  # The job expects devices of different speeds.
     typical = median_high(gigaflops.values())
     return {

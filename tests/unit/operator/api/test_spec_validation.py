@@ -108,7 +108,7 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
                 "data": {"path": "/data"},
             }
         },
-        {"nodes": 4096, "training": {"steps": 1, "rankWeights": [1000] * 4096}},
+        {"nodes": 4096, "training": {"steps": 1, "rankWeights": {"values": [1000] * 4096}}},
     ],
 )
 def test_valid_spec_is_accepted(spec: Json) -> None:
