@@ -138,11 +138,10 @@ class Trainer:
             with progress.phase(Phase.RESTORE):
                 self.state, rng_restored = self.checkpoints.restore(self.env.restore)
                 self.progress.restored(self.state.step)
-        training, version = self.training, self.state.get_data().order_version
+        training = self.training
         self.evaluation = Evaluation(
             self.held_out,
             training.seed,
-            version,
             training.eval.batches,
             training.get_micro_batch_size(),
             self.env,
@@ -150,7 +149,7 @@ class Trainer:
         )
         samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
         apply_spec_changes(self.state, training, self.env.skips, samples_per_step, self.evaluation.samples)
-        self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture, version)
+        self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture)
         self._resolve_steps()
         if not rng_restored:
             self._seed_epoch()

@@ -29,11 +29,11 @@ from ciuic_trainer.data.dataset import (
     read_manifest,
 )
 from ciuic_trainer.data.mixture import Mixture
-from ciuic_trainer.data.sampler import LATEST_ORDER, WINDOW_SHARDS, build_sample_order
+from ciuic_trainer.data.sampler import WINDOW_SHARDS, build_sample_order
 from ciuic_trainer.data.sources import LocalFiles
 
 LENGTH = 16
-WINDOW = WINDOW_SHARDS[LATEST_ORDER]
+WINDOW = WINDOW_SHARDS
 OPTIONS = Options(vocabulary=300, document_lines=8, held_out_every=10, shard_tokens=5000)
 LINES = [f"{n} and {n + 1} make {2 * n + 1}, which nobody doubts; {n} times {n} is {n * n}.\n" for n in range(2000)]
 

@@ -10,17 +10,14 @@ from ciuic_api.training.spec import OverlongRecords, Training
 from ciuic_trainer.data.epochs import count_total_steps, describe_short_run
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.packing import RECORD_DTYPE, pack_shard
-from ciuic_trainer.data.sampler import OrderVersion, SourceSampler, build_sample_order
+from ciuic_trainer.data.sampler import SourceSampler, build_sample_order
 
 
-@pytest.mark.parametrize(
-    ("version", "checksum"), [(OrderVersion.RANDOM_WINDOWS, 2602837256), (OrderVersion.STRATIFIED_WINDOWS, 1342310518)]
-)
-def test_the_order_of_a_version_never_changes(version: OrderVersion, checksum: int) -> None:
+def test_the_order_never_changes() -> None:
     """Checkpoints store only a cursor, so any change would repeat some samples and omit others."""
     mixture = Mixture(weights=(3, 1), consumed_per_source=(0, 0))
-    order = build_sample_order([range(1, 71), [5] * 21], 42, mixture, version)
-    assert zlib.crc32(repr([order.sample(position) for position in range(5000)]).encode()) == checksum
+    order = build_sample_order([range(1, 71), [5] * 21], 42, mixture)
+    assert zlib.crc32(repr([order.sample(position) for position in range(5000)]).encode()) == 1342310518
 
 
 def test_every_step_has_the_same_mix_of_sorted_input() -> None:

@@ -1,5 +1,7 @@
 """The built-in trainer's loop state and run metadata, which a checkpoint shard stores next to the engine's state."""
 
+from typing import Literal
+
 import msgspec
 
 from ciuic.engine.adapter import Engine
@@ -13,15 +15,15 @@ from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import RunMetadata, Stored, convert_strictly
 from ciuic_trainer.data.mixture import Mixture
-from ciuic_trainer.data.sampler import LATEST_ORDER, OrderVersion
+from ciuic_trainer.data.sampler import ORDER_VERSION
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState
 from ciuic_trainer.optim.guards import GuardState
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState
 
 
 class DataState(msgspec.Struct, kw_only=True):
-    order_version: OrderVersion = LATEST_ORDER
-    """A run keeps the sample order with which it started."""
+    order_version: Literal[2] = ORDER_VERSION
+    """A checkpoint with another sample order cannot be restored, because its cursor would point at other samples."""
     trained_samples: int = 0
     """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback skipped."""
 
@@ -54,13 +56,12 @@ class TrainState(msgspec.Struct, kw_only=True):
     dynamic_accumulation: AccumulationState = msgspec.field(default=AccumulationState(), name="dynamic_accumulation")
     guard: GuardState = GuardState()
     data: DataState | msgspec.UnsetType = msgspec.UNSET
-    """Checkpoints of custom scripts, and those written before the sample order had a version, do not store this field."""
+    """Checkpoints of custom scripts do not store this field."""
 
     def get_data(self) -> DataState:
         """Return the data state, and create it first if the run is new or its checkpoint has none."""
         if self.data is msgspec.UNSET:
-            version = OrderVersion.RANDOM_WINDOWS if self.consumed_samples else LATEST_ORDER
-            self.data = DataState(order_version=version, trained_samples=self.consumed_samples)
+            self.data = DataState(trained_samples=self.consumed_samples)
         return self.data
 
 

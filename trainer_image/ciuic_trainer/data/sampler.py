@@ -1,7 +1,8 @@
 """Computes the shuffled order of samples, so that the only state is the number of samples consumed.
 
 Each epoch groups the shards into windows and shuffles the samples within each window. At most two windows need to be on the
-node's disk at a time. Checkpoints store the version of the order, and the order of an existing version must never change.
+node's disk at a time. A window has one random shard from each of 32 consecutive parts of the dataset, so all windows have
+a similar mix even if the input is sorted. Checkpoints store only a cursor, so any change to the order needs a new ORDER_VERSION.
 
 A keyed permutation of [0, size) shuffles samples without storing their order.
 A balanced Feistel network permutes the smallest power of four that is at least `size`. An out-of-range result is permuted again
@@ -9,12 +10,12 @@ until it is in range (cycle walking, fewer than four passes on average). A looku
 depend on the world size. Reads are sequential, so indices are computed in blocks; a block costs about ten single lookups.
 """
 
-import enum
 import itertools
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -84,16 +85,8 @@ def _mix(values: Numbers) -> Numbers:
     values = (values ^ values >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
     return values ^ values >> np.uint64(31)
 
-
-class OrderVersion(enum.IntEnum):
-    RANDOM_WINDOWS = 1
-    """A window has 8 random shards. If the input is sorted, the mix of topics varies widely between windows."""
-    STRATIFIED_WINDOWS = 2
-    """A window has one random shard from each of 32 consecutive parts of the dataset, so all windows have a similar mix."""
-
-
-LATEST_ORDER = OrderVersion.STRATIFIED_WINDOWS
-WINDOW_SHARDS = {OrderVersion.RANDOM_WINDOWS: 8, OrderVersion.STRATIFIED_WINDOWS: 32}
+ORDER_VERSION: Final = 2
+WINDOW_SHARDS = 32
 """The number of shards in a shuffle window, shared among all sources. Each source gets at least a quarter of them."""
 _STRIDE = 0x9E3779B97F4A7C15
 """This stride prevents collisions between the shuffle keys of different windows and epochs."""
@@ -114,10 +107,9 @@ class Window:
 class SourceSampler:
     """Shuffles the samples of one data source, differently in each epoch."""
 
-    def __init__(self, sizes: Sequence[int], seed: int, version: OrderVersion = LATEST_ORDER, sources: int = 1) -> None:
+    def __init__(self, sizes: Sequence[int], seed: int, sources: int = 1) -> None:
         """Create a sampler for shards whose sample counts are `sizes`, as one of `sources` data sources."""
-        self._version = version
-        self._window_shards = WINDOW_SHARDS[version] // min(sources, 4)
+        self._window_shards = WINDOW_SHARDS // min(sources, 4)
         self._sizes = sizes
         self._starts = (0, *itertools.accumulate(sizes))
         self._seed = seed
@@ -159,9 +151,6 @@ class SourceSampler:
     def _group_shards(self, key: int) -> list[list[int]]:
         """Return the sorted shard indices of each window."""
         total, width = self.shards, self._window_shards
-        if self._version is OrderVersion.RANDOM_WINDOWS:
-            order = Permutation(total, key)
-            return [sorted(map(order, range(start, min(start + width, total)))) for start in range(0, total, width)]
         # Each row is one part of the dataset, and each column is a window. The last rows may be incomplete.
         grid = shuffle_rows(rows=width, columns=-(-total // width), key=key)
         return [column[column < total].tolist() for column in grid.T]
@@ -219,8 +208,6 @@ class SampleOrder:
         return tuple(dict.fromkeys(current + upcoming if self.prefetch_next_window else current))
 
 
-def build_sample_order(
-    sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture, version: OrderVersion = LATEST_ORDER
-) -> SampleOrder:
+def build_sample_order(sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture) -> SampleOrder:
     """Build the shuffled sample order. `sizes[source][shard]` is the number of samples in a shard."""
-    return SampleOrder(tuple(SourceSampler(shard_sizes, seed, version, len(sizes)) for shard_sizes in sizes), mixture)
+    return SampleOrder(tuple(SourceSampler(shard_sizes, seed, len(sizes)) for shard_sizes in sizes), mixture)

@@ -13,7 +13,7 @@ from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.data.batch_split import BatchSplit
 from ciuic_trainer.data.dataset import TokenSplit, read_batch
 from ciuic_trainer.data.mixture import Mixture
-from ciuic_trainer.data.sampler import OrderVersion, build_sample_order
+from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.model.build import compute_loss_sum
 
 
@@ -27,7 +27,6 @@ class Evaluation:
         self,
         split: TokenSplit,
         seed: int,
-        version: OrderVersion,
         batches: int,
         micro_batch: int,
         env: RankEnv,
@@ -35,7 +34,7 @@ class Evaluation:
     ):
         self._split = split
         equal = Mixture(weights=(1,) * len(split.sizes), consumed_per_source=(0,) * len(split.sizes))
-        self._order = replace(build_sample_order(split.sizes, seed, equal, version), prefetch_next_window=False)
+        self._order = replace(build_sample_order(split.sizes, seed, equal), prefetch_next_window=False)
         self._env = env
         self._device = device
         self.samples = batches * micro_batch * env.full_world_size
