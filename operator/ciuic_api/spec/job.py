@@ -11,8 +11,7 @@ from ciuic_api.capabilities import Capabilities, derive_capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher
 from ciuic_api.schedulers.adapter import Request
 from ciuic_api.schema import Schema, bounded, cel, rules
-from ciuic_api.spec.pod.preflight import PreflightPolicy
-from ciuic_api.spec.pod.settings import Cache, Memory, Network
+from ciuic_api.spec.pod.settings import Cache, Memory, Network, PreflightPolicy
 from ciuic_api.spec.pod.template import POD_TEMPLATE_SCHEMA
 from ciuic_api.training.spec import Training
 

@@ -13,12 +13,12 @@ from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import ConfigMapKey, DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
 from .deepspeed_overrides import compute_overrides
-from .export import Export
-from .guards import Guards
 from .learning_rate import LearningRate, compute_learning_rate
-from .linear_precision import LinearPrecision
 from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH
 from .model import AUX_LOSS_COEFFICIENTS, Model, Preset, size_in_cel
+
+Pattern = Annotated[str, Field(min_length=1, max_length=200)]
+Patterns = Annotated[tuple[Pattern, ...], Field(max_length=32)]
 
 
 class Source(Schema):
@@ -162,6 +162,47 @@ class Profile(Schema):
     """The first optimizer step to profile."""
     steps: Annotated[int, bounded("training.profile.steps", 1, 100, "2 is usually enough")] = 2
     """The number of optimizer steps to profile."""
+
+
+class ExportDtype(enum.StrEnum):
+    BF16 = "bf16"
+    FP16 = "fp16"
+    FP32 = "fp32"
+
+
+class Export(Schema):
+    """Writes the model in Hugging Face format after the last step. The job completes only if the export succeeds."""
+
+    path: Annotated[str, directory_field("training.export.path")]
+    """A directory on a volume that is mounted with podTemplate, or `s3://bucket/prefix`, which is written with the
+    endpoint, region and credentials of `checkpoint`. It must be empty or hold an earlier export of this job, which is
+    replaced."""
+    dtype: ExportDtype | None = None
+    """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16."""
+
+
+class Guards(Schema):
+    """Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite loss or gradient are
+    always skipped."""
+
+    spike_sigma: Annotated[float, bounded("training.guards.spikeSigma", 0, 1000, "0 turns spike detection off")] = 6.0
+    """A step is skipped if its loss or log gradient norm is this many standard deviations above the recent mean. 0
+    disables spike detection. At the default of 6, a norm below 4.5 times the typical norm is never a spike."""
+    spike_window_steps: Annotated[
+        int, bounded("training.guards.spikeWindowSteps", 8, 512, "128 gives a stable baseline")
+    ] = 128
+    """The number of recent steps used as the baseline for spike detection. Detection starts when the window is half full."""
+
+
+class LinearPrecision(Schema):
+    """Overrides the precision of linear layers by name, such as `model.layers.3.self_attn.o_proj`, `*.shared_experts.*`
+    or `lm_head`. `*` is a wildcard, and a module name selects all linear layers in it. If a pattern matches nothing, the
+    job fails and lists the available names. Normalization layers and DeepSeek routers always compute in fp32."""
+
+    fp32: Patterns = ()
+    """The linear layers that compute in fp32, from their 16-bit weights."""
+    bf16: Patterns = ()
+    """The linear layers that stay in bf16 when the precision is fp8. Small layers always stay in bf16."""
 
 
 class RankWeightsMode(enum.StrEnum):

@@ -17,9 +17,8 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from ciuic.errors import ConfigurationError
 from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.training.export import ExportDtype
 from ciuic_api.training.model import Model
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import ExportDtype, Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import Manifest, RunMetadata
 from ciuic_trainer.commands.export import list_weights, read_model

@@ -16,8 +16,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.deepspeed_config import Precision
-from ciuic_api.training.linear_precision import LinearPrecision
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import LinearPrecision, Training
 
 
 class PrecisionChoice(NamedTuple):

@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from ciuic_api.training.guards import Guards
+from ciuic_api.training.spec import Guards
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback
 

@@ -1,4 +1,4 @@
-"""Models for `spec.network`, `spec.memory` and `spec.cache`, which configure node resources for training pods."""
+"""Models for `spec.network`, `spec.memory`, `spec.cache` and `spec.preflight`: the node resources of pods, and their checks."""
 
 import enum
 from typing import Annotated
@@ -6,6 +6,7 @@ from typing import Annotated
 from pydantic import ConfigDict, Field
 
 from ciuic_api.schema import Quantity, Schema, bounded, cel, rules
+from ciuic_api.wire.preflight import PreflightMode
 
 
 class RdmaMode(enum.StrEnum):
@@ -151,3 +152,25 @@ class Cache(Schema):
     """The directory on the node for a HostPath cache."""
     size: Quantity | None = None
     """The size limit of an EmptyDir cache. By default, only the node's disk limits it."""
+
+
+class PreflightPolicy(Schema):
+    """The checks that run before the first attempt and after a pod is replaced. In-place restarts skip them."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            cel(
+                "!has(self.mode) || self.mode != 'Off' || !has(self.benchmark) || !self.benchmark",
+                "preflight.benchmark has no effect with mode Off; set mode: Warn or remove it",
+            )
+        )
+    )
+
+    mode: PreflightMode = PreflightMode.REQUIRE
+    """With `Require`, ranks do not start while a check reports an error. `Warn` only reports findings, and `"Off"` (quote
+    it in YAML) ignores them."""
+    benchmark: bool = False
+    """Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce between pairs of pods. The
+    image must include PyTorch."""
+    max_replacements: Annotated[int, bounded("preflight.maxReplacements", 0, 8, "0 only reports slow nodes")] = 2
+    """How many slow nodes the benchmark may replace during the job's lifetime, in mode Require."""
