@@ -11,6 +11,7 @@ import functools
 import gc
 import logging
 import os
+import re
 import signal
 import sys
 import uuid
@@ -30,7 +31,6 @@ from ciuic_operator.core.settings import Settings, SettingsError
 from ciuic_operator.kube.client import Kube
 from ciuic_operator.kube.leader_election import Lease
 from ciuic_operator.kube.transport import Transport
-from ciuic_operator.telemetry.log_format import EscapingFormatter
 from ciuic_operator.telemetry.metrics import Metrics
 from ciuic_operator.telemetry.probes import Probes
 
@@ -45,6 +45,7 @@ RETRY_SECONDS = 2.0
 SHUTDOWN_TIMEOUT_SECONDS = 5.0
 RECORD_FLUSH_SECONDS = 2.0
 T = TypeVar("T")
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 class StartupInterrupted(Exception):
@@ -53,6 +54,17 @@ class StartupInterrupted(Exception):
 
 RECURSION_LIMIT = 12_000
 """The API server accepts JSON that is nested 10,000 levels deep. Failing to decode one job would end the watch for all jobs."""
+
+
+class EscapingFormatter(logging.Formatter):
+    """Escapes control characters and indents continuation lines, so that only a real entry starts in the first column."""
+
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)s %(name)s %(message)s")
+
+    def format(self, record: logging.LogRecord) -> str:
+        text = _CONTROL_CHARACTERS.sub(lambda match: ascii(match[0])[1:-1], super().format(record))
+        return text.replace("\n", "\n    ")
 
 
 def main() -> int:

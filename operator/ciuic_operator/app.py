@@ -12,12 +12,10 @@ from ciuic_operator.agent_server.certificates import KeyPair
 from ciuic_operator.agent_server.server import AgentServer
 from ciuic_operator.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.alerts.sender import AlertSender
-from ciuic_operator.controller.creation_errors import CreationErrors
 from ciuic_operator.controller.execute import Executor
-from ciuic_operator.controller.job_cache import JobCache
-from ciuic_operator.controller.observe import Observer
+from ciuic_operator.controller.job_cache import JobCache, Resync
+from ciuic_operator.controller.observe import CreationErrors, Observer
 from ciuic_operator.controller.reconcile import Reconciler
-from ciuic_operator.controller.resync import Resync
 from ciuic_operator.controller.scheduling import GroupController
 from ciuic_operator.core.clock import SteadyClock, system_time
 from ciuic_operator.core.model import Job, PodBody
@@ -29,8 +27,7 @@ from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, pars
 from ciuic_operator.planner.lifecycle.admission import evict_unreadable_job
 from ciuic_operator.pods.builder import Platform, build_rank_pod
 from ciuic_operator.records.recorder import Recorder
-from ciuic_operator.telemetry.gpu_metrics import GpuSeries
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.telemetry.metrics import GpuSeries, Metrics
 from ciuic_operator.telemetry.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
 
 from . import planner

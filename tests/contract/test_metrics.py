@@ -10,8 +10,7 @@ from ciuic_api.status.goodput import STAGES, Stages
 from ciuic_api.status.job import FailureRecord, JobStatus, RestartCounts, SlowRank, State
 from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_operator.core.model import Agent
-from ciuic_operator.telemetry.gpu_metrics import GpuSeries
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.telemetry.metrics import GpuSeries, Metrics
 from tests.support import ROOT, builders
 from tests.support.builders import warning
 

@@ -18,7 +18,7 @@ from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
-from ciuic_operator.controller.creation_errors import REJECTION_TTL_SECONDS
+from ciuic_operator.controller.observe import REJECTION_TTL_SECONDS
 from ciuic_operator.core.model import (
     MAX_REPORT_AGE_SECONDS,
     Agent,

@@ -9,7 +9,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR
+from ciuic_operator.diagnosis.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.invariants import Violation, identity

@@ -45,12 +45,11 @@ from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.flow_control import FairSemaphore
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import PodRecord
-from ciuic_operator.pods.network_policy import build_network_policy
-from ciuic_operator.pods.security import explain_privileges
+from ciuic_operator.pods.security import build_network_policy, explain_privileges
 from ciuic_operator.telemetry.metrics import Metrics
 
-from .creation_errors import CreationErrors
 from .job_cache import JobCache
+from .observe import CreationErrors
 
 log = logging.getLogger(__name__)
 

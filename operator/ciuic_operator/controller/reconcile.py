@@ -6,6 +6,7 @@ Reconciliation is level-triggered: each pass decides from the current state alon
 import asyncio
 import logging
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
@@ -23,7 +24,6 @@ from ciuic_operator.telemetry.metrics import Metrics
 from .execute import Executor
 from .job_cache import JobCache
 from .observe import Observer
-from .turns import TurnQueue
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +37,8 @@ PASS_TIMEOUT_SECONDS = 240.0
 """A slow pass is canceled and retried before it can fail the liveness probe and restart the operator for all jobs."""
 PLANNING_SLEEP_FACTOR = 3.0
 """A reconcile loop sleeps for this multiple of its planning time, so that a very large job cannot monopolize the CPU."""
+ROUTINE_TURNS_PER_ITERATION = 4
+"""At most this many routine passes run before the event loop reads from its sockets again."""
 
 
 @dataclass
@@ -65,6 +67,40 @@ class _Backoff:
     seconds: float
     min_seconds: float
     """Only a spec change can end the wait earlier than this."""
+
+
+class TurnQueue:
+    """Starts urgent passes immediately, and routine passes a few at a time in the order of their arrival.
+
+    Without it, the event loop would run every pass that is due before it reads the next report. After an operator restart,
+    that is one pass for every job.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: OrderedDict[str, asyncio.Future[None]] = OrderedDict()
+        self._is_scheduled = False
+
+    async def wait(self, uid: str) -> None:
+        """Wait until a routine pass of the job may start, or until it becomes urgent."""
+        loop = asyncio.get_running_loop()
+        turn = self._waiting[uid] = loop.create_future()
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            loop.call_soon(self._grant_routine_turns)
+        await turn
+
+    def grant(self, uid: str) -> None:
+        """Let a job's pass start now, if it is waiting."""
+        turn = self._waiting.pop(uid, None)
+        if turn is not None and not turn.cancelled():
+            turn.set_result(None)
+
+    def _grant_routine_turns(self) -> None:
+        for _ in range(min(ROUTINE_TURNS_PER_ITERATION, len(self._waiting))):
+            self.grant(next(iter(self._waiting)))
+        self._is_scheduled = bool(self._waiting)
+        if self._is_scheduled:
+            asyncio.get_running_loop().call_soon(self._grant_routine_turns)
 
 
 class Reconciler:

@@ -1,17 +1,24 @@
 """Detects stalls, in which every running rank has exceeded its phase timeout. A stall is the first sign of a hang."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ciuic.protocol.phases import Phase
-from ciuic_api.wire.messages import AgentState, RankState
+from ciuic_api.wire.messages import AgentState, RankState, Stack
 from ciuic_operator.core.model import World
 from ciuic_operator.core.phase_timeouts import MIN_SCRIPT_TIMEOUT_SECONDS, find_silence_timeout
+
+from .gpu_usage import find_idle_suspect, may_be_computing
+from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
 
 LAUNCHED_STATES = (AgentState.RUNNING, AgentState.EXITED)
 """Agents in these states have launched their ranks."""
 EARLY_CHECK_SECONDS = 90.0
 """A custom script is inspected after this long without activity, well before its default timeout, if a hang is likely."""
+UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
+"""A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
+MAX_IDLE_CPU_SHARE = 0.1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,3 +123,97 @@ def seconds_until_stall(world: World) -> float:
             if remaining_seconds > 0:
                 return remaining_seconds
     return 0.0
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The suspect of a stall, and the duration at which the stall is a hang. It is infinite if that cannot be proved."""
+
+    suspect: Suspect | None
+    hang_seconds: float
+
+
+def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict:
+    """Weigh the stack traces and GPU metrics of a stalled job. The first rule that applies decides."""
+    suspect = find_suspect(stacks, {rank.rank: (rank.step, rank.micro_step) for rank in world.ranks})
+    longest_seconds = UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds
+    usual = Verdict(suspect, longest_seconds if suspect is None else stall.limit_seconds)
+    if suspect is None and (idle := find_idle_suspect(world.attempt_reports, stall.seconds)) is not None:
+        usual = Verdict(idle, stall.limit_seconds)  # Utilization is too weak a signal for any of the shortcuts below.
+    if world.job.capabilities.has_phases:
+        return usual
+    if any(map(is_stopped, stacks)):
+        return Verdict(suspect, 0.0)
+
+    running = [rank for rank in world.ranks if rank.exit_code is None]
+    on_defaults = [rank for rank in running if find_configured_timeout(world, rank) is None]
+    if any(is_phase_unknown(rank) and not rank.instrumented for rank in on_defaults):
+        return Verdict(None, math.inf)  # The script may be training quietly, in which case its stacks are arbitrary.
+    if (exited := _find_awaited_exit(world, stacks)) is not None:
+        # Outside of the training loop, a shell script may be about to start that rank again for its next stage.
+        is_training = all(rank.instrumented and not is_phase_unknown(rank) for rank in running)
+        return Verdict(exited, 0.0 if is_training else stall.limit_seconds)
+
+    candidates = [rank for rank in on_defaults if suspect is None or suspect.rank in (None, rank.rank)]
+    if any(rank.instrumented and rank.printing for rank in candidates):
+        return Verdict(suspect, math.inf)
+    if any(map(is_phase_unknown, on_defaults)):
+        return Verdict(suspect, math.inf if suspect is None else longest_seconds)
+    if _is_working_outside_steps(world, running, stacks):
+        return Verdict(suspect, max(usual.hang_seconds, MIN_SCRIPT_TIMEOUT_SECONDS))
+    if suspect is not None and may_be_computing(world.attempt_reports, suspect.rank):
+        return usual
+    if suspect is not None and _is_blocked_in_step(suspect, running, stacks) and not _is_repeat(world, suspect):
+        return Verdict(suspect, 0.0)
+    return usual
+
+
+def describe_ended_rank(world: World) -> str:
+    """Describe a rank of a custom script that has ended while the job keeps running, or return an empty string."""
+    if world.job.capabilities.stops_together:
+        return ""
+    for slot, report in world.reports.items():
+        location = world.current_pods[slot].location
+        for rank in report.ranks:
+            if rank.exit_code == 0:
+                return f"Rank {rank.rank} ({location}) has exited with code 0, but other ranks are still running."
+            if rank.main_thread_ended:
+                return (
+                    f"The main thread of rank {rank.rank} ({location}) has ended, but another thread or an exit handler"
+                    " keeps its process running."
+                )
+    return ""
+
+
+def _find_awaited_exit(world: World, stacks: Sequence[Stack]) -> Suspect | None:
+    """Return a rank that has exited if all remaining ranks are in a collective."""
+    exited = next((rank for rank in world.ranks if rank.exit_code == 0), None)
+    waiting = {stack.rank for stack in stacks if is_in_collective(stack)}
+    if exited is None or any(rank.exit_code is None and rank.rank not in waiting for rank in world.ranks):
+        return None
+    return Suspect(rank=exited.rank, explanation="they are waiting for it in a collective", location="exited")
+
+
+def _is_blocked_in_step(suspect: Suspect, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:
+    """Return whether all ranks are in the training loop, and the suspect and its child processes are asleep."""
+    stack = next((stack for stack in stacks if stack.rank == suspect.rank), None)
+    if stack is None or not all(rank.instrumented and rank.phase is Phase.STEP for rank in running):
+        return False
+    return _is_asleep(stack)
+
+
+def _is_working_outside_steps(world: World, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:
+    """Return whether only a step timeout is set, and a rank is busy with something else, such as tokenizing its data."""
+    if set(filter(world.job.watchdog_config.timeouts.get_seconds, Phase)) != {Phase.STEP}:
+        return False
+    outside = {rank.rank for rank in running if rank.instrumented and is_phase_unknown(rank)}
+    return any(stack.rank in outside and not is_in_collective(stack) and not _is_asleep(stack) for stack in stacks)
+
+
+def _is_asleep(stack: Stack) -> bool:
+    return stack.process_state == "S" and stack.cpu_share < MAX_IDLE_CPU_SHARE and not stack.busy_children
+
+
+def _is_repeat(world: World, suspect: Suspect) -> bool:
+    """Return whether the job was already restarted for a hang in the same function, which may be a legitimate wait."""
+    return any(entry.fingerprint == suspect.fingerprint for entry in world.job.status.failure_history)

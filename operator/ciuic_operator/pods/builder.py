@@ -1,12 +1,14 @@
 """These pure functions build the manifests of rank pods and compute the size of their in-memory checkpoint volume."""
 
 import hashlib
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.plurals import format_count
+from ciuic_api.schedulers import LABEL_DOMAINS
 from ciuic_api.schema import quantity_bytes, without_nulls
 from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint
 from ciuic_api.spec.job import Prefork, StartupHook
@@ -23,7 +25,6 @@ from ciuic_operator.core.memoization import cache_per_instance
 from ciuic_operator.core.model import Job, PodBody
 
 from .agent_injection import inject_agent
-from .labels import select_pod_labels
 from .security import add_output_volume, add_scratch_volume
 from .template_merge import merge_template
 
@@ -45,6 +46,14 @@ SHARD_OVERHEAD_BYTES = 2 * 1024**2
 """Each checkpoint shard reserves this much for model buffers, step counters, RNG states and headers (tiny model: under 1 MiB)."""
 MARKER_BYTES = 16 * 1024**2
 """Pods without managed checkpoints get a memory volume of this size, where the agent records the attempt it started."""
+EXCLUDED_DOMAINS = (
+    "ciuic.io",
+    # These schedulers would treat each pod as a workload of its own.
+    *(*LABEL_DOMAINS, "scheduling.x-k8s.io"),
+    # These tools find the objects that they have deployed by label, and may delete those that they do not know.
+    *("argocd.argoproj.io", "toolkit.fluxcd.io", "applyset.kubernetes.io", "kapp.k14s.io"),
+)
+EXCLUDED_KEYS = ("app.kubernetes.io/instance", "app.kubernetes.io/managed-by")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -543,3 +552,13 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         grace_seconds=grace_seconds(job),
         chaos=platform.chaos,
     )
+
+
+def select_pod_labels(job_labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the job's labels, except those that would make another controller manage the pod."""
+    return {key: value for key, value in job_labels.items() if not _is_excluded(key)}
+
+
+def _is_excluded(key: str) -> bool:
+    domain = f".{key.rpartition('/')[0]}"
+    return key in EXCLUDED_KEYS or any(domain.endswith(f".{excluded}") for excluded in EXCLUDED_DOMAINS)

@@ -3,6 +3,7 @@
 from pathlib import PurePosixPath
 from typing import Any
 
+from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.settings import CacheMedium, RdmaMode
 from ciuic_operator.core.model import Job
@@ -61,3 +62,25 @@ def explain_privileges(job: Job) -> str:
             "To run your image without root, set podTemplate.spec.securityContext.runAsUser, for example to 1000."
         )
     return " ".join(hints)
+
+
+def build_network_policy(job: Job) -> dict[str, Any]:
+    """Allow ingress only from the job's own pods, on all ports, because collective libraries choose ports at random."""
+    own_pods = {"matchLabels": {names.LABEL_JOB_UID: job.uid}}
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {
+            # The policy of a deleted job with the same name may still exist.
+            "name": f"{job.name}-{job.uid[:8]}",
+            "labels": {names.LABEL_JOB: job.name},
+            "ownerReferences": [
+                {"apiVersion": API_VERSION, "kind": KIND, "name": job.name, "uid": job.uid, "controller": True}
+            ],
+        },
+        "spec": {
+            "podSelector": own_pods,
+            "policyTypes": ["Ingress"],
+            "ingress": [{"from": [{"podSelector": own_pods}]}],
+        },
+    }

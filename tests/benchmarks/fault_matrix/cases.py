@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.reasons import Reason
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
-from ciuic_operator.diagnosis.hang_confirmation import UNATTRIBUTED_TIMEOUT_FACTOR
+from ciuic_operator.diagnosis.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.benchmarks.fault_matrix.environments import (
     IMAGE,
     fake_gpus,

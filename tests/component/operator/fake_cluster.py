@@ -12,9 +12,9 @@ import msgspec
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import Directive
-from ciuic_operator.controller.creation_errors import CreationErrors
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
+from ciuic_operator.controller.observe import CreationErrors
 from ciuic_operator.core.errors import AlreadyExists, Conflict, NotFound
 from ciuic_operator.core.model import Action, Job, Plan, World
 from ciuic_operator.kube.events import EventRecorder

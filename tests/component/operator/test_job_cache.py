@@ -8,9 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_operator.controller.job_cache import JobCache
+from ciuic_operator.controller.job_cache import RESYNC_SECONDS, JobCache, Resync
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.controller.resync import INTERVAL_SECONDS, Resync
 from ciuic_operator.core.errors import NotFound
 from ciuic_operator.kube.client import JobKey
 from ciuic_operator.telemetry.metrics import Metrics
@@ -130,7 +129,7 @@ async def test_resync_applies_missed_changes() -> None:
     cluster = Cluster(clock)
     cluster.jobs.update_from_watch(job_body("deleted", 3, name="b"))
     cluster.bodies = {"new": job_body("new", 8), "odd": job_body("odd", 9, name="vanishing")}
-    clock.now = INTERVAL_SECONDS
+    clock.now = RESYNC_SECONDS
     await cluster.resync.run_once()
     assert cluster.gone == ["deleted"] and cluster.seen == ["new"]
     assert cluster.resync.age() == 0.0
@@ -141,8 +140,8 @@ async def test_resync_applies_missed_changes() -> None:
 async def test_watch_age_grows_without_a_successful_resync() -> None:
     clock = Clock()
     cluster = Cluster(clock)
-    clock.now = INTERVAL_SECONDS * 2
-    assert cluster.resync.age() == INTERVAL_SECONDS
+    clock.now = RESYNC_SECONDS * 2
+    assert cluster.resync.age() == RESYNC_SECONDS
 
 
 def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pytest.MonkeyPatch) -> None:

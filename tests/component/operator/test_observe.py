@@ -10,12 +10,12 @@ import pytest
 
 from ciuic_api.names import NO_SLOT
 from ciuic_api.wire.messages import AgentState, GpuFault, Owner, Report, RunState, StoreState
-from ciuic_operator.controller.creation_errors import CreationErrors
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import (
     EVENT_POLL_SECONDS,
     OWNER_TTL_SECONDS,
     WARNING_TTL_SECONDS,
+    CreationErrors,
     Observation,
     Observer,
 )

@@ -24,8 +24,14 @@ from ciuic_operator.core.status import (
 )
 from ciuic_operator.diagnosis import gpu_faults, gpu_usage, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
-from ciuic_operator.diagnosis.hang_confirmation import Verdict, assess_stall, describe_ended_rank
-from ciuic_operator.diagnosis.hang_detection import Stall, find_stall, find_stalled_command
+from ciuic_operator.diagnosis.hang_detection import (
+    Stall,
+    Verdict,
+    assess_stall,
+    describe_ended_rank,
+    find_stall,
+    find_stalled_command,
+)
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.planner.messages import join_sentences
 
