@@ -1,7 +1,14 @@
 """This entry point starts the operator's components in order and shuts them down together.
 
-Startup order: leader election Lease, certificate authority, pod and node caches, agent server, leader label, kopf.
-Shutdown order: reconcile loops, agent server, kopf, Lease, alerts.
+Startup order: leader election Lease, certificate authority, pod and node caches, agent server, leader label, kopf. Jobs
+come last, because a job that is planned before its pods are cached would seem to have lost them.
+
+Shutdown order: reconcile loops, agent server, kopf, Lease, alerts. Running passes may finish first, and the Lease is
+released so that a standby takes over at once.
+
+Every component is a supervised task. If one fails, the process exits, because a restart does not affect training, whereas
+an operator that lacks a component would look healthy and recover nothing.
+
 Exit codes: 0 stopped by a signal, 1 a component failed, 2 invalid settings, 3 another operator manages this cluster.
 """
 

@@ -1,6 +1,10 @@
 """The job cache holds the latest version of each job from kopf's watch, the operator's writes and the periodic resync.
 
 Older versions are ignored, so a plan is never based on a status that precedes the operator's last write.
+
+The resync exists because kopf does not report deletions that happen while it is disconnected, and because a dead watch
+looks like an idle one. It lists the metadata of all jobs every minute, removes deleted jobs, fetches missed changes and
+measures how far the watch is behind.
 """
 
 import asyncio

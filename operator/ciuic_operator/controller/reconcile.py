@@ -1,6 +1,19 @@
-"""The reconciler runs one task per job that observes, plans, executes and then waits for an event or a timer.
+"""The reconciler runs one task per job, from the first time that the job is seen until it is deleted.
 
-Reconciliation is level-triggered: each pass decides from the current state alone.
+Each pass has three steps. `observe` copies the caches and the agents' reports into an immutable World. The planner turns
+it into a Plan. `execute` writes the status, and only then sends directives and changes pods. The task then sleeps until
+something wakes it or the plan's `recheck_after` has passed.
+
+Invariants:
+
+- A job has at most one pass at a time. Any number of wake-ups during a pass cause one more pass.
+- A pass decides from the current state alone, so an event can be lost or repeated, and a pass can be abandoned at any
+  point. A write conflict discards the plan, reads the job again and starts over.
+- One job cannot stop the others. Its errors only make its own task back off, its passes have a timeout, and it sleeps in
+  proportion to the CPU time that its planning took.
+- Failures come first. An urgent wake-up skips the queue of routine passes and shortens an error backoff.
+
+The tasks are not kopf daemons or timers, because those put a finalizer on the job and cost too much at 1,000 jobs.
 """
 
 import asyncio

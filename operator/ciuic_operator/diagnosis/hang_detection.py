@@ -1,4 +1,15 @@
-"""Detects stalls, in which every running rank has exceeded its phase timeout. A stall is the first sign of a hang."""
+"""Decides whether a job has stalled, and when a stall counts as a hang.
+
+A wrong restart destroys more work than a late one, so a hang is established in three stages:
+
+1. Stall: every running rank has exceeded the timeout of its phase, according to fresh reports. One slow rank is not a
+   stall, and neither is a pod that stops reporting.
+2. Evidence: the planner asks the agents for stack traces, in which `hang_attribution` looks for a suspect rank.
+3. Verdict: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is infinite if
+   the job may be doing legitimate work that nothing reports.
+
+CPU usage only delays a restart and never prevents one, because hung ranks can spin.
+"""
 
 import math
 from collections.abc import Sequence

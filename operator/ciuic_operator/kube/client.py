@@ -1,7 +1,12 @@
-"""This module defines the operator's Kubernetes API calls and the RBAC rules that they require.
+"""The operator's Kubernetes API calls, and the RBAC rules that they require.
 
-Each write first checks that this process still holds the leader Lease. Tests compare RULES with the calls in this module
-and with the chart's roles.
+Invariants:
+
+- Each write first checks that this process still holds the leader Lease, so a replaced leader changes nothing.
+- Failures are raised as the errors of `core.errors`, never as those of the client library.
+- Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are limited to
+  objects with a job's label.
+- RULES lists every permission. Tests compare it with the calls in this module and with the chart's roles.
 """
 
 import contextlib

@@ -1,4 +1,13 @@
-"""These pure functions build the manifests of rank pods and compute the size of their in-memory checkpoint volume."""
+"""Builds the manifests of rank pods, and computes the size of their memory tier.
+
+A pod is built when it is created and never rebuilt. The operator's defaults come first, the user's `podTemplate` is merged
+over them, and the settings that the agent depends on are applied last. The scheduler adapters then add the pod to the job's
+groups.
+
+A manifest holds only what stays true for the life of the pod. The attempt and the checkpoint to restore arrive in
+directives, so that ranks restart in the same pods and a spare can take over a slot. Whether a pod is outdated is decided
+from hashes of the user's spec, never by comparing manifests, so an operator upgrade does not restart running jobs.
+"""
 
 import hashlib
 from collections.abc import Mapping

@@ -1,4 +1,7 @@
-"""Makes a read-only root file system usable, and explains which settings of a job need extra privileges."""
+"""The security settings of a job's pods: a usable read-only root file system, network isolation, and privilege hints.
+
+The NetworkPolicy is needed because the rendezvous store and the collectives have no authentication.
+"""
 
 from pathlib import PurePosixPath
 from typing import Any
