@@ -4,7 +4,6 @@ Per-job series are computed from the job cache at scrape time, so they disappear
 """
 
 import logging
-from collections import Counter
 from collections import Counter as Tally
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -27,7 +26,7 @@ ALL_STAGES = "all"
 JOB_LABELS = ("namespace", "name")
 RESTART_CLASSES = ("software", "hardware", "disruption")
 """These restart classes match the field names in status.restarts."""
-GAUGES: tuple[tuple[str, str, str, Callable[[Sequence[int]], float]], ...] = (
+GPU_GAUGES: tuple[tuple[str, str, str, Callable[[Sequence[int]], float]], ...] = (
     ("utilization_ratio", "Mean utilization of the job's GPUs.", "busy_percent", lambda values: fmean(values) / 100),
     ("min_utilization_ratio", "Utilization of the least busy GPU.", "busy_percent", lambda values: min(values) / 100),
     ("memory_used_bytes", "Used memory of all of the job's GPUs.", "used_bytes", sum),
@@ -328,7 +327,7 @@ class GpuSeries(Collector):
     def collect(self) -> Iterable[Metric]:
         labels = ("namespace", "name")
         families = {
-            name: GaugeMetricFamily(f"deepseekjob_job_gpu_{name}", text, labels=labels) for name, text, *_ in GAUGES
+            name: GaugeMetricFamily(f"deepseekjob_job_gpu_{name}", text, labels=labels) for name, text, *_ in GPU_GAUGES
         }
         count = GaugeMetricFamily("deepseekjob_job_gpus", "Number of GPUs that report metrics.", labels=labels)
         throttled = GaugeMetricFamily(
@@ -340,10 +339,10 @@ class GpuSeries(Collector):
             if not gpus:
                 continue
             count.add_metric([job.namespace, job.name], len(gpus))
-            for name, _, field, aggregate in GAUGES:
+            for name, _, field, aggregate in GPU_GAUGES:
                 if values := [value for gpu in gpus if (value := getattr(gpu, field)) is not None]:
                     families[name].add_metric([job.namespace, job.name], aggregate(values))
-            reasons = Counter(gpu.throttle for gpu in gpus)
+            reasons = Tally(gpu.throttle for gpu in gpus)
             for reason in Throttle:
                 throttled.add_metric([job.namespace, job.name, reason], reasons[reason])
         return [count, throttled, *families.values()]

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
+from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_operator.core.errors import LeaseLost, NotFound
 from ciuic_operator.kube import client
@@ -88,12 +89,7 @@ async def all_calls(kube: Kube) -> None:
         await kube.patch_group(resource, "team", "g", 7, {"spec": {}})
         await kube.delete_group(resource, "team", "g", "u")
     await kube.patch_group(KUEUE.resource, "team", "g", 7, {"status": {}})
-    for resource in (
-        client.RESOURCE_FLAVORS,
-        client.WORKLOAD_PRIORITY_CLASSES,
-        client.PRIORITY_CLASSES,
-        client.HYPER_NODES,
-    ):
+    for resource in [listed for scheduler in SCHEDULERS.values() for listed in scheduler.listed_resources]:
         assert [page async for page in kube.pages(resource)]
     await kube.get_pod("team", "p")
     await kube.is_pod_gone("team", "p", "u")
