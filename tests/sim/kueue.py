@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from ciuic_api.schedulers.adapter import Eviction, GroupOperation
+from ciuic_api.schedulers.adapter import AnyScheduler, Eviction, GroupOperation
 from ciuic_api.schedulers.kueue import KUEUE, LABEL_QUEUE, Workload, count_pods
 from ciuic_operator.core.model import ChangeGroup, CreatePod, Job, Pod, SchedulerState, World
 from ciuic_operator.core.revision import hash_group_settings
@@ -34,7 +34,9 @@ class QueuedCluster(Cluster):
 
     def world(self, operator: Operator) -> World:
         is_observed = self.queue is not None or self.status.schedulers
-        schedulers = {KUEUE: SchedulerState(group=self.workload)} if is_observed else {}
+        schedulers: dict[AnyScheduler, SchedulerState] = (
+            {KUEUE: SchedulerState(group=self.workload)} if is_observed else {}
+        )
         return replace(super().world(operator), schedulers=schedulers)
 
     def list_running_pods(self) -> list[Pod]:

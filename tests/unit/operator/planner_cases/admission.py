@@ -14,7 +14,7 @@ from tests.support.builders import NOW, PODS, State, job, pod, replace, restarti
 from tests.unit.operator.planner_cases.fixtures import HEALTHY, NEW_STATUS, Case, Check, message_contains
 
 GANG: dict[str, Any] = {"scheduling": {"gangScheduler": "Volcano"}}
-MISSING = {KUEUE: SchedulerState(api_error="Kueue is not installed")}
+MISSING: dict[AnyScheduler, SchedulerState] = {KUEUE: SchedulerState(api_error="Kueue is not installed")}
 REPLACING = world(
     job(restarting()),
     (pod(0, quota_index=0), pod(1, quota_index=1, deleting=True)),
