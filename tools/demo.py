@@ -218,7 +218,7 @@ def print_summary(local: bool) -> None:
     status = get_job_status()
     if status.get("state") != "Complete":
         raise Failure(f"The job ended in state {status.get('state')}: {status.get('message')}")
-    failure = status.get("lastFailure") or {}
+    failure = (status.get("failureHistory") or [{}])[-1]
     print_heading("Summary")
     print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
     print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")

@@ -5,8 +5,9 @@ each language. The details of one occurrence, such as the exception and the node
 
 A reason can appear in three places, and needs only one entry for all of them:
 
-- `status.reason` explains the job's state. If the entry has `blocks`, a job that waits for this reason alerts.
-- `status.failures` lists what ended earlier attempts.
+- `status.reason` explains the job's state, with details in `status.problem`. If the entry has `blocks`, a job that
+  waits for this reason alerts.
+- `status.failureHistory` lists what ended earlier attempts.
 - `status.warnings` lists problems that do not change the state. These entries have an `alert`.
 
 Nothing else lists reasons. The values of `spec.alerts[].when`, the size of `status.warnings`, the texts of alerts, of the
@@ -605,8 +606,8 @@ class Reason(enum.StrEnum):
         Text("The job's committed checkpoints are no longer available.", "已提交的检查点丢失。"),
         effect=Text("The job does not restart from step 0 automatically.", "任务不会自动从第 0 步重新训练。"),
         remedy=Text(
-            "Restore the checkpoints in the store, or choose another checkpoint.run to start from step 0.",
-            "请恢复存储中的检查点，或更换 checkpoint.run 从头开始。",
+            "Recover the checkpoint files and restart the job, or choose another checkpoint.run to start from step 0.",
+            "请恢复检查点文件后重启任务，或更换 checkpoint.run 从头开始。",
         ),
         command=_RECREATE,
     )

@@ -157,14 +157,19 @@ class Incident(msgspec.Struct, frozen=True):
 
     attempt: int
     time: float
-    reason: str
-    message: str = ""
-    rank: int | None = None
-    slot: int | None = None
-    node: str | None = None
-    failure: dict[str, Any] | None = None
-    """The entry of status.failureHistory, or None for a stall that has not caused a restart."""
+    problem: dict[str, Any]
+    """The entry of status.failureHistory or, for a stall, of status.warnings."""
+    is_failure: bool
     evidence: Evidence | None = None
+
+    @property
+    def reason(self) -> str:
+        return str(self.problem.get("reason", ""))
+
+    @property
+    def rank(self) -> int | None:
+        rank = self.problem.get("rank")
+        return rank if isinstance(rank, int) else None
 
 
 class Failures(msgspec.Struct, frozen=True):

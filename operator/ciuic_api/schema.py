@@ -1,11 +1,12 @@
 """The base class and the validation helpers for API models."""
 
+import copy
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
-from pydantic import BaseModel, ConfigDict, Field, GetJsonSchemaHandler
+from pydantic import BaseModel, ConfigDict, Field, GetJsonSchemaHandler, ValidationError
 from pydantic.alias_generators import to_camel
 
 
@@ -19,6 +20,34 @@ class Schema(BaseModel):
     def to_json(self) -> dict[str, Any]:
         """Serialize the model as the API server stores it, with camelCase keys and without unset optional fields."""
         return self.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+    @classmethod
+    def read_leniently(cls, data: dict[str, Any]) -> Self:
+        """Parse what another version wrote. Unknown fields are ignored, and unreadable values count as absent.
+
+        An object that lacks a required field is left out as a whole. Raises ValidationError if that is `data` itself.
+        """
+        remaining = data
+        while True:
+            try:
+                return cls.model_validate(remaining, extra="ignore")
+            except ValidationError as error:
+                if remaining is data:
+                    remaining = copy.deepcopy(data)
+                if not _remove_value(remaining, error.errors()[0]["loc"]):
+                    raise
+
+
+def _remove_value(container: Any, path: tuple[int | str, ...]) -> bool:
+    """Remove the innermost value on a path that exists in nested JSON data. Return whether there was one."""
+    if not path or not isinstance(container, dict | list):
+        return False
+    key: Any = path[0]
+    if key not in (container if isinstance(container, dict) else range(len(container))):
+        return False
+    if not _remove_value(container[key], path[1:]):
+        del container[key]
+    return True
 
 
 @dataclass(frozen=True)

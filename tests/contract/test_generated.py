@@ -147,7 +147,7 @@ def test_documentation_names_every_field_and_reason() -> None:
         if "podTemplate" not in path and not path.endswith("[]") and path != "spec":
             assert f"| `{path.rpartition('.')[2]}` |" in api, path
     for reason in Reason:
-        assert f"`{reason.value}`" in reasons and reason.meaning in reasons
+        assert f"`{reason.value}`" in reasons and reason.entry.cause.en in reasons
 
 
 def test_policy_and_crd_use_the_same_path_pattern() -> None:

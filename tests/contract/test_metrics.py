@@ -7,7 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from ciuic_api.status.goodput import STAGES, Stages
-from ciuic_api.status.job import FailureRecord, JobStatus, RestartCounts, SlowRank, State
+from ciuic_api.status.job import Failure, JobStatus, RestartCounts, SlowRank, State
 from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_operator.core.model import Agent
 from ciuic_operator.telemetry.metrics import GpuSeries, Metrics
@@ -18,7 +18,7 @@ DOCS = ROOT / "docs/metrics.md"
 CHART_FILES = ROOT / "charts/deepseekjob/files"
 
 
-FAILED = FailureRecord(at="", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=9, attempt=1)
+FAILED = Failure(at="", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=9, attempt=1, cause="")
 
 
 def make_agents(_job_uid: str) -> dict[str, Agent]:
@@ -139,7 +139,7 @@ def test_recovery_is_counted_once_on_completion() -> None:
     metrics = Metrics()
     recovering = JobStatus(failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500)}),))
     stages = Stages(detect=500, decide=0, kill=1000, pods=0, restore=250, start=4000, first_step=2000)
-    recovered = JobStatus(failure_history=(FAILED.model_copy(update={"stages": stages, "recovered": True}),))
+    recovered = JobStatus(failure_history=(FAILED.model_copy(update={"stages": stages, "recovered_seconds": 1}),))
     metrics.record_status_write(JobStatus(), recovering)
     assert 'deepseekjob_recovery_seconds_count{stage="all"} 0.0' in lines(metrics)
     metrics.record_status_write(recovering, recovered)

@@ -71,19 +71,19 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     deepseek("chaos", "disk", "target", "--rank", "1", "-n", namespace)
     # The condition can already be set if the host's disk is nearly full.
     status = job.wait("/dev/shm is reported", lambda status: "left in /dev/shm" in str(status.get("warnings")))
-    (short,) = (item["cause"] for item in status["warnings"] if item["reason"] == "ResourcePressure")
-    assert " of 64 MiB left in /dev/shm; raise memory.shm" in short and job.pod_name(1) in short
+    (short,) = (item for item in status["warnings"] if item["reason"] == "ResourcePressure")
+    assert " of 64 MiB left in /dev/shm; raise memory.shm" in short["cause"] and short["pod"] == job.pod_name(1)
     output = deepseek("chaos", "memory", "target", "--rank", "1", "-n", namespace).stdout
     assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))
-    assert (status["lastFailure"]["reason"], status["lastFailure"]["rank"]) == ("RankKilled", 1)
+    assert (status["failureHistory"][-1]["reason"], status["failureHistory"][-1]["rank"]) == ("RankKilled", 1)
     # The limit includes the 16 MiB memory tier.
-    assert "out of memory at the container's limit of 1.016 GiB" in status["lastFailure"]["message"]
+    assert "out of memory at the container's limit of 1.016 GiB" in status["failureHistory"][-1]["cause"]
     assert job.uids() == uids
     deepseek("chaos", "evict-pod", "target", "-n", namespace)
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 3))
     assert status["restarts"] == restarts(software=1, disruption=1)
-    assert status["lastFailure"]["reason"] == "PodEvicted" and job.uids()[1] == uids[1]
+    assert status["failureHistory"][-1]["reason"] == "PodEvicted" and job.uids()[1] == uids[1]
     refused = deepseek("chaos", "kill", "target", "--rank", "2", "-n", namespace, check=False)
     assert refused.stderr == "error: target has no rank 2; its ranks are 0 to 1\n"
 
@@ -121,7 +121,7 @@ def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Com
     assert job.uids() == uids and status["restarts"] == restarts(software=2)
     first, second = (entry["fingerprint"] for entry in status["failureHistory"])
     assert (first, second) == ("LogRuleTriggered/boom", "LogRuleTriggered/beats")
-    assert "recurEverySeconds" in status["lastFailure"]["message"]
+    assert "recurEverySeconds" in status["failureHistory"][-1]["cause"]
     shown = " ".join(deepseek("history", "beats", "-n", namespace).stdout.split())
     assert "LogRuleTriggered" in shown and "rank 1" in shown
     output = deepseek("diagnostics", "beats", "-n", namespace).stdout

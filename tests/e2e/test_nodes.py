@@ -85,7 +85,7 @@ def test_node_is_excluded_after_two_failures(second_node: str, apply: Apply, kub
     status = runs(3)
     assert nodes_of(job) == {0: "node1" if nodes[0] == second_node else second_node} and job.uids() != uids
     assert [item["node"] for item in status["excludedNodes"]] == [nodes[0]]
-    assert f"The previous failure was also on node {nodes[0]}" in status["lastFailure"]["message"]
+    assert f"The previous failure was also on node {nodes[0]}" in status["failureHistory"][-1]["cause"]
 
 
 def test_a_lost_node_costs_one_restart(
@@ -99,7 +99,7 @@ def test_a_lost_node_costs_one_restart(
     lost, stays = (next(slot for slot, node in before.items() if node == name) for name in (second_node, "node1"))
     localcluster("stop", second_node)
     status = job.wait("a restart", lambda status: status["restarts"]["total"] == 1)
-    assert (status["lastFailure"]["reason"], status["lastFailure"]["node"]) == ("PodLost", second_node)
+    assert (status["failureHistory"][-1]["reason"], status["failureHistory"][-1]["node"]) == ("PodLost", second_node)
     status = job.wait_step(26)
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
     assert status["checkpoints"]["restored"] == {"step": 10, "attempt": 1}, "newer snapshots lost a shard"
@@ -136,7 +136,7 @@ def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> 
         status = job.wait("it runs elsewhere", lambda status: (status["attempt"], status["state"]) == (2, "Running"))
     finally:
         localcluster("start", second_node)
-    assert (status["lastFailure"]["reason"], status["restarts"]) == ("NodeLost", restarts(disruption=1))
+    assert (status["failureHistory"][-1]["reason"], status["restarts"]) == ("NodeLost", restarts(disruption=1))
     assert nodes_of(job) == {0: "node1"}
 
 

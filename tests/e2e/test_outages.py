@@ -81,7 +81,7 @@ def test_network_partition_causes_one_restart(apply: Apply, run_name: str) -> No
     uids, addresses = job.uids(), [pod["status"]["podIP"] for _, pod in sorted(job.pods().items())]
     with partition_pods(*addresses):
         status = job.wait("a restart", lambda status: status["restarts"]["total"] == 1)
-    assert status["lastFailure"]["reason"] == "NetworkPartition" and "node" not in status["lastFailure"]
+    assert status["failureHistory"][-1]["reason"] == "NetworkPartition" and "node" not in status["failureHistory"][-1]
     job.wait("training resumes", lambda status: status["state"] == "Running")
     assert_training_continues(job, uids, restarts=1)
 
@@ -122,6 +122,7 @@ def test_exceeded_volume_limit_is_reported(apply: Apply) -> None:
     template = {"spec": {"containers": [mounted], "volumes": [volume]}}
     job = apply(script("fills", FILL_VOLUME, nodes=1, podTemplate=template))
     status = job.wait(
-        "the eviction is reported", lambda status: status.get("lastFailure", {}).get("reason") == "StorageExceeded"
+        "the eviction is reported",
+        lambda status: (status.get("failureHistory") or [{}])[-1].get("reason") == "StorageExceeded",
     )
-    assert "scratch" in status["lastFailure"]["message"] and "sizeLimit" in status["lastFailure"]["message"]
+    assert "scratch" in status["failureHistory"][-1]["cause"] and "sizeLimit" in status["failureHistory"][-1]["remedy"]

@@ -68,6 +68,6 @@ def test_snapshots_survive_an_agent_crash(apply: Apply, run_name: str) -> None:
     before = job.uids()
     os.kill(job.ranks(1).agent(), Signals.SIGKILL)
     status = job.wait_state("Complete")
-    assert status["lastFailure"]["reason"] == "AgentRestarted" and status["lastFailure"]["slot"] == 1
+    assert status["failureHistory"][-1]["reason"] == "AgentRestarted" and status["failureHistory"][-1]["slot"] == 1
     assert status["attempt"] == 2 and status["checkpoints"]["restored"]["step"] >= at - 2, "newer than what S3 has"
     assert job.uids() == before

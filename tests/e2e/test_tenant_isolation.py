@@ -120,5 +120,5 @@ def test_hostile_tenant_cannot_disturb_another_job(
 
     assert victim.uids() == pod_uids
     assert [entry.get("correlated", False) for entry in victim.status()["failureHistory"]] == [False, False]
-    assert hog.status()["internal"]["nextIncarnation"] < 2 * 4096, "a refused job retries one pod, not all of them"
+    assert hog.status()["nextIncarnation"] < 2 * 4096, "a refused job retries one pod, not all of them"
     assert count_restarts(operator) == operator_restarts

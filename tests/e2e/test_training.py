@@ -99,8 +99,8 @@ def test_killed_rank_resumes_from_memory(
     status = job.wait_state("Complete")
     assert job.uids() == before, "healthy pods stay"
     assert status["attempt"] == 2 and status["restarts"] == restarts(software=1)
-    assert status["lastFailure"]["reason"] == "RankKilled" and "SIGKILL" in status["lastFailure"]["message"]
-    assert status["lastFailure"]["rank"] == 1 and "recoveredSeconds" in status["lastFailure"]
+    assert status["failureHistory"][-1]["reason"] == "RankKilled" and "SIGKILL" in status["failureHistory"][-1]["cause"]
+    assert status["failureHistory"][-1]["rank"] == 1 and "recoveredSeconds" in status["failureHistory"][-1]
     assert 0 < float(status["progress"]["ettr"]) < 1, "recovery time lowers the ETTR"
     assert any(reason == "Restoring" and "from memory" in note for reason, note in job.events()), job.events()
     assert_matches_trace("killed", job.all_events(), pod_transitions)
@@ -144,9 +144,9 @@ def test_hung_rank_is_identified_and_restarted(
     pause_after_training_event(job, at + 2, attempt=2)
     job.resume_ranks()
     status = job.wait_state("Complete")
-    failure = status["lastFailure"]
+    failure = status["failureHistory"][-1]
     assert (failure["reason"], failure["rank"], failure["slot"]) == ("Hang", 1, 1), failure
-    assert "stopped by a signal" in failure["message"], failure
+    assert "stopped by a signal" in failure["cause"], failure
     assert any("/diagnostics/a1/slot-00001" in key for key in s3.keys(run_name))
     assert "/diagnostics/a1/" in failure["diagnosticsURI"]
     kept = deepseek("diagnostics", "tiny", "-n", namespace).stdout

@@ -82,7 +82,8 @@ def test_loss_from_a_shortened_grace_period_is_reported() -> None:
     wait_until(cluster, lambda: cluster.status.lost_steps > 0)
     (message,) = [text for reason, text in cluster.events if reason == Reason.GRACE_PERIOD_TOO_SHORT]
     assert f"lost {cluster.status.lost_steps} steps" in message and "of 10 s. The pod requests 300 s" in message
-    assert cluster.status.last_failure is not None and message in cluster.status.last_failure.message
+    failure = cluster.status.last_failure
+    assert failure is not None and message in f"{failure.cause} {failure.remedy}"
 
 
 @pytest.mark.parametrize(("upload_seconds", "warns"), [(90, False), (200, True)])

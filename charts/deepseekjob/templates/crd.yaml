@@ -2049,8 +2049,45 @@ spec:
                 description: A machine-readable reason for the state. See docs/reasons.md.
               message:
                 type: string
-                description: A human-readable explanation of the state.
+                description: A human-readable explanation of the state. For a problem, it gives the cause, the location and
+                  the remedy.
                 maxLength: 2048
+              problem:
+                type: object
+                description: The problem that `reason` names. Absent while the job starts, trains or stops normally.
+                required:
+                - reason
+                - cause
+                properties:
+                  reason:
+                    type: string
+                    description: The machine-readable name of the problem. See docs/reasons.md.
+                  cause:
+                    type: string
+                    description: What happened. It begins with the most specific information, such as the exception.
+                    maxLength: 2048
+                  remedy:
+                    type: string
+                    description: What to do about it. Absent if no action is needed.
+                    maxLength: 512
+                  rank:
+                    type: integer
+                    description: The global rank that has the problem, if known.
+                  slot:
+                    type: integer
+                    description: The index of the first pod that has the problem, if known.
+                  pod:
+                    type: string
+                    description: The name of that pod, if known.
+                    maxLength: 253
+                  node:
+                    type: string
+                    description: The node that has the problem, if known.
+                  diagnosticsURI:
+                    type: string
+                    description: The location in the store of the ranks' stack traces and last log lines, with one JSON file
+                      per pod.
+                    maxLength: 1280
               wait:
                 type: object
                 description: What the job is waiting for. Absent while it trains and after it has finished.
@@ -2120,31 +2157,73 @@ spec:
                       uploads are active.
                   pod:
                     type: object
-                    description: The pod whose termination began a drain. It may be gone before the ranks in other pods exit.
+                    description: The pod termination that began a drain. The pod may be gone before the ranks in other pods
+                      exit.
                     required:
                     - reason
-                    - message
-                    - slot
+                    - cause
                     properties:
                       reason:
                         type: string
-                        description: The reason that is recorded for the restart, such as PodEvicted.
-                      message:
+                        description: The machine-readable name of the problem. See docs/reasons.md.
+                      cause:
                         type: string
-                        description: A human-readable explanation of the termination.
+                        description: What happened. It begins with the most specific information, such as the exception.
                         maxLength: 2048
+                      remedy:
+                        type: string
+                        description: What to do about it. Absent if no action is needed.
+                        maxLength: 512
+                      rank:
+                        type: integer
+                        description: The global rank that has the problem, if known.
                       slot:
                         type: integer
-                        description: The index of the pod.
+                        description: The index of the first pod that has the problem, if known.
+                      pod:
+                        type: string
+                        description: The name of that pod, if known.
+                        maxLength: 253
                       node:
                         type: string
-                        description: The node of the pod.
+                        description: The node that has the problem, if known.
+                      diagnosticsURI:
+                        type: string
+                        description: The location in the store of the ranks' stack traces and last log lines, with one JSON
+                          file per pod.
+                        maxLength: 1280
                       incarnation:
                         type: integer
                         description: The serial number of the pod.
               attempt:
                 type: integer
                 description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
+              ranksStarted:
+                type: boolean
+                description: Whether the agents may start the ranks of the current attempt. It is persisted before they are
+                  instructed.
+              nextIncarnation:
+                type: integer
+                description: The serial number of the next pod. It is persisted before the pod is created.
+              handledRestartRequest:
+                type: string
+                description: The last value of the annotation ciuic.io/restarted-at that the operator has handled.
+                maxLength: 64
+              revision:
+                type: object
+                description: The spec that the job's pods were built from, or with which the job failed.
+                required:
+                - generation
+                properties:
+                  generation:
+                    type: integer
+                    description: The metadata.generation of that spec.
+                  hashes:
+                    type: array
+                    description: A hash of each editable field that does not have its default value, as `field=hash`.
+                    maxItems: 128
+                    items:
+                      type: string
               launchMode:
                 type: string
                 description: Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until
@@ -2190,69 +2269,52 @@ spec:
                     type: integer
                     description: Restarts for a suspected hang in which the ranks completed another step before they were
                       killed.
-              lastFailure:
-                type: object
-                description: Details of the job's most recent failure.
-                required:
-                - reason
-                - message
-                - at
-                properties:
-                  reason:
-                    type: string
-                    description: The machine-readable reason for the failure. See docs/reasons.md.
-                  message:
-                    type: string
-                    description: A human-readable description of the failure.
-                    maxLength: 2048
-                  slot:
-                    type: integer
-                    description: The index of the pod in which the failure occurred, if known.
-                  rank:
-                    type: integer
-                    description: The global rank that failed, if known.
-                  node:
-                    type: string
-                    description: The node on which the failure occurred, if known.
-                  at:
-                    type: string
-                    description: When the operator detected the failure, in RFC 3339 format.
-                  attempt:
-                    type: integer
-                    description: The attempt that failed.
-                  diagnosticsURI:
-                    type: string
-                    description: The S3 location of the ranks' stack traces, progress and last log lines, with one JSON file
-                      per pod.
-                    maxLength: 1280
-                  detectedSeconds:
-                    type: integer
-                    description: Time from the failure until the operator detected it.
-                  recoveredSeconds:
-                    type: integer
-                    description: Time from the failure to the next completed step. Absent if the job was suspended in between.
               failureHistory:
                 type: array
-                description: The newest failures and older ones that still count toward a limit, oldest first. See `kubectl
-                  deepseek history`.
+                description: The newest failures and older ones that still count toward a limit, oldest first. The causes
+                  of all but the last are shortened.
                 maxItems: 20
                 items:
                   type: object
-                  description: A failure and the cost of recovering from it. Restart limits and crash loop detection use these
-                    records.
+                  description: A problem that ended an attempt, and the cost of recovering from it. Restart limits are based
+                    on these records.
                   required:
-                  - at
                   - reason
-                  - fingerprint
-                  - countsTowardLimit
-                  - step
+                  - cause
+                  - at
                   properties:
+                    reason:
+                      type: string
+                      description: The machine-readable name of the problem. See docs/reasons.md.
+                    cause:
+                      type: string
+                      description: What happened. It begins with the most specific information, such as the exception.
+                      maxLength: 2048
+                    remedy:
+                      type: string
+                      description: What to do about it. Absent if no action is needed.
+                      maxLength: 512
+                    rank:
+                      type: integer
+                      description: The global rank that has the problem, if known.
+                    slot:
+                      type: integer
+                      description: The index of the first pod that has the problem, if known.
+                    pod:
+                      type: string
+                      description: The name of that pod, if known.
+                      maxLength: 253
+                    node:
+                      type: string
+                      description: The node that has the problem, if known.
+                    diagnosticsURI:
+                      type: string
+                      description: The location in the store of the ranks' stack traces and last log lines, with one JSON
+                        file per pod.
+                      maxLength: 1280
                     at:
                       type: string
                       description: When the operator detected the failure, in RFC 3339 format.
-                    reason:
-                      type: string
-                      description: The machine-readable reason for the failure. See docs/reasons.md.
                     fingerprint:
                       type: string
                       description: A signature of the error, used to recognize repeats of the same failure.
@@ -2279,15 +2341,6 @@ spec:
                       type: boolean
                       description: Whether a custom script without comparable step numbers ran for 10 minutes or committed
                         a checkpoint in this attempt. Such a failure does not continue a crash loop.
-                    slot:
-                      type: integer
-                      description: The index of the pod in which the failure occurred, if known.
-                    rank:
-                      type: integer
-                      description: The global rank that failed, if known.
-                    node:
-                      type: string
-                      description: The node on which the failure occurred, if known.
                     incarnation:
                       type: integer
                       description: The serial number of the failed pod, which is the last number in its name.
@@ -2356,15 +2409,10 @@ spec:
                       type: boolean
                       description: Whether the restart was unnecessary because the ranks made progress again before they were
                         killed.
-                    recovered:
-                      type: boolean
-                      description: Whether a step completed after the restart. It stays false if another failure or a suspension
-                        interrupted the recovery.
-                    diagnosticsURI:
-                      type: string
-                      description: The S3 location of this failure's diagnostics. It is set when a newer failure replaces
-                        this one in `lastFailure`.
-                      maxLength: 1280
+                    recoveredSeconds:
+                      type: integer
+                      description: Time from the failure to the next completed step. Absent if another failure or a suspension
+                        came first.
               backoff:
                 type: object
                 description: The delay before the next restart after a correlated or repeated failure. Absent unless the job
@@ -2783,6 +2831,51 @@ spec:
                   ettrLastHour:
                     type: string
                     description: The effective training time ratio over the last hour.
+                  goodput:
+                    type: object
+                    description: The timing data from which the effective training time ratio is computed.
+                    required:
+                    - since
+                    - marks
+                    properties:
+                      since:
+                        type: string
+                        description: When the ranks first started, in RFC 3339 format with milliseconds.
+                      suspendedMilliseconds:
+                        type: integer
+                        description: The total duration of the job's past suspensions.
+                      suspendedSince:
+                        type: string
+                        description: When the current suspension began, in RFC 3339 format with milliseconds. Accounting is
+                          paused while it is set.
+                      attempt:
+                        type: integer
+                        description: The attempt that completed the latest step. The time between its steps counts as productive.
+                      stepOffset:
+                        type: integer
+                        description: The number added to the steps of a custom script that are counted from zero in each attempt.
+                      marks:
+                        type: array
+                        description: 'Progress samples: the first two, two per 10 minutes of the last hour, and the latest
+                          ones. Values between samples are interpolated linearly.'
+                        minItems: 1
+                        maxItems: 24
+                        items:
+                          type: object
+                          description: A sample of the job's elapsed and productive time, taken when a training step completed.
+                          required:
+                          - step
+                          - elapsedMilliseconds
+                          - productiveMilliseconds
+                          properties:
+                            step:
+                              type: integer
+                            elapsedMilliseconds:
+                              type: integer
+                              description: Time since the ranks first started, excluding suspensions.
+                            productiveMilliseconds:
+                              type: integer
+                              description: The part of the elapsed time that was spent on steps that were not lost.
               checkpoints:
                 type: object
                 description: The checkpoints that the job has written, restored or quarantined.
@@ -2869,10 +2962,6 @@ spec:
                 description: 'Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend
                   on them.'
                 properties:
-                  ranksStarted:
-                    type: boolean
-                    description: Whether the agents may start the ranks of the current attempt. It is persisted before they
-                      are instructed.
                   parent:
                     type: integer
                     description: The attempt that the current attempt continues from.
@@ -2957,9 +3046,6 @@ spec:
                     type: integer
                     description: The number of attempts just before the current one that were superseded by a change of size
                       before they started.
-                  nextIncarnation:
-                    type: integer
-                    description: The serial number of the next pod. It is persisted before the pod is created.
                   schedulers:
                     type: array
                     description: The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before
@@ -2979,51 +3065,6 @@ spec:
                     type: boolean
                     description: True while `reason` and `message` describe the failure that caused a restart, not something
                       the job waits for.
-                  goodput:
-                    type: object
-                    description: The timing data from which the effective training time ratio is computed.
-                    required:
-                    - since
-                    - marks
-                    properties:
-                      since:
-                        type: string
-                        description: When the ranks first started, in RFC 3339 format with milliseconds.
-                      suspendedMilliseconds:
-                        type: integer
-                        description: The total duration of the job's past suspensions.
-                      suspendedSince:
-                        type: string
-                        description: When the current suspension began, in RFC 3339 format with milliseconds. Accounting is
-                          paused while it is set.
-                      attempt:
-                        type: integer
-                        description: The attempt that completed the latest step. The time between its steps counts as productive.
-                      stepOffset:
-                        type: integer
-                        description: The number added to the steps of a custom script that are counted from zero in each attempt.
-                      marks:
-                        type: array
-                        description: 'Progress samples: the first two, two per 10 minutes of the last hour, and the latest
-                          ones. Values between samples are interpolated linearly.'
-                        minItems: 1
-                        maxItems: 24
-                        items:
-                          type: object
-                          description: A sample of the job's elapsed and productive time, taken when a training step completed.
-                          required:
-                          - step
-                          - elapsedMilliseconds
-                          - productiveMilliseconds
-                          properties:
-                            step:
-                              type: integer
-                            elapsedMilliseconds:
-                              type: integer
-                              description: Time since the ranks first started, excluding suspensions.
-                            productiveMilliseconds:
-                              type: integer
-                              description: The part of the elapsed time that was spent on steps that were not lost.
                   budget:
                     type: object
                     description: The restarts that count toward watchdog.restarts.max.
@@ -3097,25 +3138,6 @@ spec:
                   diagnosticsRequestTime:
                     type: string
                     description: When the operator requested diagnostics for the current stall, in RFC 3339 format.
-                  handledRestartRequest:
-                    type: string
-                    description: The last value of the annotation ciuic.io/restarted-at that the operator has handled.
-                    maxLength: 64
-                  revision:
-                    type: object
-                    description: The spec that the job's pods were built from, or with which the job failed.
-                    required:
-                    - generation
-                    properties:
-                      generation:
-                        type: integer
-                        description: The metadata.generation of that spec.
-                      hashes:
-                        type: array
-                        description: A hash of each editable field that does not have its default value, as `field=hash`.
-                        maxItems: 128
-                        items:
-                          type: string
             default:
               observedGeneration: 0
         x-kubernetes-validations:

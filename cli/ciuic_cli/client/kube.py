@@ -360,6 +360,6 @@ def _extract_exec_error(error: client.ApiException) -> str:
 def _belongs_to(pod: Json, job: Json) -> bool:
     labels = pod["metadata"]["labels"]
     incarnation = labels.get(LABEL_INCARNATION, "")
-    next_incarnation = (job.get("status") or {}).get("internal", {}).get("nextIncarnation", 0)
+    next_incarnation = (job.get("status") or {}).get("nextIncarnation", 0)
     issued = incarnation.isdecimal() and int(incarnation) < next_incarnation
     return bool(issued and labels.get(LABEL_JOB_UID) == job["metadata"]["uid"])

@@ -19,6 +19,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import PVC_SCHEME
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import read_status
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.s3 import download_siblings
 from ciuic_cli.client.volume import read_siblings
@@ -134,15 +135,14 @@ def list_failures(job: Json) -> list[Json]:
 
     Raises CliError if the job has had no failure.
     """
-    status: Json = job.get("status") or {}
-    if status.get("reason") == Reason.NO_PROGRESS:
-        warnings = {entry["reason"]: entry for entry in status.get("warnings", ())}
-        uri = warnings.get(Reason.NO_PROGRESS, {}).get("diagnosticsURI")
-        return [{**{name: status[name] for name in ("reason", "message", "attempt")}, "diagnosticsURI": uri}]
-    failure: Json | None = status.get("lastFailure")
-    if not failure:
+    status = read_status(job)
+    if status.reason == Reason.NO_PROGRESS and status.problem is not None:
+        stall = next((warning for warning in status.warnings if warning.reason == status.reason), status.problem)
+        return [status.problem.to_json() | {"attempt": status.attempt, "diagnosticsURI": stall.diagnostics_uri}]
+    if not status.failure_history:
         raise CliError(f"no failure has been recorded for {job['metadata']['name']}")
-    return [failure, *(entry for entry in reversed(status.get("failureHistory", ())) if entry.get("diagnosticsURI"))]
+    newest, *older = reversed(status.failure_history)
+    return [newest.to_json(), *(failure.to_json() for failure in older if failure.diagnostics_uri)]
 
 
 def build_read_command(attempt: int) -> tuple[str, ...]:
@@ -249,7 +249,7 @@ def find_missing_slots(slots: Sequence[Json], nodes: int) -> list[int]:
 def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, nodes: int) -> Group:
     """Render the diagnostics that the pods collected for a failure. `nodes` is the job's total number of pods."""
     ranks = [rank for slot in slots for rank in slot.get("ranks", ())]
-    message = f": {failure['message']}" if "message" in failure else ""
+    message = f": {failure['cause']}" if "cause" in failure else ""
     parts: list[Any] = [
         Text.assemble((str(failure["reason"]), "red"), f", attempt {failure.get('attempt')}{message}"),
         Text(

@@ -14,6 +14,7 @@ from ciuic_cli.client.job_summary import (
     describe_excluded_nodes,
     get_manual_exclusions,
     get_terminal_state,
+    read_status,
     summarize_job,
 )
 from ciuic_cli.client.kube import Cluster
@@ -115,7 +116,7 @@ def avoid_node(
 def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
     """Remove the user's exclusion of a node, and report if the operator still excludes it."""
     name, nodes = job["metadata"]["name"], get_manual_exclusions(job)
-    automatic = describe_excluded_nodes(job.get("status") or {}).get(node)
+    automatic = describe_excluded_nodes(read_status(job)).get(node)
     if node in nodes:
         cluster.set_excluded_nodes(job, [other for other in nodes if other != node])
         out.print(f"Removed the manual exclusion of {node} for {name}.")

@@ -140,7 +140,7 @@ def _select_failed(job: JobSummary) -> Selection:
     failure = job.last_failure
     if failure is None:
         raise CliError(f"job {job.name} has had no failure; use --rank all")
-    description = f"{failure.reason}: {failure.message}"
+    description = f"{failure.reason}: {failure.cause}"
     if failure.rank is not None:
         slot = failure.rank // job.ranks_per_node if failure.slot is None else failure.slot
         return Selection(

@@ -88,7 +88,7 @@ def show_history(
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_job(name)
     if output is OutputFormat.TABLE:
-        out.print(render_history(job), crop=False)
+        out.print(render_history(summarize_job(job, [])), crop=False)
         return
     status = job.get("status") or {}
     print_data({"restarts": status.get("restarts", {}), "failureHistory": status.get("failureHistory", [])}, output)

@@ -13,24 +13,22 @@ from .incidents import Outcome, find_outcome
 
 def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
     """Return the suggested command for the job's reason and for each of its warnings, by reason."""
-    failure = job.last_failure
-    locations = {job.reason: (failure.node, failure.rank) if failure and failure.reason == job.reason else (None, None)}
-    locations |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
-    steps = {reason: _build_step("inspect", job, reason, options, *location) for reason, location in locations.items()}
-    return {reason: step for reason, step in steps.items() if step is not None}
+    commands = {warning.reason: job.suggest_command(warning, options) for warning in job.warnings}
+    commands[job.reason] = job.suggest_command(options=options)
+    return {reason: {"kind": "inspect", "command": command} for reason, command in commands.items() if command}
 
 
 def suggest_for_incident(
     job: JobSummary, incident: Incident, incidents: Sequence[Incident], ranks: RankTable | None, options: str
 ) -> list[Json]:
     outcome, target = find_outcome(incident, job), f"-n {job.namespace}{options}"
+    node = incident.problem.get("node")
     steps: list[Json | None] = [{"kind": outcome}]
     if outcome is Outcome.STALLED:
         steps.append({"kind": "restart", "command": f"kubectl deepseek restart {job.name} {target}"})
     if outcome is Outcome.FATAL and job.reason != incident.reason:
-        steps.append(_build_step("fix", job, job.reason, options, incident.node, incident.rank))
-    node = incident.node
-    on_node = sum(each.node == node and each.failure is not None for each in incidents)
+        steps.append(_build_step("fix", job, job.reason, options, node, incident.rank))
+    on_node = sum(each.problem.get("node") == node and each.is_failure for each in incidents)
     # Failures on the only node of a job say nothing about that node.
     has_other_nodes = ranks is not None and any(pod.node not in (None, node) for pod in ranks.pods)
     if node and NODE_NAME.fullmatch(node) and on_node > 1 and has_other_nodes and not job.is_finished:

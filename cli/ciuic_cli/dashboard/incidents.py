@@ -26,41 +26,34 @@ class Outcome(enum.StrEnum):
     FATAL = "fatal"
 
 
-def merge_incidents(status: Json, recorded: Iterable[Incident]) -> list[Incident]:
+def merge_incidents(job: JobSummary, recorded: Iterable[Incident]) -> list[Incident]:
     """Return all known incidents, oldest first. The status takes precedence, because the record is written later."""
     by_attempt = {incident.attempt: incident for incident in recorded}
-    last = status.get("lastFailure") or {}
-    entries = {
-        entry.get("attempt", 0): entry for entry in (*([last] if last else ()), *status.get("failureHistory", ()))
-    }
-    for attempt, entry in entries.items():
-        known = by_attempt.get(attempt)
-        if known is None or known.failure is None:
-            known = _build_incident(attempt, entry.get("failedAt") or entry["at"], entry)
-        message = last["message"] if last and last.get("attempt", 0) == attempt else known.message
-        by_attempt[attempt] = replace(known, failure=entry, message=message)
-    attempt = status.get("attempt", 0)
-    if status.get("reason") == Reason.NO_PROGRESS and attempt not in entries:
-        known = by_attempt.get(attempt) or _build_incident(attempt, _find_stall_start(status), status)
-        by_attempt[attempt] = replace(known, message=status.get("message", ""))
+    for failure in job.failure_history:
+        problem, known = failure.to_json(), by_attempt.get(failure.attempt)
+        if known is None or not known.is_failure:
+            known = Incident(failure.attempt, _to_seconds(failure.failed_at or failure.at), problem, is_failure=True)
+        # Both places shorten old causes, but at different ages.
+        problem["cause"] = max(failure.cause, known.problem.get("cause", ""), key=len)
+        by_attempt[failure.attempt] = replace(known, problem=problem)
+    has_failed = job.last_failure is not None and job.last_failure.attempt == job.attempt
+    if job.reason == Reason.NO_PROGRESS and job.problem is not None and not has_failed:
+        since = job.wait.since if job.wait is not None else job.state_since
+        known = by_attempt.get(job.attempt) or Incident(job.attempt, _to_seconds(since), {}, is_failure=False)
+        by_attempt[job.attempt] = replace(known, problem=known.problem | job.problem.to_json())
     return [by_attempt[attempt] for attempt in sorted(by_attempt)]
 
 
-def _build_incident(attempt: int, time: str, source: Json) -> Incident:
-    location: Json = {key: source.get(key) for key in ("rank", "slot", "node")}
-    return Incident(attempt, datetime.fromisoformat(time).timestamp(), source["reason"], **location)
-
-
-def _find_stall_start(status: Json) -> str:
-    return str(status.get("internal", {}).get("diagnosticsRequestTime") or status["stateSince"])
+def _to_seconds(time: str | None) -> float:
+    return datetime.fromisoformat(time).timestamp() if time else 0.0
 
 
 def find_outcome(incident: Incident, job: JobSummary) -> Outcome:
-    if incident.failure is None:
+    if not incident.is_failure:
         return (
             Outcome.STALLED if (job.reason, job.attempt) == (Reason.NO_PROGRESS, incident.attempt) else Outcome.RESUMED
         )
-    if incident.failure.get("recovered"):
+    if "recoveredSeconds" in incident.problem:
         return Outcome.RECOVERED
     if job.state == State.FAILED and job.attempt == incident.attempt:
         return Outcome.FATAL
@@ -71,17 +64,16 @@ def find_outcome(incident: Incident, job: JobSummary) -> Outcome:
 
 def get_stage_seconds(incident: Incident) -> dict[str, float]:
     """Return the duration of each finished recovery stage, in the order of the stages."""
-    stages = (incident.failure or {}).get("stages") or {}
+    stages = incident.problem.get("stages") or {}
     return {stage: stages[to_camel(stage)] / 1000 for stage in STAGES if to_camel(stage) in stages}
 
 
 def describe_incident(incident: Incident, job: JobSummary) -> Json:
-    failure = incident.failure or {}
+    failure = incident.problem
     return {
-        **{
-            field: getattr(incident, field)
-            for field in ("attempt", "time", "reason", "message", "rank", "slot", "node")
-        },
+        "attempt": incident.attempt,
+        "time": incident.time,
+        **{field: failure.get(field) for field in ("reason", "cause", "remedy", "rank", "slot", "node")},
         "outcome": find_outcome(incident, job),
         "stages": get_stage_seconds(incident),
         "step": failure.get("step"),

@@ -6,7 +6,7 @@ from datetime import datetime
 from ciuic_api.reasons import Reason
 from ciuic_api.records import Incident
 from ciuic_api.status.job import State
-from ciuic_cli.client.kube import Json
+from ciuic_cli.client.job_summary import JobSummary
 
 from .incidents import get_stage_seconds
 
@@ -17,27 +17,27 @@ STAGES_BY_CAUSE = {
 }
 
 
-def break_down_time(status: Json, incidents: Iterable[Incident], now: datetime) -> dict[str, float] | None:
+def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetime) -> dict[str, float] | None:
     """Return seconds by cause, which add up to the elapsed time of the ETTR. Return None before the first step.
 
     The time of repeated steps is estimated from the mean step time.
     """
-    goodput = status.get("internal", {}).get("goodput")
-    if goodput is None or len(goodput["marks"]) < 2:
+    goodput = job.goodput
+    if goodput is None or len(goodput.marks) < 2:
         return None
-    first, first_step, last = goodput["marks"][0], goodput["marks"][1], goodput["marks"][-1]
-    productive, elapsed = last["productiveMilliseconds"] / 1000, last["elapsedMilliseconds"] / 1000
-    is_training = status.get("state") in (State.RUNNING, State.COMPLETE) and status.get("reason") != Reason.NO_PROGRESS
-    end = goodput.get("suspendedSince") or status.get("completionTime")
+    first, first_step, last = goodput.marks[0], goodput.marks[1], goodput.marks[-1]
+    productive, elapsed = last.productive_milliseconds / 1000, last.elapsed_milliseconds / 1000
+    is_training = job.state in (State.RUNNING, State.COMPLETE) and job.reason != Reason.NO_PROGRESS
+    end = goodput.suspended_since or job.completion_time
     if not is_training:
-        duration = (datetime.fromisoformat(end) if end else now) - datetime.fromisoformat(goodput["since"])
-        elapsed = max(elapsed, duration.total_seconds() - goodput.get("suspendedMilliseconds", 0) / 1000)
+        duration = (datetime.fromisoformat(end) if end else now) - datetime.fromisoformat(goodput.since)
+        elapsed = max(elapsed, duration.total_seconds() - goodput.suspended_milliseconds / 1000)
     stages = [get_stage_seconds(incident) for incident in incidents]
-    causes = {"startup": (first_step["elapsedMilliseconds"] - first_step["productiveMilliseconds"]) / 1000}
+    causes = {"startup": (first_step.elapsed_milliseconds - first_step.productive_milliseconds) / 1000}
     for cause, names in STAGES_BY_CAUSE.items():
         causes[cause] = sum(seconds.get(name, 0.0) for seconds in stages for name in names)
-    step_seconds = productive / max(1, last["step"] - first["step"])
-    causes["repeated"] = status.get("progress", {}).get("lostSteps", 0) * step_seconds
+    step_seconds = productive / max(1, last.step - first.step)
+    causes["repeated"] = job.lost_steps * step_seconds
     # The causes overlap if the job failed before its first step. None may exceed the time that is left.
     remaining = elapsed - productive
     for cause, seconds in causes.items():

@@ -13,7 +13,7 @@ import msgspec
 from ciuic_api.names import LABEL_JOB, LABEL_JOB_UID, LABEL_SLOT
 from ciuic_api.records import History, Incident
 from ciuic_cli.client import records
-from ciuic_cli.client.job_summary import summarize_job
+from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
 
@@ -32,11 +32,11 @@ T = TypeVar("T")
 
 
 def list_jobs(cluster: Cluster) -> Json:
-    return {"jobs": [summarize_job(job, ()) for job in cluster.list_jobs()]}
+    return {"jobs": [_serialize_job(summarize_job(job, ())) for job in cluster.list_jobs()]}
 
 
 def list_all_jobs(cluster: Cluster) -> Json:
-    return {"jobs": [summarize_job(job, ()) for job in cluster.list_jobs(all_namespaces=True)]}
+    return {"jobs": [_serialize_job(summarize_job(job, ())) for job in cluster.list_jobs(all_namespaces=True)]}
 
 
 def describe_job(cluster: Cluster, name: str) -> Json:
@@ -45,10 +45,10 @@ def describe_job(cluster: Cluster, name: str) -> Json:
     incidents, records_error = _read_incidents(cluster, job)
     table, _ = _read_if_allowed(records.read_ranks, cluster, job)
     return {
-        "job": summary,
+        "job": _serialize_job(summary),
         "next": advice.suggest_for_job(summary, cluster.options),
         "incidents": [describe_incident(incident, summary) for incident in incidents],
-        "time": break_down_time(status, incidents, now),
+        "time": break_down_time(summary, incidents, now),
         "ranks": None if table is None else build_rank_grid(table, summary, incidents),
         "preflight": status.get("preflight"),
         "records_error": records_error,
@@ -72,7 +72,7 @@ def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
         raise NotFoundError(f"job {name} has no recorded failure in attempt {attempt}")
     table, _ = _read_if_allowed(records.read_ranks, cluster, job)
     return {
-        "job": summary,
+        "job": _serialize_job(summary),
         "incident": describe_incident(incident, summary),
         "evidence": incident.evidence,
         "attempts": [each.attempt for each in incidents],
@@ -100,9 +100,16 @@ def read_log(cluster: Cluster, name: str, rank: str) -> Json:
     return {"pod": pod.name, "node": pod.node, "lines": lines[-MAX_LOG_LINES:]}
 
 
+def _serialize_job(job: JobSummary) -> Json:
+    """Return the summary with snake_case keys. The large parts of the status are left out, because a list has many jobs."""
+    fields = job.model_dump(mode="json", exclude={"failure_history", "goodput", "preflight", "conditions", "revision"})
+    last_failure = job.last_failure.model_dump(mode="json") if job.last_failure is not None else None
+    return fields | {"last_failure": last_failure, "started": job.started, "step_origin": job.step_origin}
+
+
 def _read_incidents(cluster: Cluster, job: Json) -> tuple[list[Incident], str]:
     failures, error = _read_if_allowed(records.read_failures, cluster, job)
-    return merge_incidents(job.get("status") or {}, failures.incidents if failures else ()), error
+    return merge_incidents(summarize_job(job, ()), failures.incidents if failures else ()), error
 
 
 def _read_if_allowed(read: Callable[[Cluster, Json], T | None], cluster: Cluster, job: Json) -> tuple[T | None, str]:

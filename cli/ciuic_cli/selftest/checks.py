@@ -133,10 +133,10 @@ class SelfTest:
             raise CliError(f"Cannot send {signal} to rank {rank} in pod {pod.name}: {output}")
         self._injected_faults += 1
         step = self._wait_until_resumed(before)
-        failure = self._job["status"]["lastFailure"]
+        failure = self._job["status"]["failureHistory"][-1]
         if (failure["reason"], failure.get("rank")) != (expected, rank):
             return Result(
-                Outcome.FAIL, f"Expected {expected} for rank {rank}, but got {failure['reason']}: {failure['message']}"
+                Outcome.FAIL, f"Expected {expected} for rank {rank}, but got {failure['reason']}: {failure['cause']}"
             )
         seconds = failure.get("recoveredSeconds", "?")
         return Result(
@@ -160,7 +160,7 @@ class SelfTest:
             return job.attempt > before.attempt and job.ranks_started and (is_new or not job.restored)
 
         job = self._wait("training to resume", has_saved)
-        step = int(job.restored.partition(".")[0] or 0)
+        step = job.restored.step if job.restored else 0
         saved_step = before.last_checkpoint.step if before.last_checkpoint else 1
         if step < saved_step:
             raise CliError(f"Training restarted from step {step}, although step {saved_step} had been saved.")
@@ -182,8 +182,8 @@ class SelfTest:
                 message = f"{job.reason or job.state}: {job.message}"
                 if job.is_finished or job.reason == Reason.INVALID_SPEC:
                     raise CliError(message)
-                if job.restarts > self._injected_faults and job.last_failure is not None:
-                    raise CliError(f"The job restarted unexpectedly. {job.last_failure.message}")
+                if job.restarts.total > self._injected_faults and job.last_failure is not None:
+                    raise CliError(f"The job restarted unexpectedly. {job.last_failure.describe()}")
                 if is_reached(job):
                     return job
                 if job.reason != self._reason:

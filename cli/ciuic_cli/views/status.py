@@ -1,9 +1,8 @@
 """Pure functions that render a job's status for the terminal."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime
-from functools import partial
 
 from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
@@ -12,11 +11,13 @@ from rich.text import Text
 
 from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
-from ciuic_api.reasons import suggest_command
+from ciuic_api.reasons import Reason, Severity
+from ciuic_api.status.job import ObservedCheckpoint, State
+from ciuic_api.status.problems import Problem
 from ciuic_api.wire.messages import Tier
-from ciuic_cli.client.job_summary import Checkpoint, Failure, JobSummary, WarningCondition
+from ciuic_cli.client.job_summary import JobSummary, describe_excluded_nodes
 
-from .history import format_ettr
+from .history import format_ettr, format_restarts
 
 STATE_COLORS = {
     "Pending": "yellow",
@@ -35,6 +36,8 @@ STATE_COLORS = {
     "Evicted": "red",
 }
 HEALTHY_STATES = ("Running", "Complete")
+SEVERITY_STYLES = {Severity.CRITICAL: "bold red", Severity.WARNING: "bold yellow", Severity.INFO: "bold"}
+LIST_CAUSE_CHARACTERS = 300
 MAX_PODS = 16
 LABEL_WIDTH = 11
 BAR_WIDTH = 32
@@ -43,12 +46,13 @@ BAR_WIDTH = 32
 def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bool = False) -> RenderableType:
     """Render a job's status. `options` is appended to the suggested command.
 
-    If the view may be `cropped` to the terminal's height, problems are shown above the pod list.
+    If the view may be `cropped` to the terminal's height, warnings are shown above the pod list.
     """
-    parts: list[RenderableType] = [
-        _render_headline(job, now),
-        Text(_ensure_period(job.message), style="dim" if job.state in HEALTHY_STATES else ""),
-    ]
+    parts: list[RenderableType] = [_render_headline(job, now)]
+    if job.problem is not None:
+        parts.append(_render_problem(job.problem))
+    else:
+        parts.append(Text(_ensure_period(job.message), style="dim" if job.state in HEALTHY_STATES else ""))
     details = _render_details(job, now)
     if details.row_count:
         parts += [Text(), details]
@@ -57,7 +61,8 @@ def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bo
     return Group(*parts, *(advice + pods if cropped else pods + advice))
 
 
-def render_job_list(jobs: Iterable[JobSummary], now: datetime, all_namespaces: bool = False) -> RenderableType:
+def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: bool = False) -> RenderableType:
+    """Render one row per job. The causes of problems follow below the table, where they have the full width."""
     table = Table(box=None, pad_edge=False, header_style="dim")
     if all_namespaces:
         table.add_column("NAMESPACE", overflow="fold")
@@ -69,12 +74,31 @@ def render_job_list(jobs: Iterable[JobSummary], now: datetime, all_namespaces: b
             _render_state(job.state),
             job.reason,
             job.ready,
-            str(job.restarts),
+            str(job.restarts.total),
             _format_step(job),
             job.loss or "",
-            format_duration((now - job.created).total_seconds()).split()[0] if job.created else "",
+            _format_age(job.created, now).split()[0] if job.created else "",
         )
-    return table
+    causes = Table.grid(padding=(0, 2))
+    causes.add_column(no_wrap=True)
+    causes.add_column(overflow="fold")
+    for job in jobs:
+        name = f"{job.namespace}/{job.name}" if all_namespaces else job.name
+        for problem in filter(None, (job.problem, *job.other_warnings)):
+            causes.add_row(Text(name, _get_style(problem)), Text(_shorten(problem.cause)))
+    return Group(table, Text(), causes) if causes.row_count else table
+
+
+def _shorten(cause: str) -> str:
+    return cause if len(cause) <= LIST_CAUSE_CHARACTERS else f"{cause[:LIST_CAUSE_CHARACTERS]}…"
+
+
+def _get_style(problem: Problem) -> str:
+    return SEVERITY_STYLES[Reason.parse(problem.reason).entry.severity]
+
+
+def _format_age(time: str, now: datetime) -> str:
+    return format_duration((now - datetime.fromisoformat(time)).total_seconds())
 
 
 def format_job_line(job: JobSummary) -> str:
@@ -83,16 +107,16 @@ def format_job_line(job: JobSummary) -> str:
     details += [f"loss {job.loss}"] if job.loss else []
     details += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
     details += [f"attempt {job.attempt}"] if job.attempt else []
-    details += [f"restarts {job.restarts}"] if job.restarts else []
+    details += [f"restarts {job.restarts.total}"] if job.restarts.total else []
     return "  ".join((f"{job.state:<10}", job.reason, *details, f"({job.message})"))
 
 
 def _render_headline(job: JobSummary, now: datetime) -> Text:
     text = Text.assemble((job.name, "bold"), "  ", _render_state(job.state), "  ", (job.reason, "cyan"))
-    start = job.started if job.is_finished or job.state == "Running" else job.since
+    start = job.started if job.is_finished or job.state == "Running" else job.state_since
     if start:
-        elapsed = (job.finished or now) - start
-        text.append(f"  {'took' if job.finished else 'for'} {format_duration(elapsed.total_seconds())}", style="dim")
+        end = datetime.fromisoformat(job.completion_time) if job.completion_time else now
+        text.append(f"  {'took' if job.completion_time else 'for'} {_format_age(start, end)}", style="dim")
     return text
 
 
@@ -104,10 +128,23 @@ def _ensure_period(message: str) -> str:
     return message if message.endswith((".", "?", "!")) else f"{message}."
 
 
-def _render_details(job: JobSummary, now: datetime) -> Table:
+def _make_grid() -> Table:
     table = Table.grid(padding=(0, 2))
     table.add_column(style="dim", width=LABEL_WIDTH)
-    table.add_column()
+    table.add_column(overflow="fold")
+    return table
+
+
+def _render_problem(problem: Problem) -> Table:
+    table = _make_grid()
+    for label, text in (("cause", problem.cause), ("location", problem.location), ("remedy", problem.remedy)):
+        if text is not None:
+            table.add_row(label, Text(text))
+    return table
+
+
+def _render_details(job: JobSummary, now: datetime) -> Table:
+    table = _make_grid()
     if job.total_steps:
         table.add_row("step", _render_progress(job, job.total_steps))
     elif job.step:
@@ -120,7 +157,7 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
     if job.attempt and (job.state != "Pending" or job.step):
         start = ""
         if job.restored:
-            start = f", from checkpoint {job.restored}"
+            start = f", from checkpoint {job.restored.step}.a{job.restored.attempt}"
         elif job.ranks_started and job.capabilities.resumes_exactly:
             start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
@@ -130,13 +167,12 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         table.add_row(
             "watchdog", Text(f"off: the first failure fails the job; add the label {LABEL_WATCHDOG}=true", "yellow")
         )
-    if job.restarts:
-        split = f"{job.restarts_after_failures} after failures, {job.disruptions} after disruptions"
-        table.add_row("restarts", f"{job.restarts} ({split})")
+    if job.restarts.total:
+        table.add_row("restarts", format_restarts(job.restarts))
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
         lost = f", {format_count(job.lost_steps, 'step')} lost" if job.lost_steps else ""
         table.add_row("ETTR", f"{ratio}{lost}")
-    for node in job.excluded_nodes:
+    for node in (*(f"{name}, on request" for name in job.avoided_nodes), *describe_excluded_nodes(job).values()):
         table.add_row("excluded", Text(f"node {node}"))
     checkpoints = []
     if job.last_committed:
@@ -176,9 +212,8 @@ def _join_with_dots(parts: Iterable[str]) -> Text:
     return Text("  ·  ").join(Text(part) for part in parts)
 
 
-def _format_checkpoint(checkpoint: Checkpoint, tier: str, now: datetime) -> str:
-    age = f", {format_duration((now - checkpoint.at).total_seconds())} ago" if checkpoint.at else ""
-    return f"{tier} {checkpoint.step}.a{checkpoint.attempt}{age}"
+def _format_checkpoint(checkpoint: ObservedCheckpoint, tier: str, now: datetime) -> str:
+    return f"{tier} {checkpoint.step}.a{checkpoint.attempt}, {_format_age(checkpoint.at, now)} ago"
 
 
 def _render_pods(job: JobSummary, now: datetime) -> Table:
@@ -190,7 +225,7 @@ def _render_pods(job: JobSummary, now: datetime) -> Table:
     # If the list is truncated, show the pods that are not running first.
     shown = sorted(job.pods, key=lambda pod: (pod.phase == "Running", pod.slot))[:MAX_PODS]
     for pod in sorted(shown, key=lambda pod: (pod.slot, pod.incarnation)):
-        age = format_duration((now - pod.created).total_seconds()) if pod.created else ""
+        age = _format_age(pod.created, now) if pod.created else ""
         style = "green" if pod.phase == "Running" else STATE_COLORS.get(pod.phase, "yellow")
         table.add_row(slot_label(pod.slot), pod.name, pod.node or "-", Text(pod.phase, style), str(pod.restarts), age)
     if len(job.pods) > len(shown):
@@ -201,53 +236,33 @@ def _render_pods(job: JobSummary, now: datetime) -> Table:
 
 def _render_advice(job: JobSummary, now: datetime, options: str) -> list[RenderableType]:
     """Render the active warnings, the last failure and a suggested next command."""
-    warnings = [warning for warning in job.warnings if warning.kind != job.reason and job.state != "Complete"]
-    problems, failure = _render_problems(warnings, job.last_failure, job.is_finished, now), job.last_failure
-    # Take the command's node and rank from the condition or failure with the same reason. Others may concern other nodes.
-    locations = {failure.reason: (failure.node, failure.rank)} if failure else {}
-    locations |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
-    suggest = partial(suggest_command, options=options)
-    remediation = suggest(job.reason, job.namespace, job.name, *locations.get(job.reason, (None, None)))
-    for warning in warnings:
-        remediation = remediation or suggest(warning.kind, job.namespace, job.name, warning.node, warning.rank)
-    if remediation is None and failure and job.state != "Complete":
-        remediation = suggest(failure.reason, job.namespace, job.name, failure.node, failure.rank)
     parts: list[RenderableType] = []
-    if problems.row_count or remediation:
-        parts.append(Text())
-    if problems.row_count:
-        parts.append(problems)
-    if remediation:  # Do not wrap the command, so that it can be copied.
-        parts.append(
-            Text.assemble(
-                ("next".ljust(LABEL_WIDTH + 2), "dim"),
-                (remediation, "bold cyan"),
-                no_wrap=True,
-                overflow="ignore",
-            )
+    problems: list[Problem] = [*job.other_warnings]
+    for warning in job.other_warnings:
+        title = Text.assemble(
+            (warning.reason, _get_style(warning)), (f", for {_format_age(warning.since, now)}", "dim")
         )
+        parts += [Text(), _render_title("warning", title), _render_problem(warning)]
+    failure = job.last_failure
+    if failure is not None:
+        title = Text.assemble((failure.reason, "yellow"), (f", {_format_age(failure.at, now)} ago", "dim"))
+        if failure.recovered_seconds is not None:
+            title.append(f", recovered in {format_duration(failure.recovered_seconds)}", style="green")
+        parts += [Text(), _render_title("failure", title)]
+        if job.problem is None or not job.problem.cause.startswith(failure.cause):  # Do not repeat the same text.
+            parts.append(_render_problem(failure.model_copy(update={"remedy": None}) if failure.recovered else failure))
+        if job.state != State.COMPLETE:
+            problems.append(failure)
+    commands = (job.suggest_command(problem, options) for problem in (None, *problems))
+    if command := next(filter(None, commands), None):
+        line = _render_title("next", Text(command, "bold cyan"))
+        line.no_wrap, line.overflow = True, "ignore"  # The command must stay on one line, so that it can be copied.
+        parts += [Text(), line]
     return parts
 
 
-def _render_problems(
-    warnings: Iterable[WarningCondition], failure: Failure | None, finished: bool, now: datetime
-) -> Table:
-    table = Table.grid(padding=(0, 2))
-    table.add_column(style="dim", width=LABEL_WIDTH)
-    table.add_column()
-    for warning in warnings:
-        since = f", for {format_duration((now - warning.since).total_seconds())}" if warning.since else ""
-        table.add_row("warning", Text.assemble((warning.kind, "bold yellow"), (since, "dim")))
-        table.add_row("", _ensure_period(warning.message))
-    if failure:
-        when = f", {format_duration((now - failure.at).total_seconds())} ago" if failure.at else ""
-        recovered = failure.recovered_seconds is not None
-        title = Text.assemble((failure.reason, "yellow" if recovered or not finished else "bold red"), (when, "dim"))
-        if failure.recovered_seconds is not None:
-            title.append(f", recovered in {format_duration(failure.recovered_seconds)}", style="green")
-        table.add_row("failure", title)
-        table.add_row("", _ensure_period(failure.message))
-    return table
+def _render_title(label: str, title: Text) -> Text:
+    return Text.assemble((label.ljust(LABEL_WIDTH + 2), "dim"), title)
 
 
 def format_duration(seconds: float) -> str:

@@ -65,7 +65,11 @@ def api_markdown() -> str:
     parts.append(template["description"] + "\n")
     parts.append("".join(f"- {_add_period(rule['message'])}\n" for rule in template["x-kubernetes-validations"]))
     parts.append("## status\n")
-    parts.append("Only the operator writes the status. Do not edit it.\n")
+    parts.append(
+        "Only the operator writes the status. Do not edit it. `status.internal` is not listed, because it can change in any"
+        " release.\n"
+    )
+    del status["properties"]["internal"]
     rows = [
         (
             row.field.replace("`", f"`{path.removeprefix('status').lstrip('.')}.", 1).replace("`.", "`"),

@@ -18,7 +18,7 @@ from ciuic_api.wire.messages import FailureKind, Tier, Transport
 
 from .goodput import Goodput, Stages
 from .preflight import PreflightStatus
-from .problems import MESSAGE_MAX, DiagnosticsURI, JobWarning
+from .problems import MESSAGE_MAX, JobWarning, Problem
 from .waits import Stop, Wait
 
 MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED, MAX_SKIPS = 16, 8, 8, 8
@@ -112,58 +112,25 @@ class RestartCounts(Schema):
     """Restarts for a suspected hang in which the ranks completed another step before they were killed."""
 
 
-class Failure(Schema):
-    """Details of the job's most recent failure."""
-
-    reason: str
-    """The machine-readable reason for the failure. See docs/reasons.md."""
-    message: Annotated[str, Truncated(MESSAGE_MAX)]
-    """A human-readable description of the failure."""
-    slot: int | None = None
-    """The index of the pod in which the failure occurred, if known."""
-    rank: int | None = None
-    """The global rank that failed, if known."""
-    node: str | None = None
-    """The node on which the failure occurred, if known."""
-    at: str
-    """When the operator detected the failure, in RFC 3339 format."""
-    attempt: int = 0
-    """The attempt that failed."""
-    diagnostics_uri: DiagnosticsURI = None
-    """The S3 location of the ranks' stack traces, progress and last log lines, with one JSON file per pod."""
-    detected_seconds: int | None = None
-    """Time from the failure until the operator detected it."""
-    recovered_seconds: int | None = None
-    """Time from the failure to the next completed step. Absent if the job was suspended in between."""
-
-
-class FailureRecord(Schema):
-    """A failure and the cost of recovering from it. Restart limits and crash loop detection use these records."""
+class Failure(Problem):
+    """A problem that ended an attempt, and the cost of recovering from it. Restart limits are based on these records."""
 
     at: str
     """When the operator detected the failure, in RFC 3339 format."""
-    reason: str
-    """The machine-readable reason for the failure. See docs/reasons.md."""
-    fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)]
+    fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)] = ""
     """A signature of the error, used to recognize repeats of the same failure."""
     kind: FailureKind = FailureKind.OTHER
     """Classification of the error. OutOfMemory never counts against a node."""
-    counts_toward_limit: bool
+    counts_toward_limit: bool = True
     """Whether the failure counts toward the restart limit. Disruptions such as evictions do not."""
     correlated: bool = False
     """Whether many jobs, or several nodes of this job, failed together. No node is excluded for such a failure."""
-    step: int
+    step: int = 0
     """The last step that the job completed before the failure."""
     made_progress: bool = False
     """Whether a custom script without comparable step numbers ran for 10 minutes or committed a checkpoint in this
     attempt. Such a failure does not continue a crash loop.
     """
-    slot: int | None = None
-    """The index of the pod in which the failure occurred, if known."""
-    rank: int | None = None
-    """The global rank that failed, if known."""
-    node: str | None = None
-    """The node on which the failure occurred, if known."""
     incarnation: int | None = None
     """The serial number of the failed pod, which is the last number in its name."""
     attempt: int = 0
@@ -182,12 +149,12 @@ class FailureRecord(Schema):
     """The duration of each recovery stage in milliseconds."""
     false_positive: bool = False
     """Whether the restart was unnecessary because the ranks made progress again before they were killed."""
-    recovered: bool = False
-    """Whether a step completed after the restart. It stays false if another failure or a suspension interrupted the
-    recovery.
-    """
-    diagnostics_uri: DiagnosticsURI = None
-    """The S3 location of this failure's diagnostics. It is set when a newer failure replaces this one in `lastFailure`."""
+    recovered_seconds: int | None = None
+    """Time from the failure to the next completed step. Absent if another failure or a suspension came first."""
+
+    @property
+    def recovered(self) -> bool:
+        return self.recovered_seconds is not None
 
 
 class BackoffCause(enum.StrEnum):
@@ -356,6 +323,8 @@ class TrainingProgress(Schema):
     since the ranks first started. Suspensions are excluded."""
     ettr_last_hour: str | None = None
     """The effective training time ratio over the last hour."""
+    goodput: Goodput | None = None
+    """The timing data from which the effective training time ratio is computed."""
 
 
 class CheckpointStatus(Schema):
@@ -409,8 +378,6 @@ class CapacityWait(Schema):
 class InternalState(Schema):
     """Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend on them."""
 
-    ranks_started: bool = False
-    """Whether the agents may start the ranks of the current attempt. It is persisted before they are instructed."""
     parent: int | None = None
     """The attempt that the current attempt continues from."""
     lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
@@ -419,16 +386,12 @@ class InternalState(Schema):
     drain_deadline: DrainDeadline | None = None
     unused_attempts: int = 0
     """The number of attempts just before the current one that were superseded by a change of size before they started."""
-    next_incarnation: int = 0
-    """The serial number of the next pod. It is persisted before the pod is created."""
     schedulers: Annotated[tuple[SchedulerName, ...], Truncated(len(SCHEDULERS))] = ()
     """The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before one is created."""
     min_uptime_reached: bool = False
     """Whether the ranks have run for 10 minutes without interruption. This counts as progress for a custom script."""
     announces_restart: bool = False
     """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
-    goodput: Goodput | None = None
-    """The timing data from which the effective training time ratio is computed."""
     budget: RestartBudget | None = None
     correlated_failure: CorrelatedFailure | None = None
     phase_durations: Annotated[tuple[PhaseDuration, ...], Truncated(16)] = ()
@@ -441,9 +404,6 @@ class InternalState(Schema):
     """The ID of the latest request to the agents to collect diagnostics."""
     diagnostics_request_time: str | None = None
     """When the operator requested diagnostics for the current stall, in RFC 3339 format."""
-    handled_restart_request: Annotated[str, Truncated(MAX_RESTART_REQUEST_CHARACTERS)] = ""
-    """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
-    revision: Revision | None = None
 
 
 STATUS_GROUPS: dict[str, type[Schema]] = {
@@ -464,8 +424,17 @@ def group_fields(fields: dict[str, Any]) -> dict[str, Any]:
     return nested
 
 
-class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
-    """The observed state of the job."""
+def flatten_fields(nested: dict[str, Any]) -> dict[str, Any]:
+    """Reverse `group_fields`."""
+    fields = dict(nested)
+    for group in STATUS_GROUPS:
+        if isinstance(fields.get(group), dict):
+            fields.update(fields.pop(group))
+    return fields
+
+
+class PublicStatus(TrainingProgress, CheckpointStatus):
+    """The documented part of the status, which clients can rely on."""
 
     observed_generation: int = 0
     """The metadata.generation that this status is based on."""
@@ -476,11 +445,20 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     reason: str = ""
     """A machine-readable reason for the state. See docs/reasons.md."""
     message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
-    """A human-readable explanation of the state."""
+    """A human-readable explanation of the state. For a problem, it gives the cause, the location and the remedy."""
+    problem: Problem | None = None
+    """The problem that `reason` names. Absent while the job starts, trains or stops normally."""
     wait: Wait | None = None
     stop: Stop | None = None
     attempt: int = 0
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
+    ranks_started: bool = False
+    """Whether the agents may start the ranks of the current attempt. It is persisted before they are instructed."""
+    next_incarnation: int = 0
+    """The serial number of the next pod. It is persisted before the pod is created."""
+    handled_restart_request: Annotated[str, Truncated(MAX_RESTART_REQUEST_CHARACTERS)] = ""
+    """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
+    revision: Revision | None = None
     launch_mode: LaunchMode | None = None
     """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first starts."""
     transport: Transport | None = None
@@ -493,9 +471,9 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """Ready spare pods out of those requested, such as `1/1`. Absent if none are requested."""
     restarts: RestartCounts = RestartCounts()
     """The number of restarts, by cause."""
-    last_failure: Failure | None = None
-    failure_history: Annotated[tuple[FailureRecord, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
-    """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""
+    failure_history: Annotated[tuple[Failure, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
+    """The newest failures and older ones that still count toward a limit, oldest first. The causes of all but the
+    last are shortened."""
     backoff: RestartBackoff | None = None
     capacity_wait: CapacityWait | None = None
     excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_TERMINATING_NODES)] = ()
@@ -516,23 +494,25 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reasons.md."""
 
     @property
+    def last_failure(self) -> Failure | None:
+        return self.failure_history[-1] if self.failure_history else None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _flatten_groups(cls, data: Any) -> Any:
+        return flatten_fields(data) if isinstance(data, dict) else data
+
+
+class JobStatus(PublicStatus, InternalState):
+    """The observed state of the job."""
+
+    @property
     def previous_attempt(self) -> int:
         """The attempt whose end led to the current one."""
         return self.attempt - self.unused_attempts - 1
 
     def to_json(self) -> dict[str, Any]:
         return group_fields(super().to_json())
-
-    @model_validator(mode="before")
-    @classmethod
-    def _flatten_groups(cls, data: Any) -> Any:
-        if not isinstance(data, dict):
-            return data
-        fields = dict(data)
-        for group in STATUS_GROUPS:
-            if isinstance(fields.get(group), dict):
-                fields.update(fields.pop(group))
-        return fields
 
     @classmethod
     def __get_pydantic_json_schema__(cls, core_schema: Any, handler: GetJsonSchemaHandler) -> dict[str, Any]:

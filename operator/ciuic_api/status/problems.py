@@ -39,12 +39,10 @@ class Problem(Schema):
         parts = {"rank": self.rank, "slot": self.slot, "pod": self.pod, "node": self.node}
         return ", ".join(f"{name} {value}" for name, value in parts.items() if value is not None) or None
 
-    def describe(self) -> str:
+    def describe(self, *, with_remedy: bool = True) -> str:
         """Return the cause, the location and the remedy as one message, in this order."""
-        message = self.cause
-        if self.location is not None:
-            message = f"{message.removesuffix('.')} ({self.location})."
-        return message if self.remedy is None else f"{message} {self.remedy}"
+        location = f"Location: {self.location}." if self.location is not None else None
+        return " ".join(filter(None, (self.cause, location, self.remedy if with_remedy else None)))
 
 
 class JobWarning(Problem):

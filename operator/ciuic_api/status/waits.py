@@ -1,9 +1,10 @@
 """The parts of a job's status that say what it is waiting for, and why its ranks or pods are being stopped."""
 
 import enum
-from typing import Annotated
 
-from ciuic_api.schema import Schema, Truncated
+from ciuic_api.schema import Schema
+
+from .problems import Problem
 
 
 class Escalation(enum.Enum):
@@ -79,17 +80,9 @@ class StopCause(enum.StrEnum):
     FINISH = "Finish"
 
 
-class DrainedPod(Schema):
-    """The pod whose termination began a drain. It may be gone before the ranks in other pods exit."""
+class DrainedPod(Problem):
+    """The pod termination that began a drain. The pod may be gone before the ranks in other pods exit."""
 
-    reason: str
-    """The reason that is recorded for the restart, such as PodEvicted."""
-    message: Annotated[str, Truncated(2048)]
-    """A human-readable explanation of the termination."""
-    slot: int
-    """The index of the pod."""
-    node: str | None = None
-    """The node of the pod."""
     incarnation: int | None = None
     """The serial number of the pod."""
 

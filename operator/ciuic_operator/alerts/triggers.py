@@ -10,8 +10,8 @@ from typing import Any
 
 from ciuic_api.reasons import WARNINGS, Alerting, Reason
 from ciuic_api.spec.alerts import AlertKind
-from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Failure, FailureRecord, JobStatus, State
-from ciuic_api.status.problems import JobWarning
+from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Failure, JobStatus, State
+from ciuic_api.status.problems import Problem
 from ciuic_operator.core.model import Job, get_current_step
 from ciuic_operator.core.status import find_warning, follows_failure, seconds_since
 
@@ -48,7 +48,8 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
         yield alert(kind=AlertKind.RESTARTING, step=step, **_get_problem_fields(failure))
     if after.reason == Reason.NO_CHECKPOINT_YET and before.reason != after.reason:
         yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=_find_failed_step(job, failures), checkpoint_step=0)
-    if failure is not None and failure.recovered_seconds is not None and not _is_same_recovery(failure, before):
+    is_training = after.state is State.RUNNING  # A job that finishes during its recovery sends only Complete.
+    if is_training and failure and failure.recovered_seconds is not None and not _is_same_recovery(failure, before):
         failed_step, resumed_step = _find_repeated_steps(job, before, failures)
         yield alert(
             kind=AlertKind.RECOVERED,
@@ -60,7 +61,7 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
             ),
         )
     if is_waiting(after) and (before.reason != after.reason or not is_waiting(before)):
-        yield alert(kind=AlertKind.WAITING)
+        yield alert(kind=AlertKind.WAITING, **_get_problem_fields(after.problem))
     if is_waiting(before) and not is_waiting(after):
         yield alert(kind=AlertKind.WAITING, resolved=True, quiet=after.state in TERMINAL, cause=None)
     if is_restarting(before) and not is_restarting(after):
@@ -75,11 +76,9 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
         if after.state is State.COMPLETE:
             yield alert(kind=AlertKind.COMPLETE, step=step, seconds=seconds)
         else:
-            # Only the failure that ended the job provides a location. Earlier ones were recovered from.
-            location = (
-                _get_problem_fields(failure) if failure is not None and failure.at == after.completion_time else {}
-            )
-            fields = location | {"reason": after.reason, "cause": after.message, "seconds": seconds}
+            fields = _get_problem_fields(after.problem) | {"seconds": seconds}
+            if failure is not None and failure.at == after.completion_time:  # Earlier failures were recovered from.
+                fields["diagnostics_uri"] = failure.diagnostics_uri
             checkpoint_step = committed if after.reason != Reason.CHECKPOINTS_LOST else None
             yield alert(kind=AlertKind.FAILED, step=step, checkpoint_step=checkpoint_step, **fields)
 
@@ -133,7 +132,7 @@ def _make_alert_factory(job: Job, now: datetime) -> Callable[..., Alert]:
         job=job.name,
         at=now,
         reason=status.reason,
-        cause=status.message,
+        cause=status.problem.cause if status.problem is not None else status.message,
         attempt=status.attempt,
         restarts=status.restarts.total,
     )
@@ -154,16 +153,14 @@ def _find_committed_step(job: Job) -> int | None:
     return 0 if job.has_store else None
 
 
-def _find_failed_step(job: Job, failures: Sequence[FailureRecord]) -> int | None:
+def _find_failed_step(job: Job, failures: Sequence[Failure]) -> int | None:
     """Return the step that the job had reached before a series of failures, or None if it is unknown."""
     if failures and (job.capabilities.has_steps or failures[0].step > 0):
         return failures[0].step
     return None
 
 
-def _find_repeated_steps(
-    job: Job, before: JobStatus, failures: Sequence[FailureRecord]
-) -> tuple[int | None, int | None]:
+def _find_repeated_steps(job: Job, before: JobStatus, failures: Sequence[Failure]) -> tuple[int | None, int | None]:
     """Return the step that a recovered job had reached and the one from which it resumed. Each is None if unknown."""
     failed_step, restored = _find_failed_step(job, failures), job.status.restored
     if job.capabilities.resumes_exactly:
@@ -175,9 +172,9 @@ def _find_repeated_steps(
     return failed_step, failed_step - failures[-1].lost_steps
 
 
-def _find_consecutive_failures(history: Sequence[FailureRecord]) -> list[FailureRecord]:
+def _find_consecutive_failures(history: Sequence[Failure]) -> list[Failure]:
     """Return the latest series of failures with no recovery between them, oldest first."""
-    failures: list[FailureRecord] = []
+    failures: list[Failure] = []
     for entry in reversed(history):
         if failures and (entry.recovered or entry.attempt != failures[0].attempt - 1):
             break
@@ -185,16 +182,18 @@ def _find_consecutive_failures(history: Sequence[FailureRecord]) -> list[Failure
     return failures
 
 
-def _compute_downtime_seconds(failures: Sequence[FailureRecord], newest_seconds: int, now: datetime) -> int:
+def _compute_downtime_seconds(failures: Sequence[Failure], newest_seconds: int, now: datetime) -> int:
     first = failures[0].failed_at if len(failures) > 1 else None
     return newest_seconds if first is None else int(seconds_since(first, now))
 
 
-def _get_problem_fields(source: Failure | JobWarning) -> dict[str, Any]:
+def _get_problem_fields(source: Problem | None) -> dict[str, Any]:
+    if source is None:
+        return {}
     return {
         "reason": source.reason,
-        "cause": source.message if isinstance(source, Failure) else source.cause,
-        "remedy": None if isinstance(source, Failure) else source.remedy,
+        "cause": source.cause,
+        "remedy": source.remedy,
         "slot": source.slot,
         "rank": source.rank,
         "node": source.node,

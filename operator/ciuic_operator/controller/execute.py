@@ -67,6 +67,7 @@ POD_SECURITY_TEXT = "violates PodSecurity"
 
 PROGRESS_FIELDS = (
     "message",
+    "problem",
     "step",
     "total_steps",
     "highest_step",

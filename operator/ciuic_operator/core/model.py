@@ -10,7 +10,7 @@ from typing import Any
 from ciuic.protocol.phases import Phase
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import SPARE
-from ciuic_api.reasons import Reason
+from ciuic_api.reasons import Reason, Severity
 from ciuic_api.schedulers import select_schedulers
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, GroupOperation, Request
 from ciuic_api.spec.job import JobSpec
@@ -558,7 +558,13 @@ class EmitEvent:
 
     reason: Reason
     message: str
-    warning: bool = False
+    is_problem: bool = False
+    """Whether the event reports a problem although its reason is part of normal operation."""
+
+    @property
+    def warning(self) -> bool:
+        """Whether the event has the type Warning instead of Normal."""
+        return self.is_problem or self.reason.entry.severity is not Severity.INFO
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import NamedTuple
 
-from ciuic_api.reasons import Reason
+from ciuic_api.reasons import Reason, Severity
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.problems import MESSAGE_MAX, REMEDY_MAX, JobWarning, Problem
 from ciuic_api.status.waits import WaitKind
@@ -24,6 +24,22 @@ TRANSIENT_REASONS = frozenset(
 """These reasons describe normal waits of a few seconds. They appear in the job status but do not produce events."""
 
 
+class Notice(NamedTuple):
+    """What a detector knows about one occurrence of a problem."""
+
+    cause: str
+    """What happened, beginning with the most specific information, and without the location and the remedy."""
+    slot: int | None = None
+    rank: int | None = None
+    remedy: str | None = None
+    """A remedy that is more specific than the one in the catalog."""
+    findings: tuple[str, ...] = ()
+    """Stable identifiers of the separate problems in `cause`. A new one repeats the alert."""
+    pod: str | None = None
+    node: str | None = None
+    """By default, the pod and the node are those that currently hold `slot`."""
+
+
 def starting_state(status: JobStatus) -> State:
     """Return the job state to show while ranks are starting: Restarting during a restart, otherwise Pending."""
     return State.RESTARTING if status.state is State.RESTARTING else State.PENDING
@@ -34,21 +50,29 @@ def make_plan(
     status: JobStatus,
     state: State,
     reason: Reason,
-    message: str,
+    message: str | Notice,
     *,
     actions: tuple[Action, ...] = (),
     urgent: bool = False,
-    warning: bool = False,
 ) -> Plan:
-    """Build a plan that takes a step. It sets the state, reason and message, and emits an event for a new reason."""
+    """Build a plan that takes a step. It sets the state, reason and message, and emits an event for a new reason.
+
+    Unless the reason is part of normal operation, the message also becomes `status.problem`.
+    """
+    problem = None
+    if isinstance(message, Notice):
+        problem = build_problem(world, reason, message)
+        message = problem.describe()
+    elif reason.entry.severity is not Severity.INFO:
+        problem = build_problem(world, reason, Notice(message))
     before = world.job.status
     # The next pass may follow at once only if it is certain to see the effect of this one.
     is_immediate = urgent and not any(isinstance(action, CreatePod | DeletePod) for action in actions)
     if status.start_time is None:
         status = update_status(status, start_time=timestamp(world.now))
-    status = set_state(status, state, reason, message, world.now, world.job.generation)
+    status = update_status(set_state(status, state, reason, message, world.now, world.job.generation), problem=problem)
     if before.reason != str(reason) and reason not in TRANSIENT_REASONS:
-        actions = (*actions, EmitEvent(reason=reason, message=message, warning=warning))
+        actions = (*actions, EmitEvent(reason=reason, message=message))
     return Plan(
         reason=reason,
         message=message,
@@ -68,7 +92,7 @@ def make_wait_plan(
     world: World,
     kind: WaitKind,
     reason: Reason,
-    message: str,
+    message: str | Notice,
     *,
     status: JobStatus | None = None,
     state: State | None = None,
@@ -76,7 +100,6 @@ def make_wait_plan(
     deadline: datetime | None = None,
     actions: tuple[Action, ...] = (),
     urgent: bool = False,
-    warning: bool = False,
     recheck_after: float = 5.0,
 ) -> Plan:
     """Build a plan that waits. `pods` are those that hold the job up, and `deadline` replaces the timeout of the kind.
@@ -86,7 +109,7 @@ def make_wait_plan(
     status = status or world.job.status
     if state is None:
         state = status.state if status.ranks_started else starting_state(status)
-    plan = make_plan(world, status, state, reason, message, actions=actions, urgent=urgent, warning=warning)
+    plan = make_plan(world, status, state, reason, message, actions=actions, urgent=urgent)
     return replace(plan, waiting=Waiting(kind=kind, pods=tuple(pods), deadline=deadline), recheck_after=recheck_after)
 
 
@@ -101,19 +124,6 @@ def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after:
         recheck_after=recheck_after,
         waiting=Waiting(kind=status.wait.kind) if status.wait is not None else None,
     )
-
-
-class Notice(NamedTuple):
-    """What a detector knows about one occurrence of a problem."""
-
-    cause: str
-    """What happened, without the location and the remedy. Each change emits an event, so it must not contain counters."""
-    slot: int | None = None
-    rank: int | None = None
-    remedy: str | None = None
-    """A remedy that is more specific than the one in the catalog."""
-    findings: tuple[str, ...] = ()
-    """Stable identifiers of the separate problems in `cause`. A new one repeats the alert."""
 
 
 class Keep(enum.Enum):
@@ -137,8 +147,8 @@ def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
         remedy=remedy and remedy[:REMEDY_MAX],
         rank=notice.rank,
         slot=notice.slot,
-        pod=pod.name if pod is not None else None,
-        node=pod.node if pod is not None else None,
+        pod=notice.pod or (pod.name if pod is not None else None),
+        node=notice.node or (pod.node if pod is not None else None),
     )
 
 
@@ -163,10 +173,10 @@ def clear_stall(world: World, status: JobStatus) -> JobStatus:
     return set_warning(world, status, Reason.NO_PROGRESS, None)
 
 
-def fail_job(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
+def fail_job(world: World, status: JobStatus, reason: Reason, message: str | Notice) -> Plan:
     """Build a plan that marks the job as Failed, after which only the user can start it again."""
     status = update_status(clear_stall(world, status), completion_time=timestamp(world.now))
-    return make_plan(world, status, State.FAILED, reason, message, urgent=True, warning=True)
+    return make_plan(world, status, State.FAILED, reason, message, urgent=True)
 
 
 def next_attempt(world: World, status: JobStatus) -> JobStatus:
@@ -183,7 +193,7 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
     )
 
 
-def make_blocked_plan(world: World, reason: Reason, message: str) -> Plan:
-    """Build a plan with a warning that ranks cannot start until the user acts or a dependency recovers."""
+def make_blocked_plan(world: World, reason: Reason, message: str | Notice) -> Plan:
+    """Build a plan which reports that ranks cannot start until the user acts or a dependency recovers."""
     state = starting_state(world.job.status)
-    return make_wait_plan(world, WaitKind.INTERVENTION, reason, message, state=state, warning=True)
+    return make_wait_plan(world, WaitKind.INTERVENTION, reason, message, state=state)

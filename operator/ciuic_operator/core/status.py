@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from typing import Concatenate, ParamSpec
+from typing import Any, Concatenate, ParamSpec
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import (
@@ -11,7 +11,6 @@ from ciuic_api.status.job import (
     MAX_SKIPS,
     Condition,
     Failure,
-    FailureRecord,
     JobStatus,
     LineageLink,
     State,
@@ -132,7 +131,13 @@ def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
     return update_status(status, lineage=tuple(links))
 
 
-def follows_failure(status: JobStatus, failure: Failure | FailureRecord) -> bool:
+def update_last_failure(status: JobStatus, **fields: Any) -> JobStatus:
+    """Return a copy of the status in which the newest failure has the given fields. There must be one."""
+    *older, newest = status.failure_history
+    return update_status(status, failure_history=(*older, newest.model_copy(update=fields)))
+
+
+def follows_failure(status: JobStatus, failure: Failure) -> bool:
     """Return whether the current attempt is the automatic restart after a failure, with no suspension or retry between."""
     return status.previous_attempt == failure.attempt and failure.at >= (status.start_time or "")
 

@@ -10,7 +10,9 @@ from dataclasses import dataclass, replace
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AGENT_RESTARTED, STOPPED_EXIT_CODE, AgentState, FailureKind, RankState, Report
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import Pod, World
+from ciuic_operator.core.plan_builders import Notice
 
 from . import evictions, gpu_faults
 
@@ -51,10 +53,14 @@ EVICTIONS = frozenset(
 @dataclass(frozen=True, kw_only=True)
 class Fault:
     reason: Reason
-    message: str
+    cause: str
+    """What happened, beginning with the most specific information, and without the location and the remedy."""
+    remedy: str | None = None
     slot: int | None
     """The fault occurred in the pod with this index, or affects the whole job if it is None."""
     rank: int | None = None
+    pod: str | None = None
+    """The name of the pod, if it may no longer be the one that holds the slot."""
     node: str | None = None
     incarnation: int | None = None
     """If the fault is a terminated pod, this is that pod's incarnation (serial number)."""
@@ -75,6 +81,11 @@ class Fault:
     @property
     def counts_toward_limit(self) -> bool:
         return self.reason not in DISRUPTIONS and not self.correlated
+
+    def to_notice(self, *notes: str) -> Notice:
+        """Return the fault for the job's status. `notes` follow the cause, and say what the operator does about it."""
+        remedy = join_sentences(self.remedy) if self.remedy is not None else None
+        return Notice(join_sentences(self.cause, *notes), self.slot, self.rank, remedy, pod=self.pod, node=self.node)
 
 
 def find_faults(world: World) -> list[Fault]:
@@ -158,7 +169,10 @@ def describe_preflight_failure(report: Report) -> str:
 
 def describe_unusable_pod(report: Report) -> str:
     """Return the preflight failure or GPU fault that prevents ranks from running in a pod, or an empty string."""
-    return describe_preflight_failure(report) or gpu_faults.describe_failed_gpu(report)
+    if failure := describe_preflight_failure(report):
+        return failure
+    gpu = gpu_faults.describe_failed_gpu(report)
+    return f"{gpu.cause} {gpu.remedy}" if gpu is not None else ""
 
 
 def find_gpu_faults(world: World) -> Iterator[Fault]:
@@ -167,27 +181,25 @@ def find_gpu_faults(world: World) -> Iterator[Fault]:
         if (
             report.gpu_faults
             and report.attempt == world.job.status.attempt
-            and (detail := gpu_faults.describe_failed_gpu(report))
+            and (gpu := gpu_faults.describe_failed_gpu(report))
         ):
-            pod = world.current_pods[slot]
-            message = f"{detail} ({pod.location})"
-            yield Fault(reason=Reason.GPU_FAULT, slot=slot, node=pod.node, message=message, fingerprint="gpu")
+            node = world.current_pods[slot].node
+            yield Fault(
+                reason=Reason.GPU_FAULT, slot=slot, node=node, cause=gpu.cause, remedy=gpu.remedy, fingerprint="gpu"
+            )
 
 
 def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     """Classify why a pod has terminated or is terminating. The pod is None if it no longer exists."""
     if pod is None:
-        return Fault(
-            reason=Reason.POD_DELETED, slot=slot, message=f"the pod of slot {slot} no longer exists", fingerprint="gone"
-        )
+        return Fault(reason=Reason.POD_DELETED, slot=slot, cause="the pod no longer exists", fingerprint="gone")
     node = world.nodes.get(pod.node or "")
-    location = f"pod {pod.name} (slot {slot}, node {pod.node or 'none'})"
     detail = f": {pod.exit_message}" if pod.exit_message else ""
     # The taint may come from a node failure or from an administrator.
     by_taint = pod.status_reason == "DeletionByTaintManager"
     has_no_node = pod.status_reason == "DeletionByPodGC"  # The node was removed from the cluster.
     if remedy := evictions.suggest_remedy(pod.status_message):
-        reason, outcome = Reason.STORAGE_EXCEEDED, f"was evicted: {pod.status_message.rstrip('.')}; {remedy}"
+        reason, outcome = Reason.STORAGE_EXCEEDED, f"was evicted: {pod.status_message}"
     elif pod.status_reason in EVICTIONS:
         detail = f": {pod.status_message}" if pod.status_message else detail
         reason, outcome = Reason.POD_EVICTED, f"was evicted ({pod.status_reason}){detail}"
@@ -210,7 +222,9 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
         slot=slot,
         node=pod.node,
         incarnation=pod.incarnation,
-        message=f"{location} {outcome}",
+        pod=pod.name,
+        cause=f"the pod {outcome}",
+        remedy=remedy or None,
         fingerprint=f"{reason}/{pod.phase}",
     )
 
@@ -218,34 +232,39 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
 def _build_container_fault(pod: Pod, detail: str) -> Fault:
     """Build the fault for a restarted trainer container. Its termination message takes precedence over the given detail."""
     detail = pod.exit_message or detail
-    kind = FailureKind.OTHER
+    kind, remedy = FailureKind.OTHER, None
     if pod.oom_killed:
         kind = FailureKind.OUT_OF_MEMORY
-        detail += "; raise limits.memory of the trainer container in spec.podTemplate"
-    message = f"the container ({pod.location}) restarted and lost its ranks: {detail}"
+        remedy = "raise limits.memory of the trainer container in spec.podTemplate"
+    cause = join_sentences(detail, "The container restarted and lost its ranks.")
     return Fault(
-        reason=Reason.AGENT_RESTARTED, slot=pod.slot, node=pod.node, message=message, fingerprint="agent", kind=kind
+        reason=Reason.AGENT_RESTARTED,
+        slot=pod.slot,
+        node=pod.node,
+        cause=cause,
+        remedy=remedy,
+        fingerprint="agent",
+        kind=kind,
     )
 
 
 def _find_agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int) -> list[Fault]:
     """Return the faults in one agent report. Exit code 0 before `steps` is a fault; pass 0 steps for a custom script."""
-    location = pod.location
     if report.attempt < attempt:
         # Every agent acknowledged this attempt before it started, so an older number means that the agent lost its state.
-        message = f"the agent ({location}) restarted and lost its ranks"
-        return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, message=message, fingerprint="agent")]
+        message = "the agent restarted and lost its ranks"
+        return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, cause=message, fingerprint="agent")]
     if report.attempt > attempt:
         return []
     if report.restore_failed is not None:
         checkpoint = report.restore_failed.checkpoint
-        message = f"checkpoint {checkpoint} could not be restored ({location}): {report.restore_failed.message}"
+        message = f"checkpoint {checkpoint} could not be restored: {report.restore_failed.message}"
         return [
             Fault(
                 reason=Reason.RESTORE_FAILED,
                 slot=slot,
                 node=pod.node,
-                message=message,
+                cause=message,
                 fingerprint=restore_fingerprint(checkpoint),
                 checkpoint=checkpoint,
             )
@@ -256,7 +275,7 @@ def _find_agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps:
     failed_ranks = [
         rank for rank in report.ranks if rank.exit_code not in (None, 0) or (rank.exit_code == 0 and rank.step < steps)
     ]
-    faults = [_build_rank_fault(rank, report, pod, slot, location, steps) for rank in failed_ranks]
+    faults = [_build_rank_fault(rank, report, pod, slot, steps) for rank in failed_ranks]
     if not faults and failure is not None:
         faults = [
             Fault(
@@ -264,17 +283,15 @@ def _find_agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps:
                 slot=slot,
                 rank=failure.rank,
                 node=pod.node,
-                message=f"{failure.message} ({location})",
+                cause=failure.message,
                 fingerprint=failure.fingerprint or failure.reason,
                 kind=failure.kind,
                 seconds_ago=failure.at_seconds_ago,
             )
         ]
     if not faults and report.state is AgentState.EXITED and any(rank.exit_code is None for rank in report.ranks):
-        message = f"ranks terminated without an exit code ({location})"
-        faults = [
-            Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, message=message, fingerprint="no exit code")
-        ]
+        message = "ranks terminated without an exit code"
+        faults = [Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, cause=message, fingerprint="no exit code")]
     return faults
 
 
@@ -282,7 +299,7 @@ def restore_fingerprint(checkpoint: CheckpointId) -> str:
     return f"restore/{checkpoint}"
 
 
-def _build_rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, location: str, steps: int) -> Fault:
+def _build_rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, steps: int) -> Fault:
     failure = report.failure
     is_same_rank = failure is not None and failure.rank in (None, rank.rank)
     code = rank.exit_code or 0
@@ -295,13 +312,13 @@ def _build_rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, loca
     else:
         reason, outcome = Reason.RANK_FAILED, f"exited with code {code}"
     after = f" after step {rank.step}" if steps or rank.step else ""
-    cause = f": {failure.cause}" if failure is not None and is_same_rank and failure.cause else ""
+    error = failure.cause if failure is not None and is_same_rank else ""
     return Fault(
         reason=reason,
         slot=slot,
         rank=rank.rank,
         node=pod.node,
-        message=f"rank {rank.rank} ({location}) {outcome}{after}{cause}",
+        cause=join_sentences(error, f"Rank {rank.rank} {outcome}{after}."),
         fingerprint=(failure.fingerprint if failure is not None and is_same_rank else "") or f"{reason}/{code}",
         kind=failure.kind if failure is not None else FailureKind.OTHER,
         seconds_ago=failure.at_seconds_ago if failure is not None and is_same_rank else 0.0,

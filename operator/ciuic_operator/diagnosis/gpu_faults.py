@@ -8,7 +8,9 @@ drivers 570 and later recommend is also considered.
 from collections.abc import Mapping
 
 from ciuic_api.gpu_recovery import DRAIN_AND_RESET, REQUIRED_REMEDIES, Remedy
-from ciuic_api.wire.messages import GpuFault, Report
+from ciuic_api.wire.messages import Report
+from ciuic_operator.core.messages import join_sentences
+from ciuic_operator.core.plan_builders import Notice
 
 NO_OUTPUT_TIMEOUT_SECONDS = 300.0
 """After a GPU fault, ranks that do not report progress count as stalled once they have logged nothing for this long."""
@@ -31,29 +33,34 @@ FATAL_XIDS: Mapping[int, tuple[str, Remedy]] = {
 }
 
 
-def describe_failed_gpu(report: Report) -> str:
-    """Describe the first unusable GPU in an agent report, with cause and remedy. Return an empty string if there is none."""
+def describe_failed_gpu(report: Report) -> Notice | None:
+    """Describe the first unusable GPU in an agent report, with cause and remedy."""
     for fault in sorted(report.gpu_faults, key=lambda fault: fault.xid not in FATAL_XIDS):
         if fault.xid in FATAL_XIDS:
             cause, remedy = FATAL_XIDS[fault.xid]
-            return f"GPU {fault.gpu} has failed: {cause} (XID {fault.xid}); {REQUIRED_REMEDIES.get(fault.recovery, remedy)}"
+            remedy = REQUIRED_REMEDIES.get(fault.recovery, remedy)
+            return _make_notice(f"GPU {fault.gpu} has failed: {cause} (XID {fault.xid})", remedy)
         if fault.recovery in REQUIRED_REMEDIES:
             error = f" after XID {fault.xid}" if fault.xid else ""
-            return (
-                f"GPU {fault.gpu} has failed: the driver requests recovery{error}; {REQUIRED_REMEDIES[fault.recovery]}"
-            )
-    return ""
+            cause = f"GPU {fault.gpu} has failed: the driver requests recovery{error}"
+            return _make_notice(cause, REQUIRED_REMEDIES[fault.recovery])
+    return None
 
 
-def describe_unresponsive_driver(report: Report) -> str:
-    """Return a warning if the NVIDIA driver is not responding, or an empty string. The driver may only be busy."""
-    unresponsive = any(fault.unresponsive for fault in report.gpu_faults)
-    return f"the NVIDIA driver is not responding; {Remedy.REBOOT} if this persists" if unresponsive else ""
+def describe_unresponsive_driver(report: Report) -> Notice | None:
+    """Describe an NVIDIA driver that is not responding. It may only be busy."""
+    if not any(fault.unresponsive for fault in report.gpu_faults):
+        return None
+    return _make_notice("The NVIDIA driver is not responding", f"{Remedy.REBOOT} if this persists")
 
 
-def describe_degraded_gpu(report: Report) -> str:
-    """Describe the first GPU that still works but needs a reset, or return an empty string if there is none."""
-    degraded_fault: GpuFault | None = next(
-        (fault for fault in report.gpu_faults if fault.recovery == DRAIN_AND_RESET), None
-    )
-    return f"GPU {degraded_fault.gpu} is degraded; {Remedy.RESET} after the job finishes" if degraded_fault else ""
+def describe_degraded_gpu(report: Report) -> Notice | None:
+    """Describe the first GPU that still works but needs a reset."""
+    for fault in report.gpu_faults:
+        if fault.recovery == DRAIN_AND_RESET:
+            return _make_notice(f"GPU {fault.gpu} is degraded", f"{Remedy.RESET} after the job finishes")
+    return None
+
+
+def _make_notice(cause: str, remedy: str) -> Notice:
+    return Notice(f"{cause}.", remedy=join_sentences(remedy))

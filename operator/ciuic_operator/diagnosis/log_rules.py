@@ -64,8 +64,7 @@ def find_matches(world: World) -> Iterator[Finding]:
         findings = [
             Finding(
                 rule=rule,
-                message=f"rank {observation.rank} ({world.current_pods[slot].location})"
-                f" triggered log rule {rule.name}: {observation.line}",
+                message=f"rank {observation.rank} triggered log rule {rule.name}: {observation.line}",
                 slot=slot,
                 rank=observation.rank,
                 kind=observation.kind,

@@ -3,13 +3,20 @@
 from collections.abc import Sequence
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import RECENT_FAILURES, FailureRecord, JobStatus
+from ciuic_api.status.job import RECENT_FAILURES, Failure, JobStatus
 from ciuic_api.wire.messages import Tier
 
 ROLLBACKS_ALLOWED = 2
+OLD_CAUSE_CHARACTERS = 300
 
 
-def prune_history(history: Sequence[FailureRecord]) -> tuple[FailureRecord, ...]:
+def append_failure(history: Sequence[Failure], failure: Failure) -> tuple[Failure, ...]:
+    """Add a failure. Older causes are shortened, because the whole status is written every few seconds."""
+    older = [entry.model_copy(update={"cause": entry.cause[:OLD_CAUSE_CHARACTERS]}) for entry in history]
+    return prune_history((*older, failure))
+
+
+def prune_history(history: Sequence[Failure]) -> tuple[Failure, ...]:
     """Keep the newest entries of each class, so that frequent preemptions cannot push out what a limit counts."""
     indexes = range(len(history))
     keep = set(indexes[-RECENT_FAILURES:])
@@ -19,7 +26,7 @@ def prune_history(history: Sequence[FailureRecord]) -> tuple[FailureRecord, ...]
     return tuple(history[i] for i in sorted(keep))
 
 
-def list_crash_loop_candidates(status: JobStatus) -> list[FailureRecord]:
+def list_crash_loop_candidates(status: JobStatus) -> list[Failure]:
     """Return the failures that count toward crash-loop detection, oldest first.
 
     Counting starts over when the job is resumed, because the user may have fixed the cause. It also starts over when a
@@ -33,7 +40,7 @@ def list_crash_loop_candidates(status: JobStatus) -> list[FailureRecord]:
     ]
 
 
-def _find_last_setback(history: Sequence[FailureRecord]) -> tuple[int, ...]:
+def _find_last_setback(history: Sequence[Failure]) -> tuple[int, ...]:
     """Find the last disruption that restored an older step than the recovery before it, as the loss of a node can.
 
     Returns the indexes of both entries, or an empty tuple.

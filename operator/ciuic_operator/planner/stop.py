@@ -40,6 +40,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import DrainedPod, Stop, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import RECONNECT_SECONDS, Agent, Plan, Pod, World
 from ciuic_operator.core.plan_builders import make_wait_plan
 from ciuic_operator.core.status import parse_time, seconds_since, timestamp, update_status
@@ -53,7 +54,6 @@ from .checkpoints.snapshots import (
     is_handoff_complete,
     would_lose_snapshot,
 )
-from .messages import join_sentences
 
 STOP_TIMEOUT_SECONDS = 300
 """A job that deletes or resizes all of its pods gets this long to save. Its ranks get half of the time."""

@@ -18,13 +18,13 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, ExclusionReason, State
 from ciuic_api.status.waits import Escalation, Wait, WaitKind
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Plan, Waiting, World
 from ciuic_operator.core.plan_builders import make_plan, starting_state
 from ciuic_operator.core.status import is_overdue, parse_time, timestamp, update_status
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 
 from .checkpoints.snapshots import would_lose_snapshot
-from .messages import join_sentences
 from .placement.node_exclusion import exclude_node
 from .placement.pods import has_tried_another_node
 
@@ -51,9 +51,7 @@ def escalate_wait(world: World, plan: Plan) -> Plan:
         f"The job has waited too long for {wait.kind.subject}.",
         f"Replacing {format_count(len(actions), 'pod')}, starting with {first.name} (node {first.node}).",
     )
-    return make_plan(
-        world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, urgent=True, warning=True
-    )
+    return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, urgent=True)
 
 
 def record_wait(world: World, plan: Plan) -> Plan:

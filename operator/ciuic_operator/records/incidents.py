@@ -18,8 +18,8 @@ from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 
 MAX_INCIDENTS = 200
 DETAILED_INCIDENTS = 8
-"""Older incidents lose their evidence, and their message is shortened."""
-SHORT_MESSAGE_CHARACTERS = 200
+"""Older incidents lose their evidence, and their cause is shortened."""
+SHORT_CAUSE_CHARACTERS = 200
 MAX_STACK_GROUPS = 8
 MAX_FRAMES = 12
 MAX_FRAME_CHARACTERS = 160
@@ -31,32 +31,12 @@ def list_incidents(status: JobStatus) -> list[Incident]:
     """Return the job's last failure and its current stall, if any, without evidence."""
     incidents = []
     if (failure := status.last_failure) is not None:
-        entry = next((entry for entry in status.failure_history if entry.attempt == failure.attempt), None)
-        incidents.append(
-            Incident(
-                attempt=failure.attempt,
-                time=parse_timestamp((entry and entry.failed_at) or failure.at).timestamp(),
-                reason=failure.reason,
-                message=failure.message,
-                rank=failure.rank,
-                slot=failure.slot,
-                node=failure.node,
-                failure=entry.to_json() if entry is not None else {},
-            )
-        )
+        time = parse_timestamp(failure.failed_at or failure.at).timestamp()
+        incidents.append(Incident(failure.attempt, time, failure.to_json(), is_failure=True))
     stall = find_warning(status, Reason.NO_PROGRESS)
     if stall is not None and (failure is None or failure.attempt < status.attempt):
-        incidents.append(
-            Incident(
-                attempt=status.attempt,
-                time=parse_timestamp(stall.since).timestamp(),
-                reason=Reason.NO_PROGRESS,
-                message=stall.cause,
-                rank=stall.rank,
-                slot=stall.slot,
-                node=stall.node,
-            )
-        )
+        time = parse_timestamp(stall.since).timestamp()
+        incidents.append(Incident(status.attempt, time, stall.to_json(), is_failure=False))
     return incidents
 
 
@@ -119,9 +99,9 @@ def update_incident(old: Incident | None, new: Incident) -> Incident:
     """Return the newer description of an attempt's incident. Evidence is kept after the pods that sent it are gone."""
     if old is None or old.evidence is None:
         return new
-    if old.failure is None and new.failure is not None and new.reason not in (*INFERRED_REASONS, Reason.GPU_FAULT):
+    if not old.is_failure and new.is_failure and new.reason not in (*INFERRED_REASONS, Reason.GPU_FAULT):
         return new  # The evidence belongs to a stall that is unrelated to the failure.
-    is_same_subject = (old.rank, old.failure is None) == (new.rank, new.failure is None)
+    is_same_subject = (old.rank, old.is_failure) == (new.rank, new.is_failure)
     if new.evidence is None or (is_same_subject and _measure_evidence(old.evidence) > _measure_evidence(new.evidence)):
         return replace(new, evidence=old.evidence)
     return new
@@ -137,8 +117,11 @@ def extend_failures(stored: Failures, new: Iterable[Incident]) -> Failures:
     for incident in new:
         by_attempt[incident.attempt] = update_incident(by_attempt.get(incident.attempt), incident)
     incidents = [by_attempt[attempt] for attempt in sorted(by_attempt)][-MAX_INCIDENTS:]
-    older = [
-        replace(incident, evidence=None, message=incident.message[:SHORT_MESSAGE_CHARACTERS])
-        for incident in incidents[:-DETAILED_INCIDENTS]
-    ]
+    older = map(_shorten_incident, incidents[:-DETAILED_INCIDENTS])
     return Failures((*older, *incidents[-DETAILED_INCIDENTS:]))
+
+
+def _shorten_incident(incident: Incident) -> Incident:
+    problem = {key: value for key, value in incident.problem.items() if key not in ("remedy", "diagnosticsURI")}
+    problem["cause"] = str(problem.get("cause", ""))[:SHORT_CAUSE_CHARACTERS]
+    return replace(incident, evidence=None, problem=problem)

@@ -87,7 +87,7 @@ def recover(job: TrainingJob, framework: Framework, count: int, reason: str) -> 
     job.wait_committed(step)
     FAULTS[reason](job)
     status = job.wait("the fault is detected", lambda status: status["restarts"]["total"] >= count)
-    assert status["lastFailure"]["reason"] == reason, status["lastFailure"]
+    assert status["failureHistory"][-1]["reason"] == reason, status["failureHistory"][-1]
     set_step_timeout(job, 600)
     if step + SAVE_STEPS < STEPS:
         pause_after_save(job, step + SAVE_STEPS)

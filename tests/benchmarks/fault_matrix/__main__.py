@@ -144,7 +144,7 @@ def _measured_phases(status: dict[str, Any]) -> set[str]:
 
 
 def _has_recovered(status: dict[str, Any], attempt: int) -> bool:
-    return any(item["attempt"] == attempt and item.get("recovered") for item in status.get("failureHistory", ()))
+    return any(item["attempt"] == attempt and "recoveredSeconds" in item for item in status.get("failureHistory", ()))
 
 
 def camel(name: str) -> str:

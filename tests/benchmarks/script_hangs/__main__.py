@@ -40,7 +40,7 @@ async def measure(api: ApiServer, directory: Path, scenario: str) -> str:
     def read_final_status() -> dict[str, Any]:
         pods.refresh_tokens()
         status = job.status()
-        return status if "lastFailure" in status or status.get("state") == "Complete" else {}
+        return status if status.get("failureHistory") or status.get("state") == "Complete" else {}
 
     job.apply()
     await job.wait_for_pods("tiny-0-0", "tiny-1-1")
@@ -56,13 +56,13 @@ async def measure(api: ApiServer, directory: Path, scenario: str) -> str:
 
 
 def describe_result(job: LiveJob, status: dict[str, Any], log: str) -> str:
-    failure = status.get("lastFailure")
+    failure = next(reversed(status.get("failureHistory", [])), None)
     if failure is None:
         stalls = sum(reason == "NoProgress" for reason, _ in job.events())
-        return f"Complete with {status['restarts']['total']} restarts and {stalls} Stalled events"
+        return f"Complete with {status['restarts']['total']} restarts and {stalls} NoProgress events"
     hang = re.search(r"hanging at ([\d.]+)", log)
     if hang is None:
-        return f"Unexpected restart: {failure['message']}"
+        return f"Unexpected restart: {failure['cause']}"
     return (
         f"{failure['reason']} after {time.time() - float(hang[1]):.0f} s, suspect rank {failure.get('rank', 'unknown')}"
     )

@@ -305,9 +305,9 @@ def routed(names: list[str], status: JobStatus, when: list[str] | None = None) -
 
 
 def failing(restarts: int) -> JobStatus:
-    failure = {"reason": "RankKilled", "message": f"rank {restarts}", "slot": 0, "at": "2026-11-30T11:59:00Z"}
+    failure = {"reason": "RankKilled", "cause": f"rank {restarts}", "slot": 0, "at": "2026-11-30T11:59:00Z"}
     return JobStatus.model_validate(
-        {"state": "Restarting", "attempt": restarts + 1, "reason": "RankKilled", "lastFailure": failure,
+        {"state": "Restarting", "attempt": restarts + 1, "reason": "RankKilled", "failureHistory": [failure],
          "restarts": {"total": restarts}}
     )  # fmt: skip
 

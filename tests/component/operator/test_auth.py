@@ -25,7 +25,7 @@ from tests.support.kube_objects import job_body, pod_body, pod_token
 
 CLAIM = Claim(namespace="team", job="tiny", job_uid="u", token=pod_token("uid-tiny-0-0"), remote="10.0.0.1")
 FORGED = pod_token("uid-tiny-0-0", signature="forged")
-JOB = parse(job_body(status={"internal": {"nextIncarnation": 8}})).job
+JOB = parse(job_body(status={"nextIncarnation": 8})).job
 AUDIENCE = token_audience("team", "tiny", "u")
 
 

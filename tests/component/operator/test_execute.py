@@ -41,7 +41,7 @@ async def test_status_is_written_before_directives_and_actions() -> None:
     await cluster.apply_plan(plan(*actions, urgent=True, next_incarnation=1))
     assert cluster.done[:2] == ["write status", "publish"]
     assert sorted(cluster.done[2:]) == ["create tiny-0-0", "delete job u", "delete old o 0"]
-    assert cluster.body["status"]["internal"]["nextIncarnation"] == 1
+    assert cluster.body["status"]["nextIncarnation"] == 1
 
 
 async def test_after_a_conflict_nothing_is_done() -> None:
@@ -202,8 +202,8 @@ async def test_slow_pod_creation_stops_at_the_time_budget() -> None:
 async def test_an_event_is_not_repeated_for_ten_minutes() -> None:
     cluster = Cluster()
     execute = cluster.execute()
-    emit = EmitEvent(reason=Reason.RANK_KILLED, message="rank 1 was killed", warning=True)
-    other = EmitEvent(reason=Reason.RANK_KILLED, message="rank 0 was killed", warning=True)
+    emit = EmitEvent(reason=Reason.RANK_KILLED, message="rank 1 was killed")
+    other = EmitEvent(reason=Reason.RANK_KILLED, message="rank 0 was killed")
     await cluster.apply_plan(plan(emit), execute)
     await cluster.apply_plan(plan(emit, other), execute)
     assert len(cluster.events) == 2

@@ -57,9 +57,9 @@ async def test_failed_gpu_is_blamed_for_a_rank_exit_in_another_pod(
         (rank,) = await eventually("a rank is running", pods.agents["tiny-0-0"].ranks)
         os.kill(rank, signal.SIGKILL)
         status = await job.wait_for_status("a new attempt", attempt=2)
-        failure = status["lastFailure"]
+        failure = status["failureHistory"][-1]
         assert (failure["reason"], failure["slot"], failure["node"]) == ("GpuFault", 1, "broken"), failure
-        assert "XID 95" in failure["message"] and status["restarts"]["hardware"] == 1
+        assert "XID 95" in failure["cause"] and status["restarts"]["hardware"] == 1
         await eventually("the pod is replaced", lambda: "tiny-1-2" in job.pods())
         assert job.pods()["tiny-1-2"]["metadata"]["annotations"][ANNOTATION_AVOID] == "broken"
     finally:

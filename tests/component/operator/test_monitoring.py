@@ -215,4 +215,4 @@ async def train_and_recover(job: LiveJob, pods: Pods, s3: S3Server, output: Path
     await eventually("a checkpoint is stored", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
     (rank,) = pods.agents["tiny-0-0"].ranks()
     os.kill(rank, signal.SIGKILL)
-    await eventually("the job recovers", lambda: "recoveredSeconds" in job.status().get("lastFailure", {}))
+    await eventually("the job recovers", lambda: "recoveredSeconds" in (job.status().get("failureHistory") or [{}])[-1])

@@ -50,7 +50,7 @@ class Sources:
 
     def __post_init__(self) -> None:
         self.jobs = JobCache()
-        self.body.setdefault("status", {}).setdefault("internal", {}).setdefault("nextIncarnation", 2)
+        self.body.setdefault("status", {}).setdefault("nextIncarnation", 2)
         self.jobs.update(self.body)
         self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
         self.nodes: Store[NodeRecord] = Store({"name": lambda r: r.node.name}, lambda before, after: None)
@@ -149,7 +149,7 @@ async def test_free_nodes_are_listed_after_a_recent_failure_or_gpu_fault() -> No
         sources.pod("past-0-0", owner="past", job="past", spec={"nodeName": "free"}, status={"phase": "Succeeded"})
         sources.pod("forged", owner="missing", job="x", spec={"nodeName": "free"})
         for name in ("other", "past"):
-            sources.jobs.update(job_body(name, 5, name, status={"internal": {"nextIncarnation": 1}}))
+            sources.jobs.update(job_body(name, 5, name, status={"nextIncarnation": 1}))
         states: dict[str, dict[str, Any]] = {
             "taken": {},
             "taken too": {},

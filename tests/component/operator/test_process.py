@@ -34,7 +34,7 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
     job.agents["tiny-1-1"].lose_rank()
     status = await job.wait_for_status("a new attempt", state="Running", attempt=2)
     assert status["restarts"] == {"total": 1, "software": 1, "hardware": 0, "disruption": 0, "falsePositive": 0}
-    assert status["lastFailure"]["rank"] == 1
+    assert status["failureHistory"][-1]["rank"] == 1
     assert job.uids() == before, "healthy pods stay"
     for agent in job.agents.values():
         attempts = [directive.attempt for directive in agent.directives]
@@ -210,14 +210,14 @@ async def test_crash_during_pod_creation_creates_no_duplicates(
     await operator.start()
     job.apply()
     assert await operator.wait_for_exit() == crashing_operator.CRASH_EXIT_CODE
-    assert job.status()["internal"]["nextIncarnation"] == 2
+    assert job.status()["nextIncarnation"] == 2
     assert set(job.pods()) == (set() if point == "after-persist" else {"tiny-0-0", "tiny-1-1"})
     await operator.start()
     if point == "after-persist":
         await job.wait_for_pods("tiny-0-2", "tiny-1-3")
     job.connect()
     status = await job.wait_for_status("it runs", state="Running", attempt=1)
-    assert status["internal"]["nextIncarnation"] == (4 if point == "after-persist" else 2)
+    assert status["nextIncarnation"] == (4 if point == "after-persist" else 2)
     assert len(job.pods()) == 2, "nothing is started twice"
     await job.stop_agents()
 
@@ -236,7 +236,7 @@ async def test_crash_during_a_restart_keeps_attempt_numbers_consistent(
         assert all(directive.attempt < 2 for agent in job.agents.values() for directive in agent.directives)
     await operator.start()
     status = await job.wait_for_status("attempt 2 runs", state="Running", attempt=2)
-    assert status["restarts"]["total"] == 1 and status["internal"]["nextIncarnation"] == 2
+    assert status["restarts"]["total"] == 1 and status["nextIncarnation"] == 2
     for agent in job.agents.values():
         runs = [directive.attempt for directive in agent.directives if directive.run]
         assert sorted(set(runs)) == [1, 2], "no number is used twice, none is left out"

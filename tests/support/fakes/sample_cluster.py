@@ -107,15 +107,26 @@ class SampleCluster(Cluster):
         failures = [
             {"attempt": index + 1, "reason": reason, "at": stamp(at), "rank": rank, "slot": 64, "node": "gpu-064"}
             | {"step": round(share * step), "lostSteps": 4, "restored": {"step": round(share * step) - 4, "attempt": 1}}
-            | {"stages": STAGES, "recovered": True, "tier": "memory"}
+            | {"stages": STAGES, "recoveredSeconds": 190, "tier": "memory"}
             for index, (share, at, reason, rank) in enumerate(
                 zip(shares, failure_times, ("NodeLost", "RankKilled", "Hang"), (None, 515, SUSPECT), strict=False)
             )
         ]
         hang = "No rank has made progress for 94 s (phase step, timeout 90 s, step 52658)."
-        message = f"{hang} Rank {SUSPECT} (slot 64, node gpu-064) is blocking the other ranks: it has not reached"
-        message += " all_gather 8812, where the other ranks are waiting."
-        slow = f"Rank {STRAGGLER} (node gpu-100) takes 1.6 times as long to compute as the other ranks."
+        cause = (
+            f"Rank {SUSPECT} is blocking the other ranks: it has not reached all_gather 8812, where they are waiting."
+        )
+        causes = (
+            "The pod was lost because its node is unavailable.",
+            "Rank 515 was killed by SIGKILL.",
+            f"{cause} {hang}",
+        )
+        failures = [failure | {"cause": cause} for failure, cause in zip(failures, causes, strict=False)]
+        stall = {
+            "reason": "NoProgress",
+            "cause": "No rank has made progress for 240 s. Stack traces show no suspect rank.",
+        }
+        slow = f"Rank {STRAGGLER} takes 1.6 times as long to compute as the other ranks."
         warning = {"reason": "SlowRank", "since": stamp(end), "cause": slow, "rank": STRAGGLER, "node": "gpu-100"}
         elapsed = round(1000 * (end - start))
         marks = [(0, 0, 0), (1, 180_000, 0), (step, elapsed, elapsed - 180_000 - 190_000 * len(failures))]
@@ -124,28 +135,30 @@ class SampleCluster(Cluster):
         status: Json = {
             "state": "Running",
             "reason": "NoProgress" if stalled else "Training",
-            "message": "No rank has made progress for 240 s. Stack traces show no suspect rank." if stalled else "",
+            "message": stall["cause"] if stalled else "",
+            "problem": stall if stalled else None,
             "attempt": len(failures) + 1,
             "progress": {
                 "step": step,
                 "loss": "1.8412",
                 "evalLoss": "1.8870",
                 "ettr": "0.925" if stalled else "0.999",
+                "goodput": {"since": stamp(start), "marks": [dict(zip(keys, m, strict=True)) for m in marks]},
                 **training,
             },
-            "checkpoints": {"lastCommitted": {"step": step // 100 * 100, "attempt": 1, "at": stamp(end - 380)}},
+            "checkpoints": {
+                "lastCommitted": {"step": step // 100 * 100, "attempt": 1, "tier": "s3", "at": stamp(end - 380)}
+            },
             "restarts": {"total": len(failures)},
             "failureHistory": failures,
-            "lastFailure": failures and failures[-1] | {"message": message},
             "warnings": [] if stalled else [warning],
-            "internal": {"goodput": {"since": stamp(start), "marks": [dict(zip(keys, m, strict=True)) for m in marks]}},
             "preflight": _build_preflight(),
         }
         self._add_job(name, 128, status)
         self._add_record(name, r.Part.HISTORY, _build_history(start, end, step, failure_times))
         self._add_record(name, r.Part.RANKS, _build_ranks(name, self.now, step, stalled))
         if not stalled:
-            incident = r.Incident(3, failure_times[-1], "Hang", message, SUSPECT, 64, "gpu-064", {}, _build_evidence())
+            incident = r.Incident(3, failure_times[-1], failures[-1], True, _build_evidence())
             self._add_record(name, r.Part.FAILURES, r.Failures((incident,)))
 
     def _add_small_jobs(self) -> None:
@@ -156,15 +169,29 @@ class SampleCluster(Cluster):
         self._add_job("reward-model", 1, complete, custom_script=True)
         samples = (r.Sample(self.now - 3900 + 11 * step, step=step, steps_per_second=0.09) for step in range(1, 301))
         self._add_record("reward-model", r.Part.HISTORY, r.History(tuple(samples)))
-        message = f"Rank 3 exited with code 1: KeyError: '{MARKUP}'"
-        failure = {"attempt": 3, "reason": "RankFailed", "at": times["completionTime"], "rank": 3, "node": "gpu-131"}
+        message = f"KeyError: '{MARKUP}'. Rank 3 exited with code 1."
+        failure: Json = {
+            "attempt": 3,
+            "reason": "RankFailed",
+            "at": times["completionTime"],
+            "rank": 3,
+            "node": "gpu-131",
+        }
+        failure |= {"cause": message}
+        problem = {
+            "reason": "CrashLoop",
+            "cause": message,
+            "rank": 3,
+            "node": "gpu-131",
+            "remedy": "Correct the error.",
+        }
         failed = {"state": "Failed", "reason": "CrashLoop", "message": message, "attempt": 3, "restarts": {"total": 2}}
         self._add_job(
-            "sft-chat", 2, failed | times | {"lastFailure": failure | {"message": message}}, custom_script=True
+            "sft-chat", 2, failed | times | {"failureHistory": [failure], "problem": problem}, custom_script=True
         )
         lines = ("Traceback (most recent call last):", '  File "sft.py", line 40, in collate', f"KeyError: '{MARKUP}'")
         evidence = r.Evidence(False, 1, (r.StackGroup((3,), "S", (MARKUP,)),), output=(r.RankLines(3, lines),))
-        incident = r.Incident(3, self.now - 600, "RankFailed", message, 3, 0, "gpu-131", {}, evidence)
+        incident = r.Incident(3, self.now - 600, failure, True, evidence)
         self._add_record("sft-chat", r.Part.FAILURES, r.Failures((incident,)))
         rows = [r.RankRow(rank, "step", 41, exit_code=1 if rank == 3 else None) for rank in range(16)]
         pods = tuple(r.PodRow(slot, f"sft-chat-{slot}", "gpu-131", 0, tuple(rows[8 * slot :][:8])) for slot in (0, 1))

@@ -19,7 +19,7 @@ JOB = {
         "checkpoint": {"path": "pvc://shared/runs/"},
         "podTemplate": {"spec": {"serviceAccountName": "training", "containers": [TRAINER], "volumes": [VOLUME]}},
     },
-    "status": {"image": "trainer:1", "agentImage": "agent:1", "internal": {"nextIncarnation": 1}},
+    "status": {"image": "trainer:1", "agentImage": "agent:1", "nextIncarnation": 1},
 }
 ROOT_POD = {
     "metadata": {"labels": {LABEL_JOB_UID: "u", LABEL_INCARNATION: "0"}},

@@ -132,7 +132,11 @@ def test_watch_exits_when_the_job_finishes(
         ({}, {}, True),
         ({"generation": 2}, {}, False),
         ({"generation": 2}, {"observedGeneration": 2}, False),
-        ({"generation": 2}, {"observedGeneration": 2, "warnings": [{"reason": "SpecIgnored", "cause": ""}]}, True),
+        (
+            {"generation": 2},
+            {"observedGeneration": 2, "warnings": [{"reason": "SpecIgnored", "cause": "", "since": ""}]},
+            True,
+        ),
         ({"annotations": {"ciuic.io/restarted-at": "new"}}, {}, False),
         ({"annotations": {"ciuic.io/restarted-at": "old"}}, {}, True),
         ({"labels": {"ciuic.io/watchdog": "true"}}, {"reason": "WatchdogOff"}, False),
@@ -141,11 +145,11 @@ def test_watch_exits_when_the_job_finishes(
 def test_failed_job_is_not_finished_while_its_retry_is_pending(
     metadata: dict[str, Any], status: dict[str, Any], is_finished: bool
 ) -> None:
-    internal = {"revision": {"generation": 1}, "handledRestartRequest": "old"}
+    handled = {"revision": {"generation": 1}, "handledRestartRequest": "old"}
     job = {
         "metadata": {"namespace": "x", "name": "tiny", "generation": 1} | metadata,
         "spec": {},
-        "status": {"state": "Failed", "observedGeneration": 1, "internal": internal} | status,
+        "status": {"state": "Failed", "observedGeneration": 1} | handled | status,
     }
     assert summarize_job(job, []).is_finished is is_finished
 
@@ -240,7 +244,7 @@ def test_avoid_node_adds_and_removes_exclusions(monkeypatch: pytest.MonkeyPatch)
         "'Node 8' is not a valid node name"
     )
     assert str(run(monkeypatch, api, "avoid-node", "tiny", "node8").exception).startswith("there is no node node8; ")
-    exclusion = {"node": "node2", "message": "a GPU failed", "until": "2026-12-02T12:34:56Z"}
+    exclusion = {"node": "node2", "reason": "GpuFault", "message": "a GPU failed", "until": "2026-12-02T12:34:56Z"}
     job["status"]["excludedNodes"] = [exclusion]
     notice = (
         "--undo does not remove the operator's automatic exclusion: node2 until 2026-12-02 12:34:56 UTC: a GPU failed"
@@ -322,7 +326,7 @@ def test_diagnostics_fall_back_to_pods_without_s3_access(monkeypatch: pytest.Mon
     monkeypatch.setattr(Cluster, "execute", lambda *_: (0, text))
     data = responses("restarting")
     job = data[f"GET {TINY}"][1]
-    job["status"]["lastFailure"]["diagnosticsURI"] = "s3://ckpt/x/tiny/diagnostics/a1.json"
+    job["status"]["failureHistory"][-1]["diagnosticsURI"] = "s3://ckpt/x/tiny/diagnostics/a1.json"
     job["spec"]["checkpoint"]["secretName"] = "keys"
     result = run(monkeypatch, FakeApi(data), "diagnostics", "tiny")
     assert result.exit_code == 0 and "boom" in result.stdout, result.exception
@@ -342,8 +346,16 @@ def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.setattr(Cluster, "execute", execute)
     message = "No rank has made progress for 700 s. The job is not restarted because watchdog.notifyOnly covers hangs."
-    failed = load_recording("restarting")["job"]["status"]["lastFailure"]
-    stalled = FakeApi(responses("running", reason="NoProgress", message=message, attempt=7, lastFailure=failed))
+    failed = load_recording("restarting")["job"]["status"]["failureHistory"]
+    stalled = FakeApi(
+        responses(
+            "running",
+            reason="NoProgress",
+            problem={"reason": "NoProgress", "cause": message},
+            attempt=7,
+            failureHistory=failed,
+        )
+    )
     early = run(monkeypatch, stalled, "diagnostics", "tiny")
     assert str(early.exception).startswith("the pods have not collected diagnostics for the stall yet")
     content = json.dumps(

@@ -177,17 +177,18 @@ def test_job_without_failures_is_an_error() -> None:
 
 def test_earlier_failures_with_diagnostics_are_candidates() -> None:
     job = load_recording("crash-loop")["job"]
-    history = [
+    history: list[dict[str, Any]] = [
         {"reason": "RankFailed", "attempt": 3, "diagnosticsURI": "s3://b/a3/x"},
         {"reason": "Hang"},
-        {"reason": "x"},
+        {"reason": "PodDeleted"},
     ]
-    job["status"] |= {"failureHistory": history, "lastFailure": {"reason": "PodDeleted", "attempt": 5}}
+    job["status"] |= {"failureHistory": [{"cause": "", "at": ""} | entry for entry in history]}
     assert [entry["reason"] for entry in list_failures(job)] == ["PodDeleted", "RankFailed"]
-    stalled = {"reason": "NoProgress", "cause": "stands", "diagnosticsURI": "s3://b/a5/y"}
-    job["status"] |= {"reason": "NoProgress", "message": "stands", "attempt": 5, "warnings": [stalled]}
+    problem = {"reason": "NoProgress", "cause": "stands"}
+    stalled = problem | {"since": "", "diagnosticsURI": "s3://b/a5/y"}
+    job["status"] |= {"reason": "NoProgress", "problem": problem, "attempt": 5, "warnings": [stalled]}
     assert list_failures(job) == [
-        {"reason": "NoProgress", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}
+        {"reason": "NoProgress", "cause": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}
     ]
 
 

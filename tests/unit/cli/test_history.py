@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.status.job import RECENT_FAILURES
+from ciuic_cli.client.job_summary import summarize_job
 from ciuic_cli.common.console import create_console
 from ciuic_cli.views.history import format_ettr, format_totals, render_history
 from tests.unit.cli.recordings import NAMES, load_recording, load_summary, update_status
@@ -27,7 +28,8 @@ RECOVERED = {
     "tier": "memory",
     "lostSteps": 1,
     "stages": STAGES,
-    "recovered": True,
+    "recoveredSeconds": 7,
+    "cause": "Rank 1 was killed by SIGKILL.",
 }
 IN_PROGRESS = {
     "at": "2026-11-30T23:35:00Z",
@@ -39,7 +41,7 @@ IN_PROGRESS = {
     "node": "node0",
     "attempt": 2,
     "stages": {"detect": 0, "decide": 0, "kill": 1200},
-    "recovered": False,
+    "cause": "The pod was lost.",
 }
 
 
@@ -48,7 +50,7 @@ def render_lines(width: int = 120, **status: Any) -> list[str]:
     update_status(job, **({"attempt": 3, "state": "Restarting"} | status))
     screen = create_console(width=width, color_system=None)
     with screen.capture() as capture:
-        screen.print(render_history(job), crop=False)
+        screen.print(render_history(summarize_job(job, [])), crop=False)
     return [line.rstrip() for line in capture.get().splitlines()]
 
 
@@ -59,6 +61,10 @@ def test_history_shows_failures_stages_and_totals() -> None:
     )
     assert text == [
         "tiny  2 failures",
+        "",
+        "#  CAUSE",
+        "1  Rank 1 was killed by SIGKILL.",
+        "2  The pod was lost.",
         "",
         "#  WHEN (UTC)           REASON      CLASS       SOURCE         RECOVERY               LOST",
         "1  2026-11-30 23:34:42  RankKilled  software    rank 1, node1  from step 55 (memory)     1",
@@ -77,15 +83,19 @@ def test_history_shows_failures_stages_and_totals() -> None:
     ("entry", "status", "recovery"),
     [
         (RECOVERED | {"restored": None, "tier": "none"}, {}, "from step 0"),
-        (RECOVERED | {"recovered": False, "attempt": 2}, {}, "from step 55 (memory), in progress"),
-        (RECOVERED | {"recovered": False, "attempt": 1}, {}, "from step 55 (memory), interrupted"),
-        (RECOVERED | {"recovered": False, "attempt": 2}, {"state": "Failed"}, "from step 55 (memory), interrupted"),
+        (RECOVERED | {"recoveredSeconds": None, "attempt": 2}, {}, "from step 55 (memory), in progress"),
+        (RECOVERED | {"recoveredSeconds": None, "attempt": 1}, {}, "from step 55 (memory), interrupted"),
+        (
+            RECOVERED | {"recoveredSeconds": None, "attempt": 2},
+            {"state": "Failed"},
+            "from step 55 (memory), interrupted",
+        ),
         (IN_PROGRESS | {"attempt": 3}, {"state": "Failed"}, "not restarted"),
         (RECOVERED | {"stages": None}, {}, "-"),
     ],
 )
 def test_recovery_column_describes_the_outcome(entry: dict[str, Any], status: dict[str, Any], recovery: str) -> None:
-    row = next(line for line in render_lines(**{"failureHistory": [entry], **status}) if line.startswith("1 "))
+    row = next(line for line in render_lines(**{"failureHistory": [entry], **status}) if line.startswith("1  2026"))
     assert row.split("node")[1][1:].strip().startswith(recovery + "  ")
 
 
@@ -97,7 +107,7 @@ def test_custom_script_has_no_lost_steps() -> None:
     ]
     screen = create_console(width=120, color_system=None)
     with screen.capture() as capture:
-        screen.print(render_history(job), crop=False)
+        screen.print(render_history(summarize_job(job, [])), crop=False)
     assert "script restarted" in capture.get() and "steps lost" not in capture.get()
 
 
@@ -105,7 +115,7 @@ def test_false_positive_restarts_are_marked() -> None:
     text = render_lines(
         failureHistory=[RECOVERED | {"falsePositive": True}], restarts={"total": 1, "software": 1, "falsePositive": 1}
     )
-    assert "software, false positive" in text[3] and "1 false positive" in text[-1]
+    assert "software, false positive" in text[6] and "1 false positive" in text[-1]
 
 
 def test_truncated_history_is_indicated() -> None:
@@ -121,10 +131,10 @@ def test_entries_without_stages_can_be_rendered(name: str) -> None:
     job = load_recording(name)["job"]
     screen = create_console(width=100, color_system=None)
     with screen.capture() as capture:
-        screen.print(render_history(job))
+        screen.print(render_history(summarize_job(job, [])))
     text = capture.get()
     assert ("no failures" in text) == (not job["status"].get("failureHistory"))
-    assert format_totals(job["status"], resumes_exactly="command" not in job["spec"]) in " ".join(text.split("\n"))
+    assert format_totals(summarize_job(job, [])) in " ".join(text.split("\n"))
 
 
 def test_status_shows_ettr() -> None:

@@ -39,10 +39,10 @@ def test_lines_are_filtered_by_rank() -> None:
 
 
 def test_logs_of_a_finished_job_wait_for_stale_pod_status() -> None:
-    stale = replace(JOB, pods=tuple(replace(pod, ready_to_log=False) for pod in JOB.pods))
+    stale = JOB.model_copy(update={"pods": tuple(replace(pod, ready_to_log=False) for pod in JOB.pods)})
     assert wait_for_pod_status(iter([stale, stale, JOB]).__next__, 0) is JOB
     assert wait_for_pod_status(lambda: stale, 0) is stale, "the wait is bounded"
-    pending = replace(stale, state="Pending")
+    pending = stale.model_copy(update={"state": "Pending"})
     assert wait_for_pod_status(iter([pending]).__next__, 0) is pending
 
 
@@ -73,12 +73,12 @@ def test_failed_selects_the_failed_rank() -> None:
     job = load_summary("crash-loop")
     selection = parse_selection(job, "failed")
     assert selection.ranks == frozenset({1}) and selection.slots == frozenset({1})
-    assert selection.note.startswith("rank 1, RankFailed: Rank 1 (slot 1, pod crashing-1-1")
+    assert selection.note.startswith("rank 1, RankFailed: I am rank 1. Rank 1 exited")
 
 
 def test_failure_without_a_rank_selects_its_slot() -> None:
     job = load_summary(
-        "complete", lastFailure={"reason": "PodDeleted", "message": "gone", "slot": 1, "at": "2026-11-30T23:34:42Z"}
+        "complete", failureHistory=[{"reason": "PodDeleted", "cause": "gone", "slot": 1, "at": "2026-11-30T23:34:42Z"}]
     )
     selection = parse_selection(job, "failed")
     assert selection.ranks is None and selection.slots == frozenset({1})

@@ -37,16 +37,16 @@ class FakeCluster:
         self.attempt += not suspended
 
     def get_job(self, name: str) -> Json:
-        checkpoint = {"step": 20, "attempt": self.attempt}
+        checkpoint = {"step": 20, "attempt": self.attempt, "tier": "s3", "at": ""}
         status = {
             "state": self.state,
             "attempt": self.attempt,
-            "internal": {"ranksStarted": True},
+            "ranksStarted": True,
             "preflight": {"benchmark": {"allReduceMegabitsPerSecond": 900}},
             "transport": "RDMA",
             "progress": {"step": 20, "loss": "5.0"},
             "checkpoints": {"lastCheckpoint": checkpoint, "restored": checkpoint},
-            "lastFailure": self.failure,
+            "failureHistory": [self.failure | {"cause": "", "at": ""}] if self.failure else [],
         }
         spec = self.jobs[name]["spec"] | {"network": {"rdma": {"mode": "HostNetwork"}}}
         return {"metadata": {"name": name, "namespace": "team"}, "spec": spec, "status": status | self.changes}
@@ -72,13 +72,16 @@ class FakeCluster:
     [
         ({}, []),
         ({"reason": "InvalidSpec"}, ["preflight"]),
-        ({"internal": {}}, ["preflight"]),
-        ({"restarts": {"total": 1}, "lastFailure": {"reason": "RankFailed"}}, ["preflight"]),
+        ({"ranksStarted": False}, ["preflight"]),
+        (
+            {"restarts": {"total": 1}, "failureHistory": [{"reason": "RankFailed", "cause": "", "at": ""}]},
+            ["preflight"],
+        ),
         ({"preflight": {}}, ["bandwidth"]),
         ({"progress": {"step": 20, "loss": "nan"}}, ["train"]),
         ({"transport": "Socket"}, ["transport"]),
-        ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1}}}, ["kill"]),
-        ({"lastFailure": {"reason": "RankKilled", "rank": 1, "message": ""}}, ["hang"]),
+        ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1, "tier": "s3", "at": ""}}}, ["kill"]),
+        ({"failureHistory": [{"reason": "RankKilled", "rank": 1, "cause": ""}]}, ["hang"]),
         ({"state": "Running"}, ["resume"]),
     ],
 )

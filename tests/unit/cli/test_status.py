@@ -1,6 +1,6 @@
 """The output of `kubectl deepseek status` for recorded jobs, rendered without color."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -49,7 +49,7 @@ def test_completed_job_shows_its_recovery() -> None:
     assert "restarts     1 (1 after failures, 0 after disruptions)" in text
     assert "checkpoints  store 120.a2, " in text
     assert "failure      RankKilled, 30s ago, recovered in 11s" in text
-    assert "Rank 1 (slot 1, pod tiny-1-1, node node1) was killed by SIGKILL" in text
+    assert "Rank 1 was killed by SIGKILL" in text and "location     rank 1, slot 1, pod tiny-1-1, node node1" in text
     assert "next" not in text, "nothing is left to do for a complete job"
 
 
@@ -69,15 +69,38 @@ def test_failed_job_suggests_logs() -> None:
 def test_rank_output_is_not_treated_as_markup() -> None:
     message = "[rank1]: ValueError: [/b] is no :fire: [/usr/lib/x.py]"
     body = load_recording("crash-loop")["job"]
-    body["status"]["message"] = message
-    body["status"]["lastFailure"]["message"] = message
-    assert render(summarize_job(body, []), width=200).count(message) == 2
+    body["status"]["problem"]["cause"] = message
+    assert message in render(summarize_job(body, []), width=200)
+
+
+def test_status_and_list_show_the_whole_cause_first_in_a_narrow_terminal() -> None:
+    error = "ModuleNotFoundError: No module named 'flash_attn'."
+    problem = {"reason": "CrashLoop", "cause": f"{error} {'More text. ' * 100}", "rank": 1, "remedy": "Install it."}
+    job = load_summary("crash-loop", problem=problem)
+    lines = render(job, width=80).splitlines()
+    assert lines[1].startswith(f"cause        {error}")
+    assert lines[lines.index("location     rank 1") + 1] == "remedy       Install it."
+    screen = create_console(width=80, color_system=None)
+    with screen.capture() as capture:
+        screen.print(render_job_list([job, load_summary("running")], datetime.now(UTC)))
+    assert f"crashing  {error}" in capture.get() and len(capture.get().splitlines()) < 12
+
+
+def test_status_of_another_version_is_read_as_far_as_possible() -> None:
+    body = load_recording("restarting")["job"]
+    body["status"] |= {"newField": 1, "transport": "Pigeon", "warnings": [{"reason": "Incomplete"}]}
+    body["status"]["failureHistory"][0] |= {"kind": "NewKind", "newField": 1}
+    job = summarize_job(body, [])
+    assert (job.transport, job.warnings, job.attempt) == (None, (), 2)
+    assert job.last_failure is not None and job.last_failure.rank == 1
+    assert body["status"]["transport"] == "Pigeon", "the object is not modified"
 
 
 def test_excluded_nodes_are_shown_with_the_reason() -> None:
     body = load_recording("running")["job"]
     body["metadata"].setdefault("annotations", {})["ciuic.io/avoid-nodes"] = "node7"
     failed = {
+        "reason": "RepeatedFailures",
         "message": "2 consecutive failures, most recently RankKilled in attempt 2",
         "until": "2026-12-02T12:34:56Z",
     }
@@ -96,7 +119,7 @@ def test_excluded_nodes_are_shown_with_the_reason() -> None:
 
 def test_start_step_is_hidden_until_ranks_start() -> None:
     body = load_recording("running")["job"]
-    body["status"]["internal"]["ranksStarted"] = False
+    body["status"]["ranksStarted"] = False
     assert "from step 0" not in render(summarize_job(body, []))
 
 
@@ -123,7 +146,7 @@ def test_warnings_are_shown() -> None:
     at = "2026-11-30T23:34:12Z"
     warning = {"reason": "OperatorMismatch", "cause": message, "since": at}
     text = render(load_summary("running", warnings=[warning]))
-    assert "warning      OperatorMismatch, for 1m 00s" in text and f"{message}." in text
+    assert "warning      OperatorMismatch, for 1m 00s" in text and f"cause        {message}" in text
     assert "next         kubectl deepseek suspend tiny -n cli-rec" in text
 
 
@@ -141,16 +164,16 @@ def test_warnings_are_shown() -> None:
     ],
 )
 def test_command_for_a_warning_uses_its_node_or_rank(kind: str, location: dict[str, object], command: str) -> None:
-    warning = {"reason": kind, "cause": "m", **location}
+    warning = {"reason": kind, "cause": "m", "since": "2026-11-30T23:34:12Z", **location}
     assert render(load_summary("running", warnings=[warning])).splitlines()[-1] == f"next         {command}"
 
 
 def test_command_for_a_state_uses_the_matching_node() -> None:
-    lost = {"reason": "NodeLost", "message": "m", "slot": 1, "node": "node8", "at": "2026-11-30T23:34:12Z"}
-    text = render(load_summary("restarting", reason="NodeLost", lastFailure=lost))
+    lost = {"reason": "NodeLost", "cause": "m", "slot": 1, "node": "node8", "at": "2026-11-30T23:34:12Z"}
+    text = render(load_summary("restarting", reason="NodeLost", problem=lost, failureHistory=[lost]))
     assert text.splitlines()[-1] == "next         kubectl describe node node8"
     broken = {"reason": "GpuFault", "cause": "m", "slot": 0, "node": "node3"}
-    text = render(load_summary("restarting", reason="GpuFault", lastFailure=lost, warnings=[broken]))
+    text = render(load_summary("restarting", reason="GpuFault", failureHistory=[lost], problem=broken))
     assert text.splitlines()[-1] == "next         kubectl describe node node3", (
         "the earlier failure's node must not be used"
     )
@@ -217,10 +240,10 @@ def test_job_list_has_one_row_per_job() -> None:
     screen = create_console(width=100, color_system=None)
     with screen.capture() as capture:
         screen.print(render_job_list([load_summary("complete"), load_summary("crash-loop")], NOW))
-    heading, first, second = (line.split() for line in capture.get().splitlines())
+    heading, first, second, _, cause, *_ = (line.split() for line in capture.get().splitlines())
     assert heading == ["JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS", "AGE"]
     assert first[:3] == ["tiny", "Complete", "Completed"] and first[-2:] == ["4.6201", "1m"]
-    assert second[:3] == ["crashing", "Failed", "CrashLoop"]
+    assert second[:3] == ["crashing", "Failed", "CrashLoop"] and cause[:3] == ["crashing", "I", "am"]
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,7 @@ def running(status: JobStatus | None = None, reports: dict[int, Report] | None =
 
 
 def failure(reason: str, attempt: int = 1) -> Failure:
-    return Failure(reason=reason, message="It failed.", rank=1, slot=1, at="2026-11-30T12:00:00Z", attempt=attempt)
+    return Failure(reason=reason, cause="It failed.", rank=1, slot=1, at="2026-11-30T12:00:00Z", attempt=attempt)
 
 
 def with_diagnostics(slot: int, frame: str, request_id: int) -> Report:
@@ -135,7 +135,7 @@ def test_long_history_is_bounded_and_keeps_spikes(steps_per_attempt: int) -> Non
 
 async def test_evidence_outlives_the_pods_and_the_operator() -> None:
     harness = Harness()
-    status = b.restarting(last_failure=failure("Hang"), diagnostics_request_id=1)
+    status = b.restarting(failure_history=(failure("Hang"),), diagnostics_request_id=1)
     reports = {0: with_diagnostics(0, "all_reduce", 1), 1: with_diagnostics(1, "load_batch", 1)}
     harness.observe(running(reports=reports), status)
     await harness.run(3)
@@ -154,7 +154,7 @@ async def test_evidence_outlives_the_pods_and_the_operator() -> None:
 
 async def test_failed_job_gets_late_output_but_not_the_stacks_of_an_earlier_stall() -> None:
     harness = Harness()
-    status = b.status(State.FAILED, last_failure=failure("RankFailed"), diagnostics_request_id=1)
+    status = b.status(State.FAILED, failure_history=(failure("RankFailed"),), diagnostics_request_id=1)
     reports = {0: with_diagnostics(0, "all_reduce", 1), 1: b.exited_report(1, 3)}
     harness.observe(running(reports=reports), status)
     await harness.run(3)
@@ -171,7 +171,7 @@ async def test_writes_stay_within_the_budget_and_reach_every_job() -> None:
     worlds = [replace(world, job=replace(world.job, uid=f"{index}", name=f"job{index}")) for index in range(100)]
     for attempt in range(1, 61):
         for each in worlds[:10]:  # These jobs are in a crash loop, which makes their records urgent.
-            harness.observe(each, b.restarting(attempt + 1, last_failure=failure("RankFailed", attempt)))
+            harness.observe(each, b.restarting(attempt + 1, failure_history=(failure("RankFailed", attempt),)))
         for each in worlds[10:]:
             harness.observe(each)
         await harness.run(1)

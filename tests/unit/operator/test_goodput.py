@@ -8,7 +8,7 @@ import pytest
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
-from ciuic_api.status.job import FailureRecord, LineageLink
+from ciuic_api.status.job import Failure, LineageLink
 from ciuic_api.wire.messages import RankState, Report, Tier
 from ciuic_operator import planner
 from ciuic_operator.core import goodput
@@ -93,7 +93,7 @@ class Job:
             pods=pods,
         )
 
-    def entry(self) -> FailureRecord:
+    def entry(self) -> Failure:
         return self.status.failure_history[-1]
 
 
@@ -154,7 +154,7 @@ def test_restore_from_memory_records_lost_steps_and_stages() -> None:
         1,
     )
     failure = scenario.status.last_failure
-    assert failure is not None and failure.detected_seconds == 2
+    assert failure is not None and failure.stages is not None and (failure.stages.detect or 0) // 1000 == 2
 
 
 def test_failure_of_a_script_records_the_restored_checkpoint() -> None:

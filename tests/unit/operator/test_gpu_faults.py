@@ -77,14 +77,14 @@ def get_warning(plan: Plan) -> str:
 @pytest.mark.parametrize("xid", [46, 48, 62, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 158])
 def test_xid_that_requires_a_reset_or_reboot_is_fatal(xid: int) -> None:
     report = training_report(1, gpu_faults=(GpuFault(gpu=3, xid=31, recovery=1), GpuFault(gpu=3, xid=xid, recovery=1)))
-    assert gpu_faults.describe_failed_gpu(report).startswith(
-        "GPU 3 has failed: "
-    ) and f"(XID {xid}); " in gpu_faults.describe_failed_gpu(report)
+    notice = gpu_faults.describe_failed_gpu(report)
+    assert notice is not None and notice.remedy is not None
+    assert notice.cause.startswith("GPU 3 has failed: ") and notice.cause.endswith(f"(XID {xid}).")
 
 
 @pytest.mark.parametrize("xid", [8, 13, 31, 43, 45, 63, 68, 94])
 def test_other_xids_are_not_fatal(xid: int) -> None:
-    assert gpu_faults.describe_failed_gpu(training_report(1, gpu_faults=(GpuFault(gpu=3, xid=xid),))) == ""
+    assert gpu_faults.describe_failed_gpu(training_report(1, gpu_faults=(GpuFault(gpu=3, xid=xid),))) is None
 
 
 @pytest.mark.parametrize(
@@ -93,18 +93,22 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
         (
             UNCONTAINED,
             29.0,
-            "GPU 3 has failed: an uncontained memory error (XID 95); reset the GPU (nvidia-smi -r) (slot 1",
+            "GPU 3 has failed: an uncontained memory error (XID 95). Location: slot 1, pod tiny-1-1, node node1. Reset",
         ),
-        (GpuFault(gpu=0, recovery=2), 1.0, "GPU 0 has failed: the driver requests recovery; reboot the node"),
+        (
+            GpuFault(gpu=0, recovery=2),
+            1.0,
+            "GPU 0 has failed: the driver requests recovery. Location: slot 1, pod tiny-1-1, node node1. Reboot the node",
+        ),
         (
             GpuFault(gpu=0, recovery=4),
             29.0,
-            "GPU 0 is degraded; reset the GPU (nvidia-smi -r) after the job finishes",
+            "GPU 0 is degraded. Location: slot 1, pod tiny-1-1, node node1. Reset the GPU (nvidia-smi -r) after the job finishes",
         ),
         (
             GpuFault(gpu=0, unresponsive=True),
             29.0,
-            "The NVIDIA driver is not responding; reboot the node if this persists (slot 1, pod tiny-1-1",
+            "The NVIDIA driver is not responding. Location: slot 1, pod tiny-1-1, node node1. Reboot the node if this persists",
         ),
         (ILLEGAL_ACCESS, 29.0, ""),
     ],
@@ -128,7 +132,8 @@ def test_stall_with_a_failed_gpu_excludes_the_node_immediately() -> None:
     assert (plan.reason, plan.status.attempt) == (Reason.GPU_FAULT, 2)
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
     assert plan.message.endswith(
-        "(slot 1, pod tiny-1-1, node node1). The pods on node node1 are moving to another node."
+        "The pods on node node1 are moving to another node."
+        " Location: slot 1, pod tiny-1-1, node node1. Reset the GPU (nvidia-smi -r)."
     )
 
 
@@ -166,8 +171,9 @@ def test_ranks_do_not_start_on_a_failed_gpu() -> None:
     waits = plan_for(reports[0], broken, target=job(restarting()))
     assert (waits.reason, waits.status.state, waits.status.ranks_started) == (Reason.GPU_FAULT, State.RESTARTING, False)
     assert waits.message == (
-        "GPU 3 has failed: the driver requests recovery; reset the GPU (nvidia-smi -r) (slot 1, pod tiny-1-1, node node1)."
+        "GPU 3 has failed: the driver requests recovery."
         " No other node is free. The job resumes automatically when the GPU recovers or a node becomes available."
+        " Location: slot 1, pod tiny-1-1, node node1. Reset the GPU (nvidia-smi -r)."
     )
     waiting = job(waits.status)
     leaves = plan_for(reports[0], broken, target=waiting, free=("node2",))

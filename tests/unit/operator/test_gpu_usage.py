@@ -43,7 +43,7 @@ def test_idle_gpu_identifies_the_suspect_only_after_the_timeout(script: bool) ->
     assert stall(TIMEOUT_SECONDS - 1, BUSY, BUSY, IDLE, BUSY, script=script).status.last_failure is None
     failure = stall(TIMEOUT_SECONDS, BUSY, BUSY, IDLE, BUSY, script=script).status.last_failure
     assert failure is not None and (failure.reason, failure.rank) == (Reason.HANG, 2)
-    assert "Idle GPUs: 1 of 4." in failure.message
+    assert "Idle GPUs: 1 of 4." in failure.cause
 
 
 AMBIGUOUS = {

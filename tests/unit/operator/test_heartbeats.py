@@ -206,8 +206,8 @@ def test_lost_pod_ends_the_attempt_before_it_is_replaced() -> None:
     plan = planner.plan(subject)
     assert (plan.reason, plan.status.attempt, plan.status.ranks_started) == (Reason.POD_LOST, 2, False)
     assert plan.message == (
-        "Pod tiny-1-1 (slot 1, node node1) has sent no heartbeat to the operator or to its peers for 11 s."
-        " The replacement pod will run on another node."
+        "The pod has sent no heartbeat to the operator or to its peers for 11 s."
+        " The replacement pod will run on another node. Location: slot 1, pod tiny-1-1, node node1. If this recurs, check the node."
     )
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
     assert plan.status.restarts.disruption == 1 and plan.status.budget is None
@@ -303,7 +303,7 @@ def test_pod_unreachable_only_for_the_operator_gets_a_grace_period(
         2,
         ranks_started=False,
         state_since="2026-11-29T00:00:00Z",
-        last_failure=Failure(reason="RankKilled", message="", at=failed_at),
+        failure_history=(Failure(reason="RankKilled", cause="", at=failed_at),),
         last_committed=ObservedCheckpoint(step=10, attempt=1, tier=Tier.S3, at=failed_at) if committed else None,
     )
     subject = make_ring(3, {1: disconnected}, {}, job(result, nodes=3))

@@ -38,7 +38,7 @@ from tests.unit.operator.planner_cases.fixtures import HEALTHY
 def rename_reasons(original: JobStatus) -> JobStatus:
     """Return the status as an operator version with different reason names would have written it."""
     body = original.to_json()
-    for part in (body, body.get("lastFailure", {}), *body["failureHistory"], *body["conditions"]):
+    for part in (body, body.get("problem", {}), *body["failureHistory"], *body["conditions"]):
         part["reason"] = "NewName"
     return JobStatus.model_validate(body)
 

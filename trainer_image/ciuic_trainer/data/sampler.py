@@ -85,6 +85,7 @@ def _mix(values: Numbers) -> Numbers:
     values = (values ^ values >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
     return values ^ values >> np.uint64(31)
 
+
 ORDER_VERSION: Final = 2
 WINDOW_SHARDS = 32
 """The number of shards in a shuffle window, shared among all sources. Each source gets at least a quarter of them."""

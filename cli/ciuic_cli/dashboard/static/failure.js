@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { MISSING, ago, dateTime, duration, explain, integer, ranges, t } from "./format.js";
-import { OUTCOME_TONES, card, empty, jobLink, pill, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
+import { OUTCOME_TONES, card, empty, formatRemedy, jobLink, pill, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
 
 const LIBRARY_FRAME = /^(torch|deepspeed|transformers|accelerate|distributed|nn|runtime|autograd|lib|python3[.\d]*|site-packages|<frozen)\b/;
 
@@ -59,6 +59,7 @@ export function renderFailure(data) {
   const position = attempts.indexOf(incident.attempt);
   const neighbor = (offset, key) => attempts[position + offset] != null && h("a", { href: jobLink(job, "failures", attempts[position + offset]) }, t(key));
   const stages = Object.entries(incident.stages).map(([stage, seconds], index) => [index, t(`stage.${stage}`), seconds]);
+  const remedy = formatRemedy(incident.outcome === "fatal" ? (job.problem ?? incident) : incident);
   const steps = next.map((step) => h("li", h("p", t(`next.${step.kind}`, step), step.kind === "fix" && ` ${explain(step.reason)}`), suggestion(step)));
   return [
     h("div.heading",
@@ -68,12 +69,12 @@ export function renderFailure(data) {
       attempts.length > 1 && h("nav.choices", { "aria-label": t("failures") }, neighbor(-1, "earlier"), neighbor(1, "later")),
     ),
     h("div.page", recordsNotice(data.records_error)),
-    card(t("whatHappened"), null, h("p.lead", incident.message), h("p.muted", explain(incident.reason)), incident.false_positive && h("p", t("falsePositive"))),
+    card(t("whatHappened"), null, h("p.lead", incident.cause), h("p.muted", explain(incident.reason)), incident.false_positive && h("p", t("falsePositive"))),
     renderStats(data),
     h("div.columns",
       h("div.page", renderEvidence(data)),
       h("div.page",
-        card(t("whatNext"), null, h("ul.steps", steps)),
+        card(t("whatNext"), null, remedy && h("p", remedy), h("ul.steps", steps)),
         stages.length > 0 && card(t("stages"), h("span.muted", duration(sum(Object.values(incident.stages)))), stackedBar(stages)),
       ),
     ),

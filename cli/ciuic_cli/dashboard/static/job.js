@@ -6,15 +6,21 @@ import { MISSING, age, ago, dateTime, duration, explain, integer, number, percen
 import { renderRanks } from "./ranks.js";
 import { state, update } from "./state.js";
 import {
-  OUTCOME_TONES, card, empty, formatLocation, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
+  OUTCOME_TONES, card, empty, formatLocation, formatRemedy, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
   recordsNotice, stackedBar, stat, statePill, suggestion, sum, table,
 } from "./widgets.js";
 
 const LOST_TIME_CAUSES = ["startup", "detection", "replacement", "restart", "repeated", "other", "ongoing"];
 
-function renderBanner(tone, reason, message, step, link) {
+function renderBanner(tone, problem, step, link) {
+  const [location, remedy] = [formatLocation(problem), formatRemedy(problem)];
   return h(`div.banner.${tone}`,
-    h("div.grow", h("div", h("strong", reason), " ", explain(reason)), h("p.message", message), suggestion(step)),
+    h("div.grow",
+      h("div", h("strong", problem.reason), " ", problem.cause),
+      h("p.message", [location, explain(problem.reason)].filter(Boolean).join(" · ")),
+      remedy && h("p", remedy),
+      suggestion(step),
+    ),
     link,
   );
 }
@@ -25,8 +31,8 @@ function renderProblems({ job, next, incidents }) {
   const link = open && h("a.action", { href: jobLink(job, "failures", open.attempt) }, label);
   const isRoutine = job.state === "Complete" || (job.state === "Running" && !isStalled(job));
   return h("div.page",
-    !isRoutine && renderBanner(jobTone(job), job.reason, job.message, !(open && isActive(job)) && next[job.reason], link),
-    listWarnings(job).map(({ kind, message }) => renderBanner("warn", kind, message, next[kind])),
+    !isRoutine && renderBanner(jobTone(job), job.problem ?? { reason: job.reason, cause: job.message }, !(open && isActive(job)) && next[job.reason], link),
+    listWarnings(job).map((warning) => renderBanner("warn", warning, next[warning.reason])),
   );
 }
 
@@ -44,7 +50,7 @@ function renderStats({ job, history }) {
       ? stat(t("throughput"), [number(stepRate), h("span.unit", ` ${t("stepsPerSecond")}`)], stepTime)
       : stat(t("throughput"), [number(job.tokens_per_second), job.tokens_per_second != null && h("span.unit", " tokens/s")], stepTime),
     stat(h("abbr", { title: t("ettr.help") }, t("ettr")), percent(job.ettr), job.ettr_last_hour && t("lastHour", { value: percent(job.ettr_last_hour) })),
-    stat(t("restarts"), integer(job.restarts), (job.capabilities.resumes_exactly ? job.restarts : job.lost_steps) > 0 && t("stepsLost", { count: integer(job.lost_steps) })),
+    stat(t("restarts"), integer(job.restarts.total), (job.capabilities.resumes_exactly ? job.restarts.total : job.lost_steps) > 0 && t("stepsLost", { count: integer(job.lost_steps) })),
     stat(t("storedCheckpoint"), committed ? t("atStep", { step: integer(committed.step) }) : MISSING, committed?.at && ago(committed.at)),
   );
 }
@@ -55,7 +61,7 @@ function renderIncidents({ job, incidents }) {
       ? t("recoveredIn", { time: duration(sum(Object.values(incident.stages))) })
       : t(`outcome.${incident.outcome}`);
     return h("li", h("a", { href: jobLink(job, "failures", incident.attempt) },
-      h("div.grow", h("strong", incident.reason), " ", formatLocation(incident), h("div.small.muted", `${dateTime(incident.time)} · ${t("attempt", incident)}`)),
+      h("div.grow", h("strong", incident.reason), " ", formatLocation(incident), h("div.clamp", { title: incident.cause }, incident.cause), h("div.small.muted", `${dateTime(incident.time)} · ${t("attempt", incident)}`)),
       pill(OUTCOME_TONES[incident.outcome], outcome),
     ));
   });
@@ -120,11 +126,11 @@ const TABS = { overview: renderOverview, logs: renderLogs, preflight: renderPref
 export function renderJob(data) {
   const { job } = data;
   const view = Object.hasOwn(TABS, state.route.view) ? state.route.view : "overview";
-  const runtime = job.started && (job.finished ? toSeconds(job.finished) - toSeconds(job.started) : age(job.started));
+  const runtime = job.started && (job.completion_time ? toSeconds(job.completion_time) - toSeconds(job.started) : age(job.started));
   const facts = [
     t("shape", { count: job.nodes, ranks: t("rankCount", { count: integer(job.nodes * job.ranks_per_node) }) }),
     job.attempt > 0 && t("attempt", job),
-    job.started && t(job.finished ? "took" : "startedAgo", { time: duration(runtime) }),
+    job.started && t(job.completion_time ? "took" : "startedAgo", { time: duration(runtime) }),
     !job.watchdog && t("watchdogOff"),
   ];
   const findings = data.preflight?.findings?.length;

@@ -10,7 +10,7 @@ const RECENT_SECONDS = 24 * 3600;
 const MAX_ROWS = 200;
 
 function classify(job) {
-  if (job.state === "Failed") return Date.now() / 1000 - toSeconds(job.finished ?? job.since) < RECENT_SECONDS ? "attention" : "finished";
+  if (job.state === "Failed") return Date.now() / 1000 - toSeconds(job.completion_time ?? job.state_since) < RECENT_SECONDS ? "attention" : "finished";
   if (job.state === "Complete") return "finished";
   if (isStalled(job) || job.state === "Restarting" || listWarnings(job).length) return "attention";
   return job.state === "Running" ? "running" : "waiting";
@@ -25,8 +25,8 @@ function renderStatus(job) {
     [failure.reason, formatLocation(failure), ago(failure.at)].filter(Boolean).join(" · "),
   );
   return h("div.status",
-    !isRoutine && h("div.clamp", { title: job.message }, job.reason && h("strong", `${job.reason} `), state.language === "zh" && `${explain(job.reason)} `, h("span.muted", job.message)),
-    listWarnings(job).map((warning) => h("span", { title: warning.message }, pill("warn", [warning.kind, formatLocation(warning)].filter(Boolean).join(" · ")))),
+    !isRoutine && h("div.clamp", { title: job.message }, job.reason && h("strong", `${job.reason} `), h("span.muted", job.problem?.cause ?? job.message), state.language === "zh" && ` ${explain(job.reason)}`),
+    listWarnings(job).map((warning) => h("span", { title: warning.cause }, pill("warn", [warning.reason, formatLocation(warning)].filter(Boolean).join(" · ")))),
     isStalled(job) ? h("div", h("a", { href: jobLink(job, "failures", job.attempt) }, t("viewStacks"))) : failureLink && h("div.small", failureLink),
   );
 }
@@ -39,7 +39,7 @@ function renderRow(job, showNamespace) {
     [h("a.name", { href: jobLink(job) }, job.name), h("div.small.muted.nowrap", showNamespace ? `${job.namespace} · ${ranks}` : ranks)],
     statePill(job),
     h("div.progress", h("span.figure", step, origin, job.total_steps && h("span.muted", ` / ${integer(job.total_steps)}`)), job.total_steps && progressBar(job)),
-    ...[duration(job.eta_seconds), job.loss ?? MISSING, percent(job.ettr), integer(job.restarts)].map((text) => h("span.figure", text)),
+    ...[duration(job.eta_seconds), job.loss ?? MISSING, percent(job.ettr), integer(job.restarts.total)].map((text) => h("span.figure", text)),
     renderStatus(job),
   ];
 }

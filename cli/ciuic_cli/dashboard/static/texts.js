@@ -18,7 +18,6 @@ export const TEXTS = {
   unknown: ["Unknown", "未知"],
   "theme.dark": ["Dark", "深色"],
   "theme.light": ["Light", "浅色"],
-  prerequisite: ["First {text}. Then run:", "{text}，然后执行："],
   stale: ["This page shows data from {time}. Retrying…", "页面显示的是 {time} 的数据，正在重试…"],
 
   "error.token": ["This link has expired", "链接已失效"],

@@ -11,7 +11,7 @@ export const jobLink = (job, ...rest) => `#/${["jobs", job.namespace, job.name, 
 export const isStalled = (job) => job.reason === "NoProgress";
 export const isActive = (job) => !["Complete", "Failed", "Suspended"].includes(job.state);
 export const jobTone = (job) => (isStalled(job) ? "bad" : (STATE_TONES[job.state] ?? "neutral"));
-export const listWarnings = (job) => (job.state === "Complete" ? [] : job.warnings.filter(({ kind }) => kind !== job.reason));
+export const listWarnings = (job) => (job.state === "Complete" ? [] : job.warnings.filter(({ reason }) => reason !== job.reason));
 export const pill = (tone, text) => h(`span.pill.${tone}`, text);
 export const statePill = (job) => pill(jobTone(job), t(`state.${isStalled(job) ? "Stalled" : job.state}`));
 export const empty = (title, ...details) => h("div.empty", h("strong", title), details.map((detail) => h("div", detail)));
@@ -60,11 +60,14 @@ export function command(text) {
   return h("div.command", h("code", words), h("button", { onclick: copy }, t(state.copied === text ? "copied" : "copy")));
 }
 
-/** A suggested command, after the manual step that must come first. */
-export function suggestion(step) {
-  if (!step?.command) return null;
-  return [h("p", state.reasons[step.reason]?.remedy?.[state.language]), command(step.command)];
+/** The remedy of a problem. A specific one exists only in English, so other languages get the general one first. */
+export function formatRemedy({ reason, remedy }) {
+  const general = state.reasons[reason]?.remedy;
+  if (!remedy || !general || state.language === "en") return remedy;
+  return remedy === general.en ? general[state.language] : `${general[state.language]} ${remedy}`;
 }
+
+export const suggestion = (step) => step?.command && command(step.command);
 
 export function formatLocation({ rank, slot, node }) {
   const process = rank != null ? `Rank ${rank}` : slot != null && t("slot", { slot: integer(slot) });

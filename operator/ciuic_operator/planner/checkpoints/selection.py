@@ -13,7 +13,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, SkippedSamples
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_api.wire.messages import Report, RunState, StoreState, Tier
-from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.core.messages import join_sentences
 
 
 class Verdict(enum.StrEnum):
@@ -141,10 +141,7 @@ def select_checkpoint(
     ):
         summary = _describe_lost_checkpoints(status, run)
         details = _describe_restore_errors(status, run)
-        message = (
-            f"{summary}, but no checkpoint can be restored ({details}). Recover the checkpoint files and restart the job,"
-            " or choose another checkpoint.run to start from step 0."
-        )
+        message = f"{summary}, but no checkpoint can be restored ({details})."
         return Selection(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
     if not has_store:
         verb = "Restarting" if status.parent is not None else "Starting"

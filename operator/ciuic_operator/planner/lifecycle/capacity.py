@@ -14,6 +14,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Job, Plan, Pod, World
 from ciuic_operator.core.plan_builders import (
     make_blocked_plan,
@@ -23,7 +24,6 @@ from ciuic_operator.core.plan_builders import (
 )
 from ciuic_operator.core.status import has_started_before, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.stop import Obstacle, Outcome, assess_checkpoint, wait_for_checkpoint
 
 from .elastic import find_smaller_size, shrink_job
@@ -220,6 +220,4 @@ def _keep_released(world: World, wait: CapacityWait, prefix: str) -> Plan:
     )
     cause = "the job cannot get all of its pods"
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in world.active_pods)
-    return make_wait_plan(
-        world, WaitKind.INTERVENTION, Reason.PODS_RELEASED, message, status=status, actions=actions, warning=True
-    )
+    return make_wait_plan(world, WaitKind.INTERVENTION, Reason.PODS_RELEASED, message, status=status, actions=actions)

@@ -6,6 +6,7 @@ from ciuic_api.status.job import State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report
+from ciuic_operator.core.messages import format_all_ranks, join_sentences
 from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, StopPod, World
 from ciuic_operator.core.plan_builders import (
     clear_stall,
@@ -19,7 +20,6 @@ from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.hang_detection import find_stall
 from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
-from ciuic_operator.planner.messages import format_all_ranks, join_sentences
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
 from ciuic_operator.planner.stop import Outcome, assess_checkpoint
 
@@ -75,7 +75,7 @@ def enforce_deadlines(world: World) -> Plan | None:
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
     if limit is not None and status.state is State.PENDING and age_seconds > limit and not has_made_progress(status):
         summary = f"The pods were not ready after {int(age_seconds)} s, which exceeds runPolicy.startupDeadlineSeconds."
-        message = join_sentences(summary, status.message)
+        message = join_sentences(status.problem.cause if status.problem else status.message, summary)
         return fail_job(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
     return None
 
@@ -108,7 +108,7 @@ def complete_job(world: World) -> Plan | None:
     committed = status.last_committed.step if status.last_committed is not None else 0
     if committed < steps:
         message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
-        fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, message=message, fingerprint="last checkpoint")
+        fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, cause=message, fingerprint="last checkpoint")
         return restart_or_fail(world, status, fault)
     return _mark_complete(world, f"{format_all_ranks(world.job.world_size)} exited successfully.")
 

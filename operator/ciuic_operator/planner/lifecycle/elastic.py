@@ -54,7 +54,7 @@ def shrink_job(world: World, nodes: int) -> Plan:
     """Continue a job whose ranks are not running on fewer pods."""
     status = _resize(world, nodes)
     message = f"Shrinking from {world.job.nodes} to {nodes} nodes because no other node is available."
-    return make_plan(world, status, starting_state(status), Reason.SHRINKING, message, urgent=True, warning=True)
+    return make_plan(world, status, starting_state(status), Reason.SHRINKING, message, urgent=True)
 
 
 def reassign_surplus_pods(world: World) -> Plan | None:

@@ -4,11 +4,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.core.goodput import milliseconds_since
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_running_plan, make_wait_plan
 from ciuic_operator.core.status import (
-    follows_failure,
     seconds_since,
     update_status,
 )
@@ -38,7 +36,7 @@ def report_running(world: World) -> Plan:
         message = f"{_describe_training_ranks(world)}{size} (attempt {status.attempt})."
         next_timeout_seconds = min(seconds_until_stall(world), seconds_until_timeout(world))
         recheck_after = min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds))
-        return make_running_plan(world, _record_recovery_time(world, status), message, recheck_after)
+        return make_running_plan(world, status, message, recheck_after)
     reason, message = Reason.parse(status.reason), status.message
     if restore_wait := _describe_restore_wait(world):
         reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
@@ -86,13 +84,3 @@ def _has_started_training(world: World, status: JobStatus) -> bool:
     start = status.restored.step if status.restored else 0
     all_exited = all(report.state is AgentState.EXITED for report in reports.values())
     return all_exited or any(rank.step > start for report in reports.values() for rank in report.ranks)
-
-
-def _record_recovery_time(world: World, status: JobStatus) -> JobStatus:
-    failure = status.last_failure
-    if failure is None or failure.recovered_seconds is not None or world.awaits_script_step:
-        return status
-    if not follows_failure(status, failure):
-        return status  # The job was suspended in between, which is not recovery time.
-    seconds = milliseconds_since(status.failure_history[-1].failed_at or failure.at, world.now) // 1000
-    return update_status(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))

@@ -7,11 +7,18 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
 from ciuic_api.wire.lineage import Attempt, collect_skips_since, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Report, RunState, StoreState
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import fail_job, make_blocked_plan, make_plan, make_wait_plan, starting_state
+from ciuic_operator.core.plan_builders import (
+    Notice,
+    fail_job,
+    make_blocked_plan,
+    make_plan,
+    make_wait_plan,
+    starting_state,
+)
 from ciuic_operator.core.status import append_lineage_link, update_status
 from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint, to_skipped_samples
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.preflight import handle_unhealthy_pods
 from ciuic_operator.planner.preflight.gate import record_failed_checks, run_preflight
 
@@ -48,22 +55,21 @@ def prepare_first_attempt(world: World) -> Plan | None:
         return refusal
     if world.run_holder is not None:
         message = (
-            f"The run {job.spec.checkpoint.run} is granted to the existing job {job.namespace}/{world.run_holder}. Choose"
-            " another checkpoint.run or delete that job."
+            f"The run {job.spec.checkpoint.run} is granted to the existing job {job.namespace}/{world.run_holder}."
         )
-        return make_blocked_plan(world, Reason.RUN_OWNED, message)
+        return make_blocked_plan(
+            world, Reason.RUN_OWNED, Notice(message, remedy="Choose another checkpoint.run or delete that job.")
+        )
     if run.manifests or run.refused:
         if job.spec.checkpoint.resume is Resume.NEVER:
-            message = "The run already has checkpoints, but checkpoint.resume is Never. Choose another checkpoint.run."
-            return fail_job(world, status, Reason.RUN_HAS_CHECKPOINTS, message)
+            message = "The run already has checkpoints, but checkpoint.resume is Never."
+            return fail_job(world, status, Reason.RUN_HAS_CHECKPOINTS, Notice(message))
         training = job.spec.training
         if run.compatibility_key and training is not None:
             mismatch = describe_key_difference(run.compatibility_key, build_compatibility_key(training))
             if mismatch:
-                message = (
-                    f"The run's checkpoints are incompatible with this job: {mismatch}. Choose another checkpoint.run."
-                )
-                return fail_job(world, status, Reason.CHECKPOINT_INCOMPATIBLE, message)
+                message = f"The run's checkpoints are incompatible with this job: {mismatch}."
+                return fail_job(world, status, Reason.CHECKPOINT_INCOMPATIBLE, Notice(message))
     return _number_first_attempt(world, run)
 
 
@@ -83,22 +89,20 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
         return None
     if lacks_takeover_annotation(world, owner):
         scope = "namespace" if owner.cluster == world.cluster else "cluster"
-        message = (
-            f"The run belongs to job {owner.namespace}/{owner.name} in another {scope}. Choose another checkpoint.run."
-            f" To take the run over after that job is deleted, annotate this job with ciuic.io/take-over-run: {owner.uid}."
-            " This job's checkpoint.keep then applies to the existing checkpoints."
+        cause = f"The run belongs to job {owner.namespace}/{owner.name} in another {scope}."
+        remedy = (
+            "Choose another checkpoint.run. To take the run over after that job is deleted, annotate this job with"
+            f" ciuic.io/take-over-run: {owner.uid}. This job's checkpoint.keep then applies to the existing checkpoints."
         )
-        return make_blocked_plan(world, Reason.RUN_OWNED, message)
+        return make_blocked_plan(world, Reason.RUN_OWNED, Notice(cause, remedy=remedy))
     if world.owner_alive is None:
         message = "Checking whether the job that owns this checkpoint run still exists."
         return make_wait_plan(world, WaitKind.OPERATOR, Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     checkpoint = world.job.spec.checkpoint
     run_name = checkpoint.run if checkpoint is not None else ""
-    message = (
-        f"The run {run_name} belongs to the existing job {owner.namespace}/{owner.name}. Choose another"
-        " checkpoint.run or delete that job. If you copied this run from that job, delete claims/ in the copy."
-    )
-    return make_blocked_plan(world, Reason.RUN_OWNED, message)
+    cause = f"The run {run_name} belongs to the existing job {owner.namespace}/{owner.name}."
+    remedy = "Choose another checkpoint.run or delete that job. If you copied this run from that job, delete claims/ in the copy."
+    return make_blocked_plan(world, Reason.RUN_OWNED, Notice(cause, remedy=remedy))
 
 
 def _number_first_attempt(world: World, run: RunState | None) -> Plan:
@@ -210,7 +214,7 @@ def _start_checked_ranks(world: World) -> Plan:
         status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
     selection = select_checkpoint(status, dict(reports), job.nodes, job.has_store, job.local_tier)
     if selection.verdict == Verdict.FAIL:
-        return fail_job(world, status, selection.reason, selection.message)
+        return fail_job(world, status, selection.reason, Notice(selection.message))
     if selection.verdict == Verdict.WAIT:
         return make_blocked_plan(world, selection.reason, selection.message)
     restored = (
@@ -243,5 +247,4 @@ def _start_checked_ranks(world: World) -> Plan:
     link = LineageLink(attempt=status.attempt, parent=status.parent, restored=restored, skips=tuple(skips)[-MAX_SKIPS:])
     status = append_lineage_link(status, link)
     state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
-    warning = selection.reason is Reason.NO_CHECKPOINT_YET
-    return make_plan(world, status, state, selection.reason, selection.message, urgent=True, warning=warning)
+    return make_plan(world, status, state, selection.reason, selection.message, urgent=True)

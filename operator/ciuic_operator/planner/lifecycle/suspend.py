@@ -3,10 +3,10 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import StopCause, WaitKind
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import Action, DeletePod, EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import clear_stall, make_plan, make_wait_plan, next_attempt
 from ciuic_operator.core.status import timestamp, update_status
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.pods import get_termination_deadline
 from ciuic_operator.planner.recovery.rollback import find_rollback_request, record_rollback
 from ciuic_operator.planner.stop import (
@@ -49,7 +49,7 @@ def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | 
         DeletePod(name=pod.name, uid=pod.uid, message="the job is suspended") for pod in remaining
     )
     if remaining and assessment.outcome is Outcome.IMPOSSIBLE:
-        actions += (EmitEvent(reason=reason, message=message, warning=True),)
+        actions += (EmitEvent(reason=reason, message=message, is_problem=True),)
     if not remaining:
         message = join_sentences(summary, f"Waiting for pod {pods[0].name} to terminate.")
     return make_wait_plan(

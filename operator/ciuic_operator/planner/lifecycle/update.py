@@ -8,12 +8,12 @@ from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause
 from ciuic_operator.core.goodput import record_suspension
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Job, Plan, World
 from ciuic_operator.core.plan_builders import keep_state
 from ciuic_operator.core.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
 from ciuic_operator.core.status import find_warning, parse_time, update_status
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.stop import Outcome, assess_checkpoint
 
 from .suspend import release_pods, resume_job

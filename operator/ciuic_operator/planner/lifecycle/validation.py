@@ -26,9 +26,7 @@ def reject_invalid_spec(world: World) -> Plan | None:
     if error is None:
         return None
     reason, message = error
-    plan = make_wait_plan(
-        world, WaitKind.INTERVENTION, reason, message, state=State.PENDING, warning=True, recheck_after=3600.0
-    )
+    plan = make_wait_plan(world, WaitKind.INTERVENTION, reason, message, state=State.PENDING, recheck_after=3600.0)
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start once the job can run.
 
 

@@ -14,7 +14,7 @@ from ciuic_api.status.job import (
     MAX_TERMINATING_NODES,
     ExcludedNode,
     ExclusionReason,
-    FailureRecord,
+    Failure,
     JobStatus,
 )
 from ciuic_api.wire.lineage import CheckpointId
@@ -206,7 +206,7 @@ def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> b
     window_seconds = world.job.watchdog_config.restarts.window_seconds
     reasons = {reason} if reason is Reason.RESTORE_FAILED else NODE_FAULT_REASONS
 
-    def is_node_fault(entry: FailureRecord) -> bool:
+    def is_node_fault(entry: Failure) -> bool:
         recent = seconds_since(entry.at, world.now) <= window_seconds
         return (
             entry.reason in reasons and not entry.correlated and entry.kind is not FailureKind.OUT_OF_MEMORY and recent

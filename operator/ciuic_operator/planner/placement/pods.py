@@ -11,8 +11,10 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import STUCK_POD_SECONDS, Action, CreatePod, DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import (
+    Notice,
     keep_state,
     make_blocked_plan,
     make_plan,
@@ -36,7 +38,6 @@ from ciuic_operator.planner.checkpoints.snapshots import (
     startup_wait_seconds,
     would_lose_snapshot,
 )
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.stop import (
     Assessment,
     Obstacle,
@@ -191,7 +192,6 @@ def create_missing_pods(world: World) -> Plan | None:
         status=status,
         actions=tuple(actions),
         urgent=True,
-        warning=True,
         recheck_after=1.0,
     )
 
@@ -242,11 +242,9 @@ def wait_for_agents(world: World) -> Plan | None:
     disconnected = [pod for slot, pod in pods.items() if slot not in agents or not agents[slot].connected]
     if not disconnected:
         return None
-    reason, message = min(
-        (explain_pending_pod(world, pod) for pod in disconnected),
-        key=lambda cause: REASON_PRIORITY.index(cause[0]),
-    )
-    message = join_sentences(f"Waiting for {len(disconnected)} of {format_count(len(pods), 'pod')} because {message}")
+    worst = min(disconnected, key=lambda pod: REASON_PRIORITY.index(explain_pending_pod(world, pod)[0]))
+    reason, cause = explain_pending_pod(world, worst)
+    message = join_sentences(cause, f"Waiting for {len(disconnected)} of {format_count(len(pods), 'pod')}.")
     unreachable = _find_unreachable_pod(world)
     if unreachable is not None:
         return _replace_unreachable_pod(world, unreachable)
@@ -258,15 +256,15 @@ def wait_for_agents(world: World) -> Plan | None:
             return _retry_on_another_node(world, pod, reason, message)
     has_exited_container = any(pod.exit_code is not None for pod in disconnected)
     kind = WaitKind.PODS if reason is Reason.WAITING_FOR_PODS else WaitKind.AGENTS
+    report: str | Notice = message
     if reason in ACTION_REQUIRED_REASONS:
-        kind = WaitKind.INTERVENTION
+        kind, report = WaitKind.INTERVENTION, Notice(message, worst.slot)
     return make_wait_plan(
         world,
         kind,
         reason,
-        message,
+        report,
         pods=disconnected,
-        warning=kind is WaitKind.INTERVENTION,
         recheck_after=1.0 if has_exited_container else 5.0,
     )
 
@@ -322,7 +320,7 @@ def _retry_on_another_node(world: World, pod: Pod, reason: Reason, message: str)
     )
     message = f"{message} Retrying on another node if one is available."
     actions = (DeletePod(name=pod.name, uid=pod.uid, message="it does not start on its node"),)
-    return make_plan(world, status, starting_state(status), reason, message, actions=actions, warning=True)
+    return make_plan(world, status, starting_state(status), reason, message, actions=actions)
 
 
 def _find_unreachable_pod(world: World) -> Pod | None:
@@ -343,7 +341,7 @@ def _find_unreachable_pod(world: World) -> Pod | None:
 
 def _replace_unreachable_pod(world: World, pod: Pod) -> Plan:
     cause = "its agent is unreachable"
-    fault = Fault(reason=Reason.POD_LOST, slot=pod.slot, node=pod.node, message=cause, fingerprint=str(Reason.POD_LOST))
+    fault = Fault(reason=Reason.POD_LOST, slot=pod.slot, node=pod.node, cause=cause, fingerprint=str(Reason.POD_LOST))
     # If the agent never connected, its node may be no better than those that were excluded earlier.
     has_connected = pod.uid in world.agents
     status = world.job.status if has_connected else relax_exclusions(world.job.status)
@@ -356,7 +354,6 @@ def _replace_unreachable_pod(world: World, pod: Pod) -> Plan:
         join_sentences(explain_pending_pod(world, pod)[1], "Replacing the pod.", note),
         actions=(DeletePod(name=pod.name, uid=pod.uid, message=cause),),
         urgent=True,
-        warning=True,
     )
 
 

@@ -9,8 +9,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.preflight import Finding
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.plan_builders import Notice, make_blocked_plan, make_plan, starting_state
 from ciuic_operator.core.status import has_started_before
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
@@ -18,7 +19,6 @@ from ciuic_operator.planner.checkpoints.snapshots import (
     is_store_stale,
     startup_wait_seconds,
 )
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.stop import Outcome, assess_checkpoint, wait_for_checkpoint
 
 from .node_exclusion import decide_exclusion, list_recent_exclusions
@@ -43,7 +43,13 @@ def handle_failed_checks(world: World, failed: Mapping[int, Finding]) -> Plan:
     slot, problem = next(iter(failed.items()))
     if not has_started_before(world.job.status) or len(failed) > max(1, world.job.nodes // 2):
         return make_blocked_plan(
-            world, Reason.PREFLIGHT_FAILED, join_sentences(f"Preflight failed in slot {slot}: {problem.full_message}")
+            world,
+            Reason.PREFLIGHT_FAILED,
+            Notice(
+                join_sentences(f"Preflight failed: {problem.message}"),
+                slot,
+                remedy=join_sentences(problem.remedy) or None,
+            ),
         )
     # The same spec has passed before, so the advice to change it is left out.
     pod = world.current_pods[slot]
@@ -60,10 +66,8 @@ def _handle_broken_gpu(world: World) -> Plan | None:
         advice = (
             "No other node is free. The job resumes automatically when the GPU recovers or a node becomes available."
         )
-        message = join_sentences(fault.message, advice)
-        return make_blocked_plan(world, Reason.GPU_FAULT, message)
-    state, message = starting_state(status), join_sentences(fault.message, note)
-    return make_plan(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True)
+        return make_blocked_plan(world, Reason.GPU_FAULT, fault.to_notice(advice))
+    return make_plan(world, status, starting_state(status), Reason.GPU_FAULT, fault.to_notice(note), urgent=True)
 
 
 def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
@@ -81,15 +85,21 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
         return make_blocked_plan(
             world,
             Reason.PREFLIGHT_FAILED,
-            f"{summary} Preflight also failed on {' and '.join(failed)}. Repair one of these nodes or correct the job's spec.",
+            Notice(
+                f"{summary} Preflight also failed on {' and '.join(failed)}.",
+                remedy="Repair one of these nodes or correct the job's spec.",
+            ),
         )
-    fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, message=summary, fingerprint="checks")
+    fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, cause=summary, fingerprint="checks")
     status, excluded, note = decide_exclusion(world, world.job.status, fault)
     if not excluded:
         return make_blocked_plan(
             world,
             Reason.PREFLIGHT_FAILED,
-            f"{summary} No other node is free. Repair node {pod.node}, and the job will resume automatically.",
+            Notice(
+                f"{summary} No other node is free.",
+                remedy=f"Repair node {pod.node}, and the job will resume automatically.",
+            ),
         )
     return make_plan(
         world,
@@ -99,5 +109,4 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
         join_sentences(summary, note),
         actions=(DeletePod(name=pod.name, uid=pod.uid, message="its preflight checks failed"),),
         urgent=True,
-        warning=True,
     )

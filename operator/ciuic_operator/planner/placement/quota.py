@@ -10,11 +10,11 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import AnyScheduler, Group
 from ciuic_api.status.waits import WaitKind
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, PromoteSpare, World
 from ciuic_operator.core.plan_builders import make_blocked_plan, make_wait_plan
 from ciuic_operator.core.revision import hash_group_settings
 from ciuic_operator.core.status import update_status
-from ciuic_operator.planner.messages import join_sentences
 
 from .pods import get_termination_deadline
 

@@ -9,12 +9,12 @@ from ciuic_api.names import SPARE
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, PromoteSpare, World
 from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, make_plan, starting_state
 from ciuic_operator.core.revision import list_outdated_fields
 from ciuic_operator.core.status import find_warning, update_status
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
-from ciuic_operator.planner.messages import join_sentences
 
 from .moves import count_replacements, list_planned_moves
 from .pods import ACTION_REQUIRED_REASONS, explain_pending_pod, list_obsolete_pods, pod_age_seconds

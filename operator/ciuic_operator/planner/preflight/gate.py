@@ -9,11 +9,11 @@ from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.preflight import Interface, PreflightMode, Severity
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import Notice, make_blocked_plan, make_plan, make_wait_plan, starting_state
 from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 from ciuic_operator.planner.placement.preflight import handle_failed_checks
 
@@ -96,7 +96,7 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
     for slot, finding in assessment.benchmark.slow.items():
         node = world.current_pods[slot].node
         fault = Fault(
-            reason=Reason.PREFLIGHT_FAILED, slot=slot, node=node, message=finding.message, fingerprint=finding.code
+            reason=Reason.PREFLIGHT_FAILED, slot=slot, node=node, cause=finding.message, fingerprint=finding.code
         )
         status, excluded, note = decide_exclusion(world, world.job.status, fault)
         if excluded:
@@ -105,5 +105,5 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
             )
             count = f"This is replacement {replacements} of at most {policy.max_replacements}."
             state, message = starting_state(status), join_sentences(finding.message, note, count)
-            return make_plan(world, status, state, Reason.PREFLIGHT_FAILED, message, urgent=True, warning=True)
+            return make_plan(world, status, state, Reason.PREFLIGHT_FAILED, message, urgent=True)
     return None

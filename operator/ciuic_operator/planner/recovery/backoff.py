@@ -17,7 +17,6 @@ from ciuic_operator.core.model import Job, NamespaceHealth, Plan, World
 from ciuic_operator.core.plan_builders import make_wait_plan
 from ciuic_operator.core.status import has_made_progress, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS, Fault
-from ciuic_operator.planner.messages import join_sentences
 
 MIN_FAILED_JOBS = 5
 MIN_FAILED_FRACTION = 0.1
@@ -66,9 +65,9 @@ def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Pl
     if not 0 < remaining_seconds <= MAX_BACKOFF_SECONDS:  # A longer wait means that the clock was set back.
         return None
     explanation = f"The restart is delayed until {backoff.until} because {backoff.message}."
-    reason, message = Reason.CORRELATED_FAILURE, join_sentences(explanation, fault.message)
+    reason, message = Reason.CORRELATED_FAILURE, fault.to_notice(explanation)
     if backoff.cause is BackoffCause.REPEATED_FAILURE:
-        reason, message = fault.reason, join_sentences(fault.message, explanation)
+        reason = fault.reason
     return make_wait_plan(
         world,
         WaitKind.BACKOFF,
@@ -77,7 +76,6 @@ def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Pl
         status=update_status(status, backoff=backoff),
         state=State.RESTARTING,
         urgent=is_new,
-        warning=True,
         recheck_after=remaining_seconds,
     )
 

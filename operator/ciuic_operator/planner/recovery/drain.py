@@ -12,7 +12,7 @@ from ciuic_api.status.job import State
 from ciuic_api.status.waits import DrainedPod, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
 from ciuic_operator.core.model import DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import make_plan, make_wait_plan
+from ciuic_operator.core.plan_builders import build_problem, make_plan, make_wait_plan
 from ciuic_operator.diagnosis.faults import Fault, classify_pod_fault, find_faults, received_sigterm
 from ciuic_operator.planner.checkpoints.snapshots import (
     find_unsaved_snapshot,
@@ -50,7 +50,7 @@ def drain_pods(world: World) -> Plan | None:
         return None
     assessment = assess_checkpoint(world, StopCause.DRAIN)
     if assessment.outcome is Outcome.PENDING:
-        return wait_for_checkpoint(world, assessment, pod.message, pod=pod)
+        return wait_for_checkpoint(world, assessment, pod.describe(with_remedy=False), pod=pod)
     if recorded is None:
         return None  # There was never anything to wait for, so this is an ordinary failure.
     return restart_or_fail(world, status, _build_fault(world, recorded))
@@ -67,9 +67,7 @@ def _find_drained_pod(world: World) -> DrainedPod | None:
         fault = next(iter(find_faults(world)), None)  # The pod terminated while the operator was away.
     if fault is None or fault.slot is None:
         return None
-    return DrainedPod(
-        reason=str(fault.reason), message=fault.message, slot=fault.slot, node=fault.node, incarnation=fault.incarnation
-    )
+    return DrainedPod(**dict(build_problem(world, fault.reason, fault.to_notice())), incarnation=fault.incarnation)
 
 
 def _have_stopped_together(world: World) -> bool:
@@ -79,12 +77,14 @@ def _have_stopped_together(world: World) -> bool:
 
 def _build_fault(world: World, drained: DrainedPod) -> Fault:
     """Return the cause of a drain. The kubelet explains an eviction only after the pod has failed."""
-    pod = world.newest_pods.get(drained.slot)
+    pod = world.newest_pods.get(drained.slot) if drained.slot is not None else None
     if pod is not None and pod.incarnation == drained.incarnation and pod.status_reason:
-        return classify_pod_fault(world, drained.slot, pod)
+        return classify_pod_fault(world, pod.slot, pod)
     return Fault(
         reason=Reason.parse(drained.reason),
-        message=drained.message,
+        cause=drained.cause,
+        remedy=drained.remedy,
+        pod=drained.pod,
         slot=drained.slot,
         node=drained.node,
         incarnation=drained.incarnation,

@@ -10,7 +10,6 @@ from ciuic_api.status.job import (
     FINGERPRINT_MAX,
     RECENT_FAILURES,
     Failure,
-    FailureRecord,
     JobStatus,
     Quarantined,
     RestartBudget,
@@ -18,9 +17,10 @@ from ciuic_api.status.job import (
 )
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, FailureKind
 from ciuic_operator.core.goodput import format_timestamp
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
-from ciuic_operator.core.plan_builders import fail_job, keep_state, make_plan, next_attempt
-from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_status
+from ciuic_operator.core.plan_builders import build_problem, fail_job, keep_state, make_plan, next_attempt
+from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_last_failure, update_status
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import (
     HEARTBEAT_TIMEOUT_SECONDS,
@@ -28,8 +28,7 @@ from ciuic_operator.diagnosis.heartbeats import (
     PodOutage,
     find_lost_pods,
 )
-from ciuic_operator.planner.failure_history import list_crash_loop_candidates, prune_history
-from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.planner.failure_history import append_failure, list_crash_loop_candidates
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .backoff import apply_backoff, apply_crash_loop_backoff, is_correlated, record_correlated_failure
@@ -99,13 +98,13 @@ def handle_restart_request(world: World) -> Plan | None:
     if not request or request == status.handled_restart_request:
         return None
     message = f"A manual restart was requested ({request})."
-    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, message=message, fingerprint="requested")
+    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=message, fingerprint="requested")
     return _begin_restart(world, _record_failure(world, status, fault), fault)
 
 
-def fail_without_retry(world: World, fault: Fault, message: str) -> Plan:
-    """Record a non-retryable fault and fail the job."""
-    return fail_job(world, _record_failure(world, world.job.status, fault), fault.reason, join_sentences(message))
+def fail_without_retry(world: World, fault: Fault, note: str = "") -> Plan:
+    """Record a non-retryable fault and fail the job. `note` explains why it is not retried."""
+    return fail_job(world, _record_failure(world, world.job.status, fault), fault.reason, fault.to_notice(note))
 
 
 def _select_root_cause(world: World, detected: list[Fault]) -> Fault:
@@ -123,19 +122,18 @@ def _mark_simultaneous(cause: Fault, nodes: Set[str | None]) -> Fault:
     """Attribute a fault to no single node if pods on several nodes failed at the same time."""
     if len(nodes) < 2:
         return cause
-    message = join_sentences(cause.message, f"{len(nodes)} nodes failed at the same time.")
-    return replace(cause, node=None, nodes=len(nodes), message=message)
+    message = join_sentences(cause.cause, f"{len(nodes)} nodes failed at the same time.")
+    return replace(cause, node=None, nodes=len(nodes), cause=message)
 
 
 def make_lost_pod_fault(lost: tuple[PodOutage, ...]) -> Fault:
     """Build the fault for pods whose heartbeats reach neither the operator nor their peers."""
     pod, seconds = lost[0].pod, lost[0].seconds
-    subject = f"Pod {pod.name} (slot {pod.slot}, node {pod.node or 'none'})"
     cause = Fault(
         reason=Reason.POD_LOST,
         slot=pod.slot,
         node=pod.node,
-        message=f"{subject} has sent no heartbeat to the operator or to its peers for {int(seconds)} s.",
+        cause=f"The pod has sent no heartbeat to the operator or to its peers for {int(seconds)} s.",
         fingerprint=str(Reason.POD_LOST),
         seconds_ago=seconds,
         reported_seconds_ago=max(0.0, seconds - HEARTBEAT_TIMEOUT_SECONDS),
@@ -160,12 +158,8 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
         status = record_correlated_failure(world, status)
     status = _record_failure(world, status, fault)
     if not job.watchdog:
-        message = join_sentences(
-            fault.message,
-            "The job is not restarted because the watchdog is disabled. To retry it with automatic restarts, add the"
-            ' label ciuic.io/watchdog: "true".',
-        )
-        return fail_job(world, status, Reason.WATCHDOG_OFF, message)
+        notice = fault.to_notice("The job is not restarted because the watchdog is disabled.")
+        return fail_job(world, status, Reason.WATCHDOG_OFF, notice)
     if (failure_plan := enforce_restart_limits(world, status, fault)) is not None:
         return failure_plan
     if (
@@ -174,23 +168,20 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     ):
         return backoff_plan
     status, excluded, note = decide_exclusion(world, status, fault)
-    if excluded and status.last_failure is not None:
-        fault = replace(fault, message=join_sentences(fault.message, note))
-        status = update_status(status, last_failure=status.last_failure.model_copy(update={"message": fault.message}))
+    if excluded:
+        fault = replace(fault, cause=join_sentences(fault.cause, note))
+        status = update_last_failure(status, cause=fault.cause)
     return _begin_restart(world, status, fault)
 
 
 def enforce_restart_limits(world: World, status: JobStatus, fault: Fault) -> Plan | None:
     """Fail a job that is in a crash loop or over its restart limit. `status` must already have `fault` recorded."""
     if loop := _describe_crash_loop(world, status):
-        return fail_job(world, status, Reason.CRASH_LOOP, join_sentences(f"The job failed {loop}.", fault.message))
+        return fail_job(world, status, Reason.CRASH_LOOP, fault.to_notice(f"The job failed {loop}."))
     restarts = world.job.watchdog_config.restarts
     if fault.counts_toward_limit and status.budget is not None and status.budget.used > restarts.max:
-        message = join_sentences(
-            f"The job needed more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s.",
-            fault.message,
-        )
-        return fail_job(world, status, Reason.RESTART_LIMIT_EXCEEDED, message)
+        note = f"The job needed more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s."
+        return fail_job(world, status, Reason.RESTART_LIMIT_EXCEEDED, fault.to_notice(note))
     return None
 
 
@@ -204,9 +195,7 @@ def _begin_restart(world: World, status: JobStatus, fault: Fault) -> Plan:
         kind = "software"
     updates = {"total": counts.total + 1, kind: getattr(counts, kind) + 1}
     status = update_status(next_attempt(world, status), restarts=counts.model_copy(update=updates))
-    plan = make_plan(
-        world, status, State.RESTARTING, fault.reason, join_sentences(fault.message), urgent=True, warning=True
-    )
+    plan = make_plan(world, status, State.RESTARTING, fault.reason, fault.to_notice(), urgent=True)
     return replace(plan, status=update_status(plan.status, announces_restart=True))
 
 
@@ -215,40 +204,26 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     now = timestamp(world.now)
     decide_milliseconds = round(1000 * min(fault.reported_seconds_ago, fault.seconds_ago))
     detect_milliseconds = round(1000 * fault.seconds_ago) - decide_milliseconds
-    entry = FailureRecord(
+    problem = build_problem(world, fault.reason, fault.to_notice())
+    # Node exclusion reads the node, so it is recorded only if the fault blames it.
+    problem = problem.model_copy(update={"node": fault.node, "diagnostics_uri": fault.diagnostics_uri})
+    entry = Failure(
+        **dict(problem),
         at=now,
-        reason=str(fault.reason),
         fingerprint=fault.fingerprint[:FINGERPRINT_MAX],  # It is compared with persisted fingerprints.
         kind=fault.kind,
         counts_toward_limit=fault.counts_toward_limit,
         correlated=fault.correlated or fault.nodes > 1,
         step=world.current_step,
         made_progress=_has_unnumbered_progress(world, status, fault),
-        slot=fault.slot,
-        rank=fault.rank,
-        node=fault.node,
         incarnation=fault.incarnation,
         attempt=status.attempt,
         failed_at=format_timestamp(world.now - timedelta(seconds=fault.seconds_ago)),
         stages=Stages(detect=detect_milliseconds, decide=decide_milliseconds),
     )
-    failure = Failure(
-        reason=str(fault.reason),
-        message=join_sentences(fault.message),
-        slot=fault.slot,
-        rank=fault.rank,
-        node=fault.node,
-        at=now,
-        attempt=status.attempt,
-        diagnostics_uri=fault.diagnostics_uri,
-        detected_seconds=detect_milliseconds // 1000,
-    )
-    history, previous = status.failure_history, status.last_failure
-    if history and previous is not None and previous.diagnostics_uri is not None:
-        history = (*history[:-1], history[-1].model_copy(update={"diagnostics_uri": previous.diagnostics_uri}))
-    status = update_status(status, last_failure=failure, failure_history=prune_history((*history, entry)))
+    status = update_status(status, failure_history=append_failure(status.failure_history, entry))
     if fault.checkpoint is not None:
-        quarantined = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, message=fault.message)
+        quarantined = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, message=fault.cause)
         status = update_status(status, quarantined=(*status.quarantined, quarantined))
     return count_restart(world, status) if fault.counts_toward_limit else status
 

@@ -14,6 +14,7 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Diagnostics, Stack
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import Notice, make_wait_plan, set_warning
 from ciuic_operator.core.status import (
@@ -33,7 +34,6 @@ from ciuic_operator.diagnosis.hang_detection import (
     find_stalled_command,
 )
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
-from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import restart_or_fail
 
@@ -46,7 +46,7 @@ def handle_hang(world: World) -> Plan | None:
     if (gpu_fault := _find_stalled_gpu_fault(world)) is not None:
         status, diagnostics = collect_diagnostics(world)
         if diagnostics is None:
-            return wait_for_diagnostics(world, status, gpu_fault.message)
+            return wait_for_diagnostics(world, status, gpu_fault.cause)
         known_seconds = seconds_since(status.diagnostics_request_time, world.now)
         return restart_or_fail(
             world,
@@ -71,20 +71,15 @@ def handle_hang(world: World) -> Plan | None:
     if stall.seconds >= stall.limit_seconds and math.isfinite(verdict.hang_seconds):
         fault = _find_driver_fault(world, summary, suspect) or _find_network_fault(world, stall, summary)
     if fault is None and _is_storage_outage(world, stacks, suspect):
-        message = (
-            f"No rank has made progress since step {world.current_step} because ranks are waiting for data files."
-            " Check the storage. Training continues when it responds."
-        )
-        return _report_stall(world, status, message)
+        message = f"No rank has made progress since step {world.current_step} because ranks are waiting for data files."
+        return _report_stall(world, status, message, remedy="Check the storage. Training continues when it responds.")
     if fault is None and stall.seconds < verdict.hang_seconds:
         return _report_stall(world, status, join_sentences(summary, _describe_verdict(verdict)))
     fault = fault or _make_hang_fault(world, summary, suspect)
     if not job.watchdog:
-        return _report_stall(
-            world, status, f"{fault.message} The job is not restarted because the watchdog is disabled.", fault
-        )
+        return _report_stall(world, status, "The job is not restarted because the watchdog is disabled.", fault)
     if not job.restarts_on(Detector.HANG):
-        message = f"{fault.message} The job is not restarted because watchdog.notifyOnly covers hangs."
+        message = "The job is not restarted because watchdog.notifyOnly covers hangs."
         return _report_stall(world, status, message, fault)
     known_seconds = seconds_since(status.diagnostics_request_time, world.now)
     uri = select_diagnostics_uri(diagnostics, fault.slot)
@@ -100,9 +95,9 @@ def report_stalled_command(world: World) -> Plan | None:
     message = (
         f"All ranks exited successfully, but the command ({world.current_pods[slot].location}) is still running and has"
         f" had no output or I/O for {int(timeout_seconds)} s. The job is not restarted because the command may still be"
-        " working. If it hangs, run `kubectl deepseek restart`."
+        " working."
     )
-    return _report_stall(world, world.job.status, message)
+    return _report_stall(world, world.job.status, message, remedy="If it hangs, run `kubectl deepseek restart`.")
 
 
 def _find_stalled_gpu_fault(world: World) -> Fault | None:
@@ -162,21 +157,22 @@ def wait_for_diagnostics(world: World, status: JobStatus, summary: str) -> Plan:
         message,
         status=status,
         urgent=is_new,
-        warning=True,
         recheck_after=1.0,
     )
 
 
-def _report_stall(world: World, status: JobStatus, message: str, fault: Fault | None = None) -> Plan:
-    """Raise the NoProgress warning without restarting the job. `fault` identifies the cause if it is known."""
-    notice = Notice(message)
+def _report_stall(
+    world: World, status: JobStatus, message: str, fault: Fault | None = None, remedy: str | None = None
+) -> Plan:
+    """Raise the NoProgress warning without restarting the job. If `fault` is known, `message` follows its cause."""
+    notice = Notice(message, remedy=remedy)
     if fault is not None:
-        notice = Notice(message, fault.slot, fault.rank, findings=(str(fault.reason),))
+        notice = fault.to_notice(message)._replace(findings=(str(fault.reason),))
     # The message contains counters, so the warning changes only once more, when the cause becomes known.
     previous = find_warning(status, Reason.NO_PROGRESS)
     if previous is None or (notice.findings and not previous.findings):
         status = set_warning(world, status, Reason.NO_PROGRESS, notice)
-    return make_wait_plan(world, WaitKind.PROGRESS, Reason.NO_PROGRESS, message, status=status, warning=True)
+    return make_wait_plan(world, WaitKind.PROGRESS, Reason.NO_PROGRESS, notice, status=status)
 
 
 def _describe_stall(world: World, stall: Stall) -> str:
@@ -228,13 +224,20 @@ def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Sus
         return None
     suspect_rank = suspect.rank if suspect is not None else None
     for slot, report in world.reports.items():
-        if (cause := gpu_faults.describe_unresponsive_driver(report)) and suspect_rank in (
+        if (driver := gpu_faults.describe_unresponsive_driver(report)) and suspect_rank in (
             None,
             *(rank.rank for rank in report.ranks),
         ):
             pod = world.current_pods[slot]
-            message = join_sentences(summary, f"{cause} ({pod.location})")
-            return Fault(reason=Reason.GPU_FAULT, slot=slot, node=pod.node, message=message, fingerprint="gpu")
+            message = join_sentences(driver.cause, summary)
+            return Fault(
+                reason=Reason.GPU_FAULT,
+                slot=slot,
+                node=pod.node,
+                cause=message,
+                remedy=driver.remedy,
+                fingerprint="gpu",
+            )
     return None
 
 
@@ -250,7 +253,7 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
     partition = find_partition_for_stall(world, stall.seconds, math.inf if previous else stall.limit_seconds)
     if partition is None:
         return None
-    fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, message="", fingerprint="partition")
+    fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, cause="", fingerprint="partition")
     pod = world.current_pods[partition.isolated_slot] if partition.isolated_slot is not None else None
     tried = {entry.node for entry in previous if pod is not None and entry.slot == pod.slot}
     if pod is None or (tried and (pod.node not in tried or not world.free_nodes)):
@@ -258,16 +261,16 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
         names = " and ".join(
             f"{entry.name} (node {entry.node})" for entry in map(world.current_pods.__getitem__, partition.slots)
         )
-        return replace(fault, nodes=2, message=f"{summary} Pods {names} cannot reach each other.")
-    message = f"{summary} Pod {pod.name} (node {pod.node}) is connected to the operator, but its peers cannot reach it."
-    return replace(fault, slot=pod.slot, node=pod.node, message=message)
+        return replace(fault, nodes=2, cause=f"Pods {names} cannot reach each other. {summary}")
+    message = f"A pod is connected to the operator, but its peers cannot reach it. {summary}"
+    return replace(fault, slot=pod.slot, node=pod.node, cause=message)
 
 
 def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault:
     if suspect is None or suspect.rank is None:
         cause = suspect.explanation if suspect is not None else "No suspect rank was identified."
         fingerprint = suspect.fingerprint if suspect is not None else "Hang/unknown"
-        return Fault(reason=Reason.HANG, slot=None, message=join_sentences(summary, cause), fingerprint=fingerprint)
+        return Fault(reason=Reason.HANG, slot=None, cause=join_sentences(summary, cause), fingerprint=fingerprint)
     slot = suspect.rank // world.job.spec.ranks_per_node
     pod = world.current_pods[slot]
     return Fault(
@@ -275,8 +278,6 @@ def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspe
         slot=slot,
         rank=suspect.rank,
         node=pod.node,
-        message=join_sentences(
-            summary, f"Rank {suspect.rank} ({pod.location}) is blocking the other ranks: {suspect.explanation}"
-        ),
+        cause=join_sentences(f"Rank {suspect.rank} is blocking the other ranks: {suspect.explanation}", summary),
         fingerprint=suspect.fingerprint,
     )

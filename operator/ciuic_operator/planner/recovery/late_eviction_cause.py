@@ -5,12 +5,10 @@ toward the restart limit, so without this correction the job would be evicted an
 """
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Failure
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import make_plan
-from ciuic_operator.core.status import update_status
+from ciuic_operator.core.plan_builders import build_problem, make_plan
+from ciuic_operator.core.status import update_last_failure, update_status
 from ciuic_operator.diagnosis.faults import classify_pod_fault
-from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import count_restart, enforce_restart_limits
 
@@ -18,8 +16,8 @@ from .failure_policy import count_restart, enforce_restart_limits
 def reclassify_eviction(world: World) -> Plan | None:
     """Count the last pod deletion toward the restart limit if the pod was evicted for exceeding its storage limit."""
     status = world.job.status
-    entry, failure = status.failure_history[-1] if status.failure_history else None, status.last_failure
-    if entry is None or failure is None or entry.reason != Reason.POD_DELETED or status.attempt != entry.attempt + 1:
+    entry = status.last_failure
+    if entry is None or entry.reason != Reason.POD_DELETED or status.attempt != entry.attempt + 1:
         return None
     evicted = next((pod for pod in world.pods if pod.phase == "Failed" and pod.incarnation == entry.incarnation), None)
     if evicted is None:
@@ -27,16 +25,11 @@ def reclassify_eviction(world: World) -> Plan | None:
     fault = classify_pod_fault(world, evicted.slot, evicted)
     if fault.reason is not Reason.STORAGE_EXCEEDED:
         return None
-    message = join_sentences(fault.message)
-    updates = {"reason": str(fault.reason), "fingerprint": fault.fingerprint, "counts_toward_limit": True}
-    corrected: Failure = failure.model_copy(update={"reason": str(fault.reason), "message": message})
+    notice = fault.to_notice()
+    problem = build_problem(world, fault.reason, notice).model_dump(include={"reason", "cause", "remedy"})
+    status = update_last_failure(status, **problem, fingerprint=fault.fingerprint, counts_toward_limit=True)
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
-    status = update_status(
-        count_restart(world, status),
-        failure_history=(*status.failure_history[:-1], entry.model_copy(update=updates)),
-        last_failure=corrected,
-        restarts=status.restarts.model_copy(update=counts),
-    )
+    status = update_status(count_restart(world, status), restarts=status.restarts.model_copy(update=counts))
     return enforce_restart_limits(world, status, fault) or make_plan(
-        world, status, status.state, fault.reason, message, urgent=True, warning=True
+        world, status, status.state, fault.reason, notice, urgent=True
     )

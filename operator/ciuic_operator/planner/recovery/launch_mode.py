@@ -32,15 +32,15 @@ def check_launch(world: World) -> Plan | None:
             if spec.ranks_per_node > 1:
                 message = (
                     f"The command starts {launch.launcher}, but launchMode is PerRank, so each pod would run"
-                    f" {spec.ranks_per_node} launchers. Set launchMode to PerNode, or run the script without a launcher."
+                    f" {spec.ranks_per_node} launchers."
                 )
-                return _fail(world, slot, message)
+                return _fail(world, slot, message, "Set launchMode to PerNode, or run the script without a launcher.")
         if launch.world_size not in (0, spec.world_size):
             message = (
                 f"The workers have WORLD_SIZE {launch.world_size}, but nodes ({spec.nodes}) x ranksPerNode"
-                f" ({spec.ranks_per_node}) is {spec.world_size}. {_suggest_remedy(launch.launcher)}"
+                f" ({spec.ranks_per_node}) is {spec.world_size}."
             )
-            return _fail(world, slot, message)
+            return _fail(world, slot, message, _suggest_remedy(launch.launcher))
     return None
 
 
@@ -64,6 +64,6 @@ def _suggest_remedy(launcher: str) -> str:
     return "Start $NPROC_PER_NODE workers on each of $NNODES nodes, or set launchMode to PerRank if the command has no launcher."
 
 
-def _fail(world: World, slot: int, message: str) -> Plan:
-    fault = Fault(reason=Reason.WORLD_SIZE_MISMATCH, slot=slot, message=message, fingerprint="world size")
-    return fail_without_retry(world, fault, message)
+def _fail(world: World, slot: int, cause: str, remedy: str) -> Plan:
+    fault = Fault(reason=Reason.WORLD_SIZE_MISMATCH, slot=slot, cause=cause, remedy=remedy, fingerprint="world size")
+    return fail_without_retry(world, fault)

@@ -7,7 +7,6 @@ from ciuic_operator.core.status import seconds_since
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import find_lost_pods
 from ciuic_operator.diagnosis.log_rules import Finding, find_matches, find_missing_lines, requires_action
-from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import MISSED_HEARTBEAT_SECONDS, fail_without_retry, restart_or_fail
 from .hang import collect_diagnostics, select_diagnostics_uri, wait_for_diagnostics
@@ -55,7 +54,7 @@ def _apply_action(world: World, finding: Finding) -> Plan:
         slot=finding.slot,
         rank=finding.rank,
         node=pod.node if pod is not None else None,
-        message=finding.message,
+        cause=finding.message,
         fingerprint=f"{Reason.LOG_RULE_TRIGGERED}/{finding.rule.name}",
         kind=finding.kind,
         seconds_ago=finding.seconds_ago,
@@ -63,6 +62,6 @@ def _apply_action(world: World, finding: Finding) -> Plan:
         diagnostics_uri=uri,
     )
     if finding.rule.action is LogAction.FAIL:
-        message = join_sentences(finding.message, "The job is not restarted because the rule's action is Fail.")
-        return fail_without_retry(world.with_status(status), fault, message)
+        note = "The job is not restarted because the rule's action is Fail."
+        return fail_without_retry(world.with_status(status), fault, note)
     return restart_or_fail(world, status, fault)

@@ -6,10 +6,10 @@ checkpoints are not on the lineage, and the agent server rejects it.
 
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import make_plan, starting_state
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import make_lost_pod_fault, restart_or_fail

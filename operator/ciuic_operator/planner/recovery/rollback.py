@@ -14,7 +14,6 @@ from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.planner.checkpoints.selection import to_skipped_samples
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
-from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import fail_without_retry, restart_or_fail
 
@@ -29,11 +28,10 @@ def handle_divergence(world: World) -> Plan | None:
     if request is None:
         return None
     if request.to_step is None:
-        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request), request.message)
+        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request))
     if _is_rollback_limit_reached(world):
-        advice = f"Rolling back {ROLLBACKS_ALLOWED} times did not help. Lower training.learningRate.peak."
-        message = join_sentences(request.message, advice)
-        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request), message)
+        note = f"Rolling back {ROLLBACKS_ALLOWED} times did not help."
+        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request), note)
     plan = restart_or_fail(world, status, _make_fault(Reason.ROLLED_BACK, request))
     if plan.status.attempt == status.attempt:
         return plan  # The job has failed or is in backoff.
@@ -55,7 +53,7 @@ def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
 
 
 def _make_fault(reason: Reason, request: Rollback) -> Fault:
-    return Fault(reason=reason, slot=None, message=request.message, fingerprint=str(reason))
+    return Fault(reason=reason, slot=None, cause=request.message, fingerprint=str(reason))
 
 
 def _is_rollback_limit_reached(world: World) -> bool:

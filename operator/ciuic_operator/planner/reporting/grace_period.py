@@ -5,10 +5,10 @@ from dataclasses import replace
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, DrainDeadline, JobStatus, State
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import KEEP, Detection, Notice
-from ciuic_operator.core.status import find_warning, update_status
-from ciuic_operator.planner.messages import join_sentences
+from ciuic_operator.core.status import find_warning, update_last_failure, update_status
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
@@ -57,13 +57,13 @@ def report_drain_loss(world: World, plan: Plan) -> Plan:
         return plan  # Many scripts do not save on SIGTERM, however long they get.
     else:
         advice = f"If the step or the upload needed more time, raise {FIELD}."
-    message = (
+    cause = (
         f"The drain lost {format_count(lost, 'step')}, because no final checkpoint was saved within the grace period of"
-        f" {deadline.grace_seconds} s. {advice}"
+        f" {deadline.grace_seconds} s."
     )
-    failure = status.last_failure.model_copy(update={"message": join_sentences(status.last_failure.message, message)})
-    event = EmitEvent(reason=Reason.GRACE_PERIOD_TOO_SHORT, message=message, warning=True)
-    status = update_status(status, last_failure=failure, drain_deadline=None)
+    event = EmitEvent(reason=Reason.GRACE_PERIOD_TOO_SHORT, message=f"{cause} {advice}")
+    status = update_last_failure(status, cause=join_sentences(status.last_failure.cause, cause), remedy=advice)
+    status = update_status(status, drain_deadline=None)
     return replace(plan, status=status, urgent=True, actions=(*plan.actions, event))
 
 

@@ -4,10 +4,11 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, Failure, JobStatus, ObservedCheckpoint, State
-from ciuic_api.status.problems import JobWarning
+from ciuic_api.status.job import TERMINAL, JobStatus, ObservedCheckpoint, State
+from ciuic_api.status.problems import Problem
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Report, Tier
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
 from ciuic_operator.core.phase_timeouts import (
     hash_timing_fields,
@@ -21,13 +22,13 @@ from ciuic_operator.core.status import (
     replace_warning,
     set_observed_generation,
     timestamp,
+    update_last_failure,
     update_status,
 )
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.stragglers import detect_straggler
 from ciuic_operator.planner.checkpoints.selection import find_usable_snapshots, merge_attempts
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHealth, find_terminating_agents
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import refresh_exclusions
 from ciuic_operator.planner.placement.stragglers import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
@@ -212,7 +213,7 @@ def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -
     if failure is not None:
         numbers = {0, number} if failure.reason in (*INFERRED_REASONS, Reason.GPU_FAULT) else {0}
         if uri := _find_diagnostics_uri(reports, failure, failure.attempt, numbers):
-            status = update_status(status, last_failure=failure.model_copy(update={"diagnostics_uri": uri}))
+            status = update_last_failure(status, diagnostics_uri=uri)
     if stalled is not None and (uri := _find_diagnostics_uri(reports, stalled, status.attempt, {number})):
         updated = stalled.model_copy(update={"diagnostics_uri": uri})
         status = replace_warning(status, Reason.NO_PROGRESS, updated)
@@ -220,7 +221,7 @@ def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -
 
 
 def _find_diagnostics_uri(
-    reports: Mapping[int, Report], subject: Failure | JobWarning, attempt: int, numbers: Set[int]
+    reports: Mapping[int, Report], subject: Problem, attempt: int, numbers: Set[int]
 ) -> str | None:
     """Find a diagnostics URI for a failure or stall. Only the suspect slot's URI can replace one that is already recorded."""
     bundles = {

@@ -5,7 +5,7 @@ from dataclasses import replace
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.goodput import STAGES, Goodput, Stages
-from ciuic_api.status.job import TERMINAL, FailureRecord, JobStatus, State
+from ciuic_api.status.job import TERMINAL, Failure, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
 from ciuic_operator.core import goodput
@@ -47,7 +47,7 @@ def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
 
     PodLost and GpuFault are exempt, because a delayed report may show a step that completed before the fault.
     """
-    entry = after.failure_history[-1] if after.failure_history else None
+    entry = after.last_failure
     if (
         entry is None
         or entry.false_positive
@@ -70,7 +70,7 @@ def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
 
 def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobStatus:
     """Update the newest failure history entry with the recovery stages that have finished so far."""
-    entry = after.failure_history[-1] if after.failure_history else None
+    entry = after.last_failure
     if entry is None or entry.recovered or entry.stages is None or entry.failed_at is None:
         return after
     recorded, failed_at = entry.stages, entry.failed_at
@@ -83,7 +83,8 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
         entry = entry.model_copy(update=start)
     finished_count = _count_finished_stages(world, after)
     stages = _fill_stage_durations(recorded, finished_count, goodput.milliseconds_since(failed_at, world.now))
-    entry = entry.model_copy(update={"stages": stages, "recovered": finished_count == len(STAGES)})
+    seconds = goodput.milliseconds_since(failed_at, world.now) // 1000 if finished_count == len(STAGES) else None
+    entry = entry.model_copy(update={"stages": stages, "recovered_seconds": seconds})
     return update_status(after, failure_history=(*after.failure_history[:-1], entry))
 
 
@@ -189,9 +190,9 @@ def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tu
     return record, update_status(after, lost_steps=after.lost_steps + lost, failure_history=history)
 
 
-def _find_new_failure(before: JobStatus, after: JobStatus) -> FailureRecord | None:
+def _find_new_failure(before: JobStatus, after: JobStatus) -> Failure | None:
     """Return the failure that this status update adds, if any. Each attempt has at most one failure."""
-    newest = after.failure_history[-1] if after.failure_history else None
+    newest = after.last_failure
     recorded = before.failure_history[-1].attempt if before.failure_history else 0
     return newest if newest is not None and newest.attempt > recorded else None
 

@@ -6,10 +6,10 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.pod.settings import RdmaMode
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.wire.messages import Transport, TransportUse
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, fail_job
 from ciuic_operator.core.status import find_warning, update_status
-from ciuic_operator.planner.messages import join_sentences
 
 
 def enforce_required_rdma(world: World) -> Plan | None:
@@ -24,8 +24,8 @@ def enforce_required_rdma(world: World) -> Plan | None:
         return None
     notice = _describe_sockets(transports)
     assert notice is not None
-    message = f"{notice.cause} The job failed because network.rdma.require is true."
-    return fail_job(world, world.job.status, Reason.TRANSPORT_DEGRADED, message)
+    cause = f"{notice.cause} The job failed because network.rdma.require is true."
+    return fail_job(world, world.job.status, Reason.TRANSPORT_DEGRADED, notice._replace(cause=cause))
 
 
 def update_transport(world: World, plan: Plan) -> Plan:

@@ -14,11 +14,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from ciuic_api.reasons import Reason, Severity
+from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import find_rule_errors
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, State
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.wire.messages import RankWarning, WarningReason
+from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, set_warning
 from ciuic_operator.core.status import find_warning
@@ -33,7 +34,6 @@ from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines,
 from ciuic_operator.diagnosis.stragglers import describe_straggler
 from ciuic_operator.planner.lifecycle.update import describe_deferred_update
 from ciuic_operator.planner.lifecycle.validation import check_spec
-from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import quota, spares
 from ciuic_operator.planner.placement.stragglers import describe_replacement
 from ciuic_operator.planner.preflight.gate import check_preflight
@@ -64,10 +64,7 @@ def _list_warning_events(before: JobStatus, after: JobStatus) -> Iterator[EmitEv
         previous = find_warning(before, warning.reason)
         is_new = previous is None or (previous.cause, previous.findings) != (warning.cause, warning.findings)
         if is_new and warning.reason != after.reason:  # The job's state has its own event.
-            reason = Reason.parse(warning.reason)
-            yield EmitEvent(
-                reason=reason, message=warning.describe(), warning=reason.entry.severity is not Severity.INFO
-            )
+            yield EmitEvent(reason=Reason.parse(warning.reason), message=warning.describe())
 
 
 def _emit_diagnostics_events(world: World, plan: Plan) -> Plan:
@@ -144,19 +141,13 @@ def _check_log_rules(world: World, status: JobStatus) -> Notice | None:
         for finding in (*find_matches(world), *find_missing_lines(world))
         if not requires_action(world.job, finding)
     ]
-    messages = {f"{name}/invalid": join_sentences(error, "The rule is ignored.") for name, error in errors.items()}
-    messages |= {finding.key: finding.message for finding in triggered}
-    if triggered:
-        return _combine_findings(messages, triggered[0].slot, triggered[0].rank)
-    return _combine_findings(messages)
-
-
-def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: int | None = None) -> Notice | None:
-    """Join the first few messages, which are keyed by the identifier of their finding."""
-    keys = tuple(messages)[:MAX_FINDINGS]
-    if not keys:
+    messages = {finding.key: finding.message for finding in triggered}
+    messages |= {f"{name}/invalid": join_sentences(error, "The rule is ignored.") for name, error in errors.items()}
+    if not messages:
         return None
-    return Notice(join_sentences(*(messages[key] for key in keys)), slot, rank, findings=keys)
+    keys = tuple(messages)[:MAX_FINDINGS]
+    notice = Notice(join_sentences(*(messages[key] for key in keys)), findings=keys)
+    return notice._replace(slot=triggered[0].slot, rank=triggered[0].rank) if triggered else notice
 
 
 def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
@@ -171,8 +162,7 @@ def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
 
 def _check_gpus(world: World, status: JobStatus) -> Notice | None:
     """Report the most severe GPU fault of each pod, whether or not it causes a restart."""
-    messages: dict[str, str] = {}
-    slots: list[int] = []
+    faults: dict[str, Notice] = {}
     for slot, report in world.reports.items():
         if not report.gpu_faults:
             continue
@@ -182,13 +172,15 @@ def _check_gpus(world: World, status: JobStatus) -> Notice | None:
             ("degraded", describe_degraded_gpu),
             ("unresponsive", describe_unresponsive_driver),
         ):
-            if description := describe(report):
-                # The warning's own location is that of the first fault.
-                location = f" ({pod.location})" if slots else ""
-                messages[f"{pod.name}/{severity}"] = f"{description}{location}"
-                slots.append(slot)
+            if (notice := describe(report)) is not None:
+                faults[f"{pod.name}/{severity}"] = notice._replace(slot=slot, pod=pod.name, node=pod.node)
                 break
-    return _combine_findings(messages, slots[0] if slots else None)
+    if not faults:
+        return None
+    # The warning has the location and remedy of the first fault. The others give theirs in the text.
+    first, *others = list(faults.values())[:MAX_FINDINGS]
+    notes = (f"In pod {other.pod} (node {other.node}): {other.cause} {other.remedy}" for other in others)
+    return first._replace(cause=join_sentences(first.cause, *notes), findings=tuple(faults)[:MAX_FINDINGS])
 
 
 def _join_trainer_warnings(world: World, reasons: frozenset[str], steps: int | None = None) -> str:

@@ -11,7 +11,7 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason, Severity
 from ciuic_api.status.goodput import Goodput, ProgressMark
-from ciuic_api.status.job import Failure, FailureRecord, RestartCounts, SlowRank
+from ciuic_api.status.job import Failure, RestartCounts, SlowRank
 from ciuic_api.wire.messages import (
     AgentState,
     Diagnostics,
@@ -59,7 +59,9 @@ KILLED = exited_report(
 )
 STALE = warning("CheckpointStale")
 HISTORY = (
-    FailureRecord(at="2026-11-30T11:59:52Z", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=17),
+    Failure(
+        at="2026-11-30T11:59:52Z", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=17, cause=""
+    ),
 )
 
 
@@ -105,7 +107,6 @@ def make_recovering_status(**fields: Any) -> JobStatus:
         "attempt": 2,
         "reason": "Restoring",
         "restored": CheckpointRef(step=10, attempt=1),
-        "failure_history": HISTORY,
         "highest_step": 17,
         "restarts": RestartCounts(total=1, software=1),
     }
@@ -113,7 +114,8 @@ def make_recovering_status(**fields: Any) -> JobStatus:
         make_world(status(highest_step=17), reports={0: training_report(0), 1: KILLED})
     ).status.last_failure
     assert failing is not None
-    base["last_failure"] = failing.model_copy(update={"at": "2026-11-30T11:59:52Z"})
+    times = {"at": "2026-11-30T11:59:52Z", "failed_at": "2026-11-30T11:59:52.000Z"}
+    base["failure_history"] = (failing.model_copy(update=times),)
     return status(**(base | fields))
 
 
@@ -152,14 +154,9 @@ def test_recovery_cost_includes_failed_recoveries() -> None:
     """The next attempt died before its first step, ten minutes later."""
     first = HISTORY[0].model_copy(update={"step": 1000, "attempt": 1, "failed_at": "2026-11-30T11:50:00.000Z"})
     second = first.model_copy(update={"step": 500, "attempt": 2, "failed_at": "2026-11-30T11:59:55.000Z"})
-    failure = Failure(reason="RankKilled", message="", at="2026-11-30T11:59:55Z", attempt=2)
-    before = status(
-        attempt=3, failure_history=(first, second), last_failure=failure, restored=CheckpointRef(step=500, attempt=1)
-    )
-    done = second.model_copy(update={"recovered": True})
-    after = before.model_copy(
-        update={"failure_history": (first, done), "last_failure": failure.model_copy(update={"recovered_seconds": 5})}
-    )
+    before = status(attempt=3, failure_history=(first, second), restored=CheckpointRef(step=500, attempt=1))
+    done = second.model_copy(update={"recovered_seconds": 5})
+    after = before.model_copy(update={"failure_history": (first, done)})
     (alert,) = get_alerts(make_world(before), after)
     assert (get_kinds([alert]), alert.lost_steps, alert.seconds) == ([("Recovered", False)], 500, 600)
 

@@ -11,13 +11,13 @@ SCHEMA = VERSION["schema"]["openAPIV3Schema"]
 
 
 def test_grouped_status_matches_the_crd_and_round_trips() -> None:
-    failure = Failure(reason="Hang", message="", at="2026-11-30T12:00:00Z", diagnostics_uri="s3://bucket/a1")
-    status = JobStatus(step=7, restored=CheckpointRef(step=5, attempt=1), ranks_started=True, last_failure=failure)
+    failure = Failure(reason="Hang", cause="", at="2026-11-30T12:00:00Z", diagnostics_uri="s3://bucket/a1")
+    status = JobStatus(step=7, restored=CheckpointRef(step=5, attempt=1), unused_attempts=1, failure_history=(failure,))
     body = status.to_json()
     assert body["progress"]["step"] == 7
     assert body["checkpoints"]["restored"] == {"step": 5, "attempt": 1}
-    assert body["internal"]["ranksStarted"] is True
-    assert body["lastFailure"]["diagnosticsURI"] == "s3://bucket/a1"
+    assert body["internal"]["unusedAttempts"] == 1
+    assert body["failureHistory"][-1]["diagnosticsURI"] == "s3://bucket/a1"
     assert JobStatus.model_validate(body) == status
 
     # The API server silently prunes fields that the CRD does not declare.

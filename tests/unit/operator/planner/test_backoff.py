@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import CorrelatedFailure, FailureRecord
+from ciuic_api.status.job import CorrelatedFailure, Failure
 from ciuic_operator import planner
 from ciuic_operator.core.model import NamespaceHealth, Node, Plan, World
 from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS, count_failing_jobs
@@ -34,6 +34,7 @@ FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_secon
 
 CORRELATED = {
     "at": "2026-11-30T11:59:00Z",
+    "cause": "",
     "fingerprint": "k",
     "counts_toward_limit": False,
     "correlated": True,
@@ -41,7 +42,7 @@ CORRELATED = {
 }
 """These fields describe a correlated failure in the failure history."""
 RESTARTED_ONCE = status(
-    highest_step=1, failure_history=(FailureRecord.model_validate(CORRELATED | {"reason": "RankKilled"}),)
+    highest_step=1, failure_history=(Failure.model_validate(CORRELATED | {"reason": "RankKilled"}),)
 )
 """This job had a correlated failure a minute ago and was restarted immediately."""
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MAX_FAILURE_HISTORY, CheckpointRef, FailureRecord, RestartBudget
+from ciuic_api.status.job import MAX_FAILURE_HISTORY, CheckpointRef, Failure, RestartBudget
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS
@@ -25,14 +25,15 @@ from tests.support.builders import (
 )
 
 
-def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = True) -> FailureRecord:
-    return FailureRecord(
+def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = True) -> Failure:
+    return Failure(
         at="2026-11-30T11:30:00Z",
         reason="RankFailed" if counted else "PodLost",
         fingerprint=fingerprint,
         counts_toward_limit=counted,
         step=step,
         restored=CheckpointRef(step=restored, attempt=1),
+        cause="",
     )
 
 
@@ -60,9 +61,7 @@ SETBACK = failed(1000, 500, counted=False)
         "eight with progress",
     ],
 )
-def test_repeated_failures_without_progress_fail_the_job(
-    history: tuple[FailureRecord, ...], step: int, ends: bool
-) -> None:
+def test_repeated_failures_without_progress_fail_the_job(history: tuple[Failure, ...], step: int, ends: bool) -> None:
     error = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
     persisted = status(
         failure_history=history,
@@ -114,9 +113,8 @@ def start_ranks(plan: Plan) -> JobStatus:
 def test_last_attempt_of_a_crash_loop_backs_off_for_a_minute() -> None:
     delayed = planner.plan(stale_handle_world(FAILED_ONCE))
     assert (delayed.reason, delayed.status.state, delayed.status.attempt) == (Reason.RANK_FAILED, State.RESTARTING, 1)
-    assert delayed.message.endswith(
-        "Stale file handle. The restart is delayed until 2026-11-30T12:01:00Z"
-        " because the same failure occurred twice without progress."
+    assert delayed.status.problem is not None and delayed.status.problem.cause.endswith(
+        "The restart is delayed until 2026-11-30T12:01:00Z because the same failure occurred twice without progress."
     )
     assert (
         delayed.urgent
@@ -188,7 +186,7 @@ def preempt_repeatedly(current: JobStatus) -> JobStatus:
 
 
 @pytest.mark.parametrize(("setback", "is_loop"), [((), True), ((failed(17, 5, counted=False),), False)])
-def test_preemptions_neither_hide_nor_create_a_crash_loop(setback: tuple[FailureRecord, ...], is_loop: bool) -> None:
+def test_preemptions_neither_hide_nor_create_a_crash_loop(setback: tuple[Failure, ...], is_loop: bool) -> None:
     before = FAILED_ONCE.model_copy(update={"failure_history": (failed(17, 16), failed(17, 16), *setback)})
     assert (planner.plan(stale_handle_world(preempt_repeatedly(before))).reason is Reason.CRASH_LOOP) == is_loop
 

@@ -122,7 +122,7 @@ def test_gpu_fault_flushes_the_snapshot_before_the_node_is_rebooted() -> None:
     plan = planner.plan(preparing_world(restarting(highest_step=95), gpu_faults=(GpuFault(gpu=3, recovery=2),)))
     assert (
         plan.reason is Reason.GPU_FAULT
-        and "reboot the node" in plan.message
+        and "Reboot the node" in plan.message
         and requested_uploads(plan) == {SNAPSHOTS[0]}
     )
 

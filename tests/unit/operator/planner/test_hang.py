@@ -10,7 +10,7 @@ from msgspec.structs import replace as changed
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
-from ciuic_api.status.job import FailureRecord, JobStatus, PhaseDuration, State
+from ciuic_api.status.job import Failure, JobStatus, PhaseDuration, State
 from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
 from ciuic_operator.core.model import EmitEvent, Node, Plan, World
 from ciuic_operator.core.phase_timeouts import hash_timing_fields
@@ -137,7 +137,7 @@ def test_suspect_rank_confirms_a_hang() -> None:
     failure = result.status.last_failure
     assert failure is not None
     assert (failure.slot, failure.rank, failure.node) == (1, 1, "node1")
-    assert "Rank 1 (slot 1, pod tiny-1-1, node node1) is blocking the other ranks" in failure.message
+    assert failure.cause.startswith("Rank 1 is blocking the other ranks") and failure.pod == "tiny-1-1"
     assert failure.diagnostics_uri == "s3://b/diagnostics/a1/slot-00001-1.json"
     assert result.status.diagnostics_request_time is None
     assert result.status.restarts.software == 1
@@ -232,7 +232,7 @@ def test_stall_with_an_unresponsive_gpu_driver(
     result = plan(make_hang_world(diagnostics_requested(), *reports))
     failure = result.status.last_failure
     assert failure is not None and (result.reason, failure.slot, failure.node) == (reason, slot, f"node{slot}")
-    assert result.message.startswith("No rank has made progress for 33 s (")
+    assert "No rank has made progress for 33 s (" in result.message
 
 
 def test_unresponsive_driver_causes_no_restart_in_notify_mode() -> None:
@@ -247,7 +247,7 @@ def test_unresponsive_driver_causes_no_restart_in_notify_mode() -> None:
 
 
 def partitioned_world(
-    nodes: int, *history: FailureRecord, seconds: float = 33.0, node: str = "node1", free: bool = True
+    nodes: int, *history: Failure, seconds: float = 33.0, node: str = "node1", free: bool = True
 ) -> World:
     """Build a stalled job in which pod 1 is partitioned from its peers."""
 
@@ -359,7 +359,7 @@ def test_hang_is_only_reported_when_restarts_are_disabled(fields: dict[str, Any]
     assert fragment in result.message
     assert "Rank 1" in result.message
     (reported,) = result.status.warnings
-    assert (reported.cause, reported.rank, reported.slot, reported.node) == (result.message, 1, 1, "node1")
+    assert (reported.describe(), reported.rank, reported.slot, reported.node) == (result.message, 1, 1, "node1")
 
 
 def test_manual_restart_clears_the_stall() -> None:

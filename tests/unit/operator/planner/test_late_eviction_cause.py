@@ -4,7 +4,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import FailureRecord
+from ciuic_api.status.job import Failure
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, Pod
@@ -63,7 +63,7 @@ def test_storage_eviction_counts_once_its_cause_is_known() -> None:
     job = DiskFillingJob()
     first, second = job.fill_disk()
     assert first.reason is Reason.POD_DELETED and first.status.restarts.disruption == 1
-    assert second.reason is Reason.STORAGE_EXCEEDED and "raise the sizeLimit of volume scratch" in second.message
+    assert second.reason is Reason.STORAGE_EXCEEDED and "Raise the sizeLimit of volume scratch" in second.message
     counts = second.status.restarts
     assert (counts.total, counts.disruption, counts.software) == (1, 0, 1)
     assert second.status.budget is not None and second.status.budget.used == 1
@@ -98,8 +98,14 @@ def test_eviction_of_an_older_pod_is_ignored() -> None:
 
 def test_earlier_rank_failure_does_not_prevent_reclassification() -> None:
     job = DiskFillingJob()
-    crashed = FailureRecord(
-        at="2026-11-30T11:59:00Z", reason="RankFailed", fingerprint="x", counts_toward_limit=True, step=9, slot=1
+    crashed = Failure(
+        at="2026-11-30T11:59:00Z",
+        reason="RankFailed",
+        fingerprint="x",
+        counts_toward_limit=True,
+        step=9,
+        slot=1,
+        cause="",
     )
     job.status = job.status.model_copy(update={"failure_history": (crashed,)})
     _, second = job.fill_disk()

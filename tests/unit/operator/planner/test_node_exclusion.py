@@ -113,10 +113,10 @@ def test_two_consecutive_failures_exclude_the_node() -> None:
     assert "another node" not in simulated.fail_rank(0).message and simulated.exclusions() == {}
     simulated.start_ranks(1)
     plan = simulated.fail_rank(60, step=18)
-    assert plan.message.endswith(
+    assert plan.status.problem is not None and plan.status.problem.cause.endswith(
         "after step 18. The previous failure was also on node node1, so its pods are moving to another node."
     )
-    assert simulated.status.last_failure is not None and simulated.status.last_failure.message == plan.message
+    assert simulated.status.last_failure is not None and simulated.status.last_failure.describe() == plan.message
     assert simulated.exclusions() == {"node1": True} and simulated.status.attempt == 3
     assert deleted(simulated.plan_at(61, quiesced_report(0, 3), quiesced_report(1, 3))) == ["tiny-1-1"], (
         "the pod of the other node stays"
@@ -141,7 +141,7 @@ def test_two_restore_failures_on_one_node_lift_the_quarantine() -> None:
     assert (simulated.quarantined(), simulated.exclusions()) == ([30], {})
     plan = simulated.fail_restore(20)
     assert (simulated.quarantined(), simulated.exclusions()) == ([], {"node1": True})
-    assert plan.message.endswith(
+    assert plan.status.problem is not None and plan.status.problem.cause.endswith(
         "node1 also failed to restore the previous checkpoint. Both will be retried on another node."
     )
 
@@ -265,7 +265,7 @@ def test_replacement_node_needs_the_same_devices_and_no_extra_taints(
     base = world(
         job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)}
     )
-    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
+    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", cause="", fingerprint="gpu")
     assert decide_exclusion(base, base.job.status, broken).excluded == excluded
 
 
@@ -283,7 +283,7 @@ def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
         )
         return base, base.job.status
 
-    lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", message="", fingerprint="")
+    lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", cause="", fingerprint="")
     after = decide_exclusion(*observed("bad", "back"), lost).status
     assert {item.node: item.required for item in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
     after = decide_exclusion(*observed("bad"), lost).status
@@ -299,5 +299,5 @@ def test_node_of_a_healthy_spare_counts_as_free(faults: tuple[GpuFault, ...], ex
     base = world(job(status()), (*PODS, spare), {0: training_report(0), 1: training_report(1)}, nodes=nodes)
     agent = replace(base.agents["pod-0-0"], pod_uid=spare.uid, report=quiesced_report(SPARE, 1, gpu_faults=faults))
     base = replace(base, agents={**base.agents, spare.uid: agent})
-    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
+    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", cause="", fingerprint="gpu")
     assert decide_exclusion(base, base.job.status, broken).excluded is excluded

@@ -26,7 +26,7 @@ from tests.support.builders import (
     training_report,
     world,
 )
-from tests.unit.operator.planner_cases.fixtures import disconnect_agent, make_history
+from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
 
 def receiver_world(persisted: JobStatus, *named: str, known: tuple[str, ...] = ("oncall",)) -> World:
@@ -86,7 +86,7 @@ def test_resource_pressure_is_reported_once() -> None:
         return plan, get_warning_text(plan.status, "ResourcePressure")
 
     first, reported = after(status(), "has 1 MiB left in /out; make room")
-    assert reported.startswith("A pod has 1 MiB left in /out; make room (slot 1, pod tiny-1-1, node node1).")
+    assert reported.startswith("A pod has 1 MiB left in /out; make room. Location: slot 1, pod tiny-1-1, node node1.")
     assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.RESOURCE_PRESSURE]
     assert first.reason is Reason.TRAINING
     again, _ = after(first.status, "has 1 MiB left in /out; make room")
@@ -96,21 +96,21 @@ def test_resource_pressure_is_reported_once() -> None:
 
 def test_diagnostics_uri_is_reported_once() -> None:
     """Agents upload diagnostics while the ranks are already restarting."""
-    failure = Failure(reason="Hang", message="", attempt=1, at="2026-11-30T11:59:00Z")
+    failure = Failure(reason="Hang", cause="", attempt=1, at="2026-11-30T11:59:00Z")
     uploaded = Diagnostics(attempt=1, request_id=1, uri="s3://b/runs/tiny/diagnostics/a1/slot-00001-1.json")
-    failed = status(last_failure=failure, failure_history=make_history(17, reason="Hang"), diagnostics_request_id=1)
+    failed = status(failure_history=(failure,), diagnostics_request_id=1)
     base = world(job(failed), PODS, {0: training_report(0), 1: training_report(1, diagnostics=uploaded)})
     first = planner.plan(base)
     (event,) = first.actions
     assert isinstance(event, EmitEvent) and event.reason is Reason.HANG and uploaded.uri in event.message
     assert planner.plan(base.with_status(first.status)).actions == ()
-    crashed = failed.model_copy(update={"last_failure": failure.model_copy(update={"reason": "RankKilled"})})
+    crashed = failed.model_copy(update={"failure_history": (failure.model_copy(update={"reason": "RankKilled"}),)})
     assert not planner.plan(base.with_status(crashed)).actions, "the diagnostics belong to an earlier stall"
 
 
 def test_diagnostics_of_the_suspect_slot_are_preferred() -> None:
     """The suspect slot may upload last, or may disappear afterward."""
-    failure = Failure(reason="Hang", message="", slot=1, attempt=1, at="2026-11-30T11:59:00Z")
+    failure = Failure(reason="Hang", cause="", slot=1, attempt=1, at="2026-11-30T11:59:00Z")
     uris = [f"s3://b/runs/tiny/diagnostics/a1/slot-0000{slot}-1.json" for slot in (0, 1)]
     uploaded = [Diagnostics(attempt=1, request_id=1, uri=uri) for uri in uris]
 
@@ -118,7 +118,7 @@ def test_diagnostics_of_the_suspect_slot_are_preferred() -> None:
         reports = {slot: training_report(slot, diagnostics=item) for slot, item in enumerate(bundles)}
         return planner.plan(world(job(persisted), PODS, reports)).status
 
-    failed = status(last_failure=failure, failure_history=make_history(17, reason="Hang"), diagnostics_request_id=1)
+    failed = status(failure_history=(failure,), diagnostics_request_id=1)
     for bundles, uri in ((uploaded, uris[1]), ((uploaded[0], None), uris[0])):
         actual = known(failed, *bundles).last_failure
         assert actual is not None and actual.diagnostics_uri == uri
@@ -154,7 +154,7 @@ def test_unreachable_agent_is_reported_once_and_not_counted_as_training() -> Non
     assert get_cause(plan_disconnected(status(), 59.0, 1), "AgentUnreachable") is None
     first = plan_disconnected(status(), 61.0, 1)
     ((reason, message),) = emitted(first)
-    assert reason is Reason.AGENT_UNREACHABLE and "(slot 1, pod tiny-1-1, node node1)" in message
+    assert reason is Reason.AGENT_UNREACHABLE and "Location: slot 1, pod tiny-1-1, node node1." in message
     assert "hangs cannot be detected" in message and get_warning_text(first.status, "AgentUnreachable") == message
     assert (first.reason, first.status.attempt) == (Reason.TRAINING, 1)
     assert first.message == "1 of 2 ranks are known to be training (attempt 1)."
@@ -236,7 +236,7 @@ def test_upload_failure_in_one_pod_names_that_pod() -> None:
     upload = UploadState(pending=1, failing_seconds=400.0, message="name resolution")
     reports = {slot: training_report(slot, upload=upload if slot == 2 else UploadState()) for slot in range(4)}
     first = planner.plan(world(job(status(), nodes=4), pods, reports))
-    expected = "in 1 of 4 pods for 400 s: name resolution (slot 2, pod tiny-2-2, node node2)."
+    expected = "in 1 of 4 pods for 400 s: name resolution. Location: slot 2, pod tiny-2-2, node node2."
     assert expected in get_warning_text(first.status, "CheckpointStale")
 
 

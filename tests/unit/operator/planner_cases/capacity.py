@@ -59,7 +59,8 @@ CASES = (
         Reason.UNSCHEDULABLE,
         lambda plan: (
             plan.message
-            == "Waiting for 1 of 2 pods because pod tiny-1-2 cannot be scheduled: 0/2 nodes are available: 2 Insufficient cpu."
+            == "Pod tiny-1-2 cannot be scheduled: 0/2 nodes are available: 2 Insufficient cpu. Waiting for 1 of 2 pods."
+            " Location: slot 1, pod tiny-1-2. Free or add nodes, or request fewer resources."
         ),
     ),
     Case("a partial set of pods is released", waiting(), Reason.PODS_RELEASED, deletes("tiny-0-0", "tiny-1-2")),

@@ -1,7 +1,7 @@
 """Planner test cases for divergence and rollback."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import FailureRecord, PendingRollback, SkippedSamples
+from ciuic_api.status.job import Failure, PendingRollback, SkippedSamples
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Report, Rollback
 from ciuic_operator.core.model import Plan, World
@@ -47,14 +47,14 @@ def diverged(request: Rollback) -> dict[int, Report]:
     return {0: training_report(0), 1: exited_report(1, 1, rollback=request, failure=FAILED)}
 
 
-def rollback_history(*steps: int) -> tuple[FailureRecord, ...]:
+def rollback_history(*steps: int) -> tuple[Failure, ...]:
     entry = {
         "at": "2026-11-30T11:58:00Z",
         "reason": "RolledBack",
         "fingerprint": "RolledBack",
         "counts_toward_limit": True,
     }
-    return tuple(FailureRecord.model_validate(entry | {"step": step}) for step in steps)
+    return tuple(Failure.model_validate(entry | {"step": step, "cause": ""}) for step in steps)
 
 
 def records_rollback(plan: Plan) -> bool:

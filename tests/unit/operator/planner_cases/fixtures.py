@@ -8,7 +8,7 @@ from msgspec.structs import replace as changed
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Failure, FailureRecord, Quarantined, RestartCounts
+from ciuic_api.status.job import Failure, Quarantined, RestartCounts
 from ciuic_api.wire.messages import FailureKind, LogObservation, PeerHealth, Report, Tier
 from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
@@ -250,7 +250,7 @@ ONE_DEAD = {0: training_report(0), 1: KILLED}
 _AT = "2026-11-30T11:59:58Z"
 AFTER_POD_DELETION: dict[str, Any] = {
     "failure_history": (
-        FailureRecord(
+        Failure(
             at=_AT,
             reason="PodDeleted",
             fingerprint="PodDeleted/Running",
@@ -259,9 +259,9 @@ AFTER_POD_DELETION: dict[str, Any] = {
             slot=1,
             incarnation=1,
             attempt=1,
+            cause="",
         ),
     ),
-    "last_failure": Failure(reason="PodDeleted", message="was terminated", slot=1, at=_AT, attempt=1),
     "restarts": RestartCounts(total=1, disruption=1),
 }
 """These status fields record the deletion of slot 1's pod in attempt 1."""
@@ -283,10 +283,15 @@ def full_disk(used: str) -> Pod:
     return pod(1, phase="Failed", status_reason="Evicted", status_message=message)
 
 
-def make_history(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[FailureRecord, ...]:
+def make_history(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[Failure, ...]:
     return tuple(
-        FailureRecord(
-            at="2026-11-30T11:58:00Z", reason=reason, fingerprint=fingerprint, counts_toward_limit=True, step=s
+        Failure(
+            at="2026-11-30T11:58:00Z",
+            reason=reason,
+            fingerprint=fingerprint,
+            counts_toward_limit=True,
+            step=s,
+            cause="",
         )
         for s in steps
     )

@@ -212,7 +212,7 @@ CASES: tuple[Case, ...] = (
         Reason.STORAGE_EXCEEDED,
         all_of(
             attempt(2, False, State.RESTARTING),
-            message_contains('volume "cache" exceeds the limit "1Gi"; raise cache.size'),
+            message_contains('volume "cache" exceeds the limit "1Gi"', "Raise cache.size"),
             lambda p: p.status.restarts.software == 1 and p.status.budget is not None,
         ),
     ),
@@ -292,7 +292,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.AGENT_RESTARTED,
-        message_contains("OOMKilled, exit code 137; raise limits.memory"),
+        message_contains("OOMKilled, exit code 137.", "Raise limits.memory"),
     ),
     Case(
         "an OOM kill explains the failures of peers",
@@ -302,7 +302,7 @@ CASES: tuple[Case, ...] = (
             {0: BROKEN, 1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message=""))},
         ),
         Reason.AGENT_RESTARTED,
-        message_contains("slot 1", "raise limits.memory"),
+        message_contains("slot 1", "Raise limits.memory"),
     ),
     Case(
         "an OOM-killed container in CrashLoopBackOff",
@@ -319,7 +319,7 @@ CASES: tuple[Case, ...] = (
             6.0,
         ),
         Reason.AGENT_RESTARTED,
-        message_contains("slot 1", "raise limits.memory"),
+        message_contains("slot 1", "Raise limits.memory"),
     ),
     Case(
         "a sidecar in CrashLoopBackOff is ignored",
@@ -490,7 +490,7 @@ CASES: tuple[Case, ...] = (
             ONE_DEAD,
         ),
         Reason.CRASH_LOOP,
-        lambda p: p.message.startswith("The job failed 3 times in a row with the same error. Rank 1"),
+        lambda p: p.message.startswith("Rank 1 was killed by SIGKILL after step 17. The job failed 3 times in a row"),
     ),
     Case(
         "a script with identical failures long ago",
