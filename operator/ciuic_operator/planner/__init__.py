@@ -159,6 +159,7 @@ def plan(world: World) -> Plan:
     result = recovery_times.update_accounting(world, result)
     result = grace_period.report_drain_loss(world, result)
     result = replace(result, status=update.record_revision(observed.job, result.status))
+    result = replace(result, status=update.hold_observed_generation(world.job, result.status))
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(result.status, persisted=world.job.status)
     directives = add_measurements(result, build_directives(observed, status))

@@ -12,6 +12,7 @@ from ciuic_api.status.job import MAX_QUARANTINED, Quarantined, RestartCounts
 from ciuic_api.wire.messages import Diagnostics
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
+from ciuic_operator.core.revision import compute_revision
 from ciuic_operator.core.status import update_status
 from ciuic_operator.core.status_limits import fit_to_schema
 from tests.support.builders import (
@@ -114,3 +115,16 @@ def test_inherited_checkpoint_does_not_disable_the_startup_deadline() -> None:
     pending = status(State.PENDING, ranks_started=False, last_committed=committed(10))
     plan = planner.plan(world(job(pending, runPolicy={"startupDeadlineSeconds": 60})))
     assert plan.reason is Reason.STARTUP_DEADLINE_EXCEEDED
+
+
+def test_corrected_spec_is_not_observed_while_the_job_is_still_failed() -> None:
+    """Helm and Flux would conclude that the corrected spec has failed."""
+    base = job()
+    failed = status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:00:00Z", observed_generation=1)
+    failed = failed.model_copy(update={"revision": compute_revision(base.spec, 1)})
+    edited = job(failed, image="corrected")
+    edited = replace(edited, generation=2, revision=compute_revision(edited.spec, 2))
+    waiting = planner.plan(world(edited, PODS)).status
+    assert (waiting.state, waiting.observed_generation) == (State.FAILED, 1)
+    retried = planner.plan(world(edited).with_status(waiting)).status
+    assert (retried.state, retried.observed_generation) == (State.PENDING, 2)

@@ -12,7 +12,7 @@ from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Job, Plan, World
 from ciuic_operator.core.plan_builders import keep_state
 from ciuic_operator.core.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
-from ciuic_operator.core.status import find_warning, parse_time, update_status
+from ciuic_operator.core.status import find_warning, parse_time, set_observed_generation, update_status
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.stop import Outcome, assess_checkpoint
 
@@ -38,8 +38,7 @@ def apply_update(world: World) -> Plan | None:
 def retry_failed_job(world: World) -> Plan | None:
     """Start a new attempt of a failed job that the user has corrected or restarted. Its history is kept."""
     job, status = world.job, world.job.status
-    cause = _describe_retry_request(job) if status.state is State.FAILED else ""
-    if not cause or job.spec.run_policy.suspend or find_spec_problem(job):
+    if not _is_retry_pending(job):
         return None
     if assess_checkpoint(world, StopCause.FINISH).outcome is Outcome.PENDING:
         return None
@@ -55,8 +54,21 @@ def retry_failed_job(world: World) -> Plan | None:
         )
     if status.reason == Reason.CHECKPOINTS_LOST:  # The user may have repaired the files.
         status = update_status(status, quarantined=())
-    plan = resume_job(world.with_status(status), f"Retrying the failed job because {cause}.")
+    plan = resume_job(world.with_status(status), f"Retrying the failed job because {_describe_retry_request(job)}.")
     return _adopt_spec(world, plan) if plan.status.state is State.PENDING else keep_state(world)
+
+
+def _is_retry_pending(job: Job) -> bool:
+    if job.status.state is not State.FAILED or job.spec.run_policy.suspend:
+        return False
+    return bool(_describe_retry_request(job)) and find_spec_problem(job) is None
+
+
+def hold_observed_generation(job: Job, status: JobStatus) -> JobStatus:
+    """Keep the old generation until a retry begins. Otherwise Helm and Flux would conclude that the corrected spec failed."""
+    if status.state is State.FAILED and _is_retry_pending(job):
+        return set_observed_generation(status, job.status.observed_generation)
+    return status
 
 
 def record_revision(job: Job, status: JobStatus) -> JobStatus:
