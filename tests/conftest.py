@@ -2,7 +2,11 @@
 
 import gc
 
-pytest_plugins = ["tests.support.plugins.selection", "tests.support.plugins.summary"]
+pytest_plugins = [
+    "tests.support.plugins.selection",
+    "tests.support.plugins.summary",
+    "tests.support.plugins.time_scale",
+]
 
 YOUNG_GENERATION_OBJECTS = 20_000
 

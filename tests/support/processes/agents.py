@@ -2,7 +2,6 @@
 
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 from contextlib import suppress
@@ -18,6 +17,8 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Restore
 from tests.support import WORKLOADS
+from tests.support.plugins.time_scale import add_time_scale
+from tests.support.processes import launcher
 from tests.support.waiting import eventually
 
 RANK_SCRIPT = WORKLOADS / "rank.py"
@@ -42,7 +43,7 @@ class AgentProcess:
     directory: Path
     environment: dict[str, str] = field(default_factory=dict)
     no_heartbeats: bool = False
-    process: subprocess.Popen[bytes] | None = None
+    process: launcher.Process | None = None
     _scratch: tempfile.TemporaryDirectory[str] | None = None
 
     @property
@@ -80,18 +81,13 @@ class AgentProcess:
             "CIUIC_POD_IP": "127.0.0.1",
             **self.environment,
         }
-        with (self.directory / "agent.log").open("ab") as log:
-            self.process = subprocess.Popen(
-                [
-                    sys.executable,
-                    *(("-c", NO_HEARTBEAT_PROGRAM) if self.no_heartbeats else ("-m", "ciuic_agent")),
-                ],
-                env=environment,
-                cwd=self.directory,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+        self.process = launcher.start_python(
+            ("-c", NO_HEARTBEAT_PROGRAM) if self.no_heartbeats else ("-m", "ciuic_agent"),
+            preload="ciuic_agent.main",
+            environment=add_time_scale(environment),
+            directory=self.directory,
+            log=self.directory / "agent.log",
+        )
 
     async def wait_for_log(self, text: str) -> None:
         """Wait until the agent's log contains `text`. The log can lag behind reports."""

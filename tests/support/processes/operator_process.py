@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -16,7 +15,9 @@ from typing import Any
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_operator.core.settings import LEASE_NAMESPACE
 from ciuic_operator.kube.client import RULES
-from tests.support.processes.api_server import ApiServer, free_ports, start
+from tests.support.plugins.time_scale import add_time_scale
+from tests.support.processes import launcher
+from tests.support.processes.api_server import ApiServer, free_ports
 from tests.support.waiting import GUARD_SECONDS, eventually
 
 RELEASE_NAMESPACE = "deepseekjob-system"
@@ -81,7 +82,7 @@ class OperatorProcess:
     environment: dict[str, str] = field(default_factory=dict)
     agent_server_port: int = field(default_factory=lambda: free_ports(1)[0])
     metrics_port: int = field(default_factory=lambda: free_ports(1)[0])
-    process: subprocess.Popen[bytes] | None = None
+    process: launcher.Process | None = None
     entry_point: tuple[str, ...] = ("-m", "ciuic_operator")
 
     @property
@@ -110,9 +111,13 @@ class OperatorProcess:
             # With the same pod UID, a restarted operator need not wait for the old Lease.
             "CIUIC_POD_UID": "pod-of-the-test",
         }
-        with (self.directory / "operator.log").open("ab") as log:
-            command = [sys.executable, *self.entry_point]
-            self.process = start(command, log, inherited | defaults | self.environment | environment)
+        self.process = launcher.start_python(
+            self.entry_point,
+            preload="ciuic_operator.__main__",
+            environment=add_time_scale(inherited | defaults | self.environment | environment),
+            directory=self.directory,
+            log=self.directory / "operator.log",
+        )
 
     async def start(self, **environment: str) -> None:
         self.launch(**environment)
