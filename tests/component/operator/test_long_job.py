@@ -1,6 +1,6 @@
 """A healthy job with long pauses must not be restarted. The test uses real ranks, agents, operator and S3 server.
 
-It runs for three minutes in the regular suite and for two hours with `make test SUITE=soak`.
+The default suite runs two minutes of it in scaled time. The suite `soak` runs the real trainer for two hours.
 """
 
 import asyncio
@@ -19,20 +19,21 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
-RANK = WORKLOADS / "uneven_rank.py"
-
 
 @pytest.mark.parametrize(
-    ("minutes", "pause_seconds", "step_seconds", "stall_seconds"),
+    ("script", "minutes", "pause_seconds", "step_seconds", "stall_seconds"),
     [
-        (3, 33, 0.2, 40),  # The shortest phase timeout is 30 s.
-        pytest.param(120, 60, 2.0, 180, marks=[pytest.mark.suite("soak"), pytest.mark.timeout(9000)]),
+        # The shortest phase timeout is 30 s.
+        pytest.param("paused_rank.py", 2.2, 33, 0.2, 40, marks=pytest.mark.time_scale(3)),
+        pytest.param("uneven_rank.py", 120, 60, 2.0, 180, marks=[pytest.mark.suite("soak"), pytest.mark.timeout(9000)]),
     ],
 )
 async def test_long_phases_are_not_detected_as_hangs(
     operator: OperatorProcess,
     job: LiveJob,
     tmp_path: Path,
+    time_scale: int,
+    script: str,
     minutes: float,
     pause_seconds: float,
     step_seconds: float,
@@ -44,7 +45,7 @@ async def test_long_phases_are_not_detected_as_hangs(
     s3 = S3Server(tmp_path / "s3")
     s3.start()
     pauses = {"PAUSE_SECONDS": str(pause_seconds), "STEP_SECONDS": str(step_seconds), "OMP_NUM_THREADS": "1"}
-    pods = Pods(job, tmp_path, s3.environment() | pauses, RANK)
+    pods = Pods(job, tmp_path, s3.environment() | pauses, WORKLOADS / script)
 
     def read_status() -> dict[str, Any]:
         if operator.has_ended():  # Under load it can lose its Lease. Restart it as the kubelet would.
@@ -77,10 +78,10 @@ async def test_long_phases_are_not_detected_as_hangs(
         }:
             pods.refresh_tokens()
             await asyncio.sleep(1.0)
-        began = time.monotonic()
+        began = time.monotonic() * time_scale
         end, stall = began + 60 * minutes, began + 20 * minutes
         stalled = False
-        while (now := time.monotonic()) < end:
+        while (now := time.monotonic() * time_scale) < end:
             pods.refresh_tokens()
             if stalled is not (stall <= now < stall + stall_seconds):
                 stalled = not stalled
