@@ -125,6 +125,7 @@ async def test_resumed_example_matches_an_uninterrupted_run(
     assert read_training_state(agent, CheckpointId(6, 2)) == undisturbed
 
 
+@pytest.mark.suite("scripts")
 async def test_trainer_example_resumes_from_its_output_dir(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:

@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
@@ -19,6 +21,7 @@ from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 
+@pytest.mark.suite("trainer")
 async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:

@@ -9,6 +9,8 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+import pytest
+
 from ciuic.ipc.progress import ProgressReader
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO
 from ciuic_trainer.metrics.compute_timer import WINDOW_STEPS
@@ -69,6 +71,7 @@ def is_slower(attempt: Attempt, times: float) -> bool:
     return len(seconds) == 2 and seconds[1] > times * seconds[0] > 0
 
 
+@pytest.mark.suite("trainer")
 def test_injected_slowdown_increases_compute_time(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, {WINDOW_STEPS: "slow"}))

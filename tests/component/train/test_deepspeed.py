@@ -101,6 +101,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "Using bf16 instead of fp8, which cpu does not support",
             with_fp16,
             id="fp8 with parameter offload, on a device without it",
+            marks=pytest.mark.suite("trainer"),
         ),
         pytest.param(
             FP8_BLOCK,
@@ -125,6 +126,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp16,
             id="offload to a disk",
+            marks=pytest.mark.suite("trainer"),
         ),
         pytest.param(
             AUTO_STAGE_3 | {"communication_data_type": "bf16", "bf16": {"enabled": True}},
@@ -132,6 +134,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp16,
             id="auto values with bf16 reduction",
+            marks=pytest.mark.suite("trainer"),
         ),
     ],
 )
@@ -182,6 +185,7 @@ def print_collectives() -> None:
     )
 
 
+@pytest.mark.suite("trainer")
 def test_communication_settings_do_not_change_the_result(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
@@ -345,6 +349,7 @@ def test_overflow_lowers_the_scale_without_triggering_the_guards(
     }
 
 
+@pytest.mark.suite("trainer")
 def test_loss_scale_increase_does_not_halve_gradients(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """By default, DeepSpeed raises the scale before it unscales the gradients."""
     scale = {"hysteresis": 1, "loss_scale_window": 2, "initial_scale_power": 4}
@@ -362,6 +367,7 @@ def test_loss_scale_increase_does_not_halve_gradients(context: ForkServerContext
     [({"loss_scale": 128}, 128), ({"initial_scale_power": 2, "min_loss_scale": 2, "hysteresis": 1}, 2)],
     ids=["a fixed scale", "the minimum scale"],
 )
+@pytest.mark.suite("trainer")
 def test_overflows_at_the_lowest_scale_are_bad_steps(
     context: ForkServerContext, data: Path, tmp_path: Path, scale: dict[str, float], final_scale: int
 ) -> None:

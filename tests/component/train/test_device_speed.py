@@ -25,6 +25,7 @@ def slow_down_rank_1() -> None:
         timer.seconds = lambda self: SLOWDOWN * seconds(self)
 
 
+@pytest.mark.suite("trainer")
 def test_restore_replaces_weights_gathered_during_measurement(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -10,6 +10,8 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+import pytest
+
 from ciuic.ipc.progress import ProgressReader
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE
@@ -57,6 +59,7 @@ def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
             assert (newest.checkpoint, newest.persist) == (CheckpointId(STEPS, 1), True)
 
 
+@pytest.mark.suite("trainer")
 def test_stop_request_defers_evaluation_to_the_next_attempt(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -156,6 +156,7 @@ def test_training_resumes_from_an_imported_checkpoint(
     ],
     ids=["2 with round-robin gradients", "2 in bf16", "1 in bf16"],
 )
+@pytest.mark.suite("trainer")
 def test_stages_below_3(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, settings: dict[str, Any]
 ) -> None:

@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
 
@@ -91,6 +93,7 @@ def print_buffers() -> None:
     round_differently_on_rank_1()
 
 
+@pytest.mark.suite("trainer")
 def test_buffers_but_no_matrices_are_broadcast_from_rank_0(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ from tests.component.train.test_transformers_config import LIKE_V2_LITE
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 
+MORE = pytest.mark.suite("trainer")
 SIZES = {
     "vocab_size": 1024,
     "hidden_size": 64,
@@ -41,7 +42,7 @@ MODELS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", [name if name == "llama" else pytest.param(name, marks=MORE) for name in MODELS])
 def test_model_trains_and_resumes_exactly(context: ForkServerContext, data: Path, tmp_path: Path, name: str) -> None:
     balance = 0.003 if "scoringFunc" in MODELS[name] else None
     fields = training(data, model=MODELS[name], precision="bf16", auxLossCoefficient=balance, **SHORT_RUN)
@@ -79,12 +80,16 @@ def inspect_weight_loading(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("storage", "model"),
     [
-        ("directory", {}),
+        pytest.param("directory", {}, marks=MORE),
         ("S3", {}),
-        ("directory", MODELS["softmax"]),
-        ("directory", {"parameters": 10**6, "config": {"model_type": "mixtral", "num_local_experts": 4, **SIZES}}),
-        ("directory", MODELS["llama"]),
-        ("directory", MODELS["gpt2"]),
+        pytest.param("directory", MODELS["softmax"], marks=MORE),
+        pytest.param(
+            "directory",
+            {"parameters": 10**6, "config": {"model_type": "mixtral", "num_local_experts": 4, **SIZES}},
+            marks=MORE,
+        ),
+        pytest.param("directory", MODELS["llama"], marks=MORE),
+        pytest.param("directory", MODELS["gpt2"], marks=MORE),
     ],
     ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "Mixtral", "tied embeddings", "GPT-2"],
 )

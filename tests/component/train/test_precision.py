@@ -222,6 +222,7 @@ def test_no_router_is_in_fp8(context: ForkServerContext, model_type: str, sizes:
     assert actual and [name for name in actual if "router" in name] == []
 
 
+@pytest.mark.suite("trainer")
 def test_layers_are_excluded_by_name(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     attempt = run_training(
         context, tmp_path, training(data, **SHORT_RUN | {"steps": 2} | MIXED), partial(with_fp8, print_layers)
@@ -244,6 +245,7 @@ def test_unmatched_layer_pattern_is_reported(context: ForkServerContext, data: P
 
 
 @pytest.mark.parametrize(("ranks", "expert_parallel"), [(2, 1), (4, 2)], ids=["gathered experts", "expert parallelism"])
+@pytest.mark.suite("trainer")
 def test_no_gathered_weight_is_kept_for_the_backward_pass(
     context: ForkServerContext, data: Path, tmp_path: Path, ranks: int, expert_parallel: int
 ) -> None:

@@ -100,6 +100,7 @@ def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> 
     run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)])
 
 
+@pytest.mark.suite("trainer")
 def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,6 +4,8 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+import pytest
+
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.planner.checkpoints.selection import find_complete_snapshots
 from tests.component.train.test_deepspeed import SHORT_RUN
@@ -26,6 +28,7 @@ def list_complete_snapshots(running: Job) -> set[CheckpointId]:
     return find_complete_snapshots(reports, 2)
 
 
+@pytest.mark.suite("trainer")
 def test_restored_shards_come_from_one_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, **SHORT_RUN | {"steps": STEP + 2}), memory_every=1) as running:
         second = running.start(2, patch=partial(kill_before_snapshot, 1, STEP, 1.1))
