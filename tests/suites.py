@@ -36,6 +36,7 @@ SUITES = {
         paths=("tests/e2e", "tests/component", "tests/sim", "tests/unit", "tests/contract"),
         uses_cluster=True,
         is_parallel=True,
+        environment={"GUARD_SECONDS": "300"},  # This limits what a broken wait costs.
     ),
     "trainer": Suite(
         description="More configurations of the built-in trainer; run it after a change in trainer_image/",

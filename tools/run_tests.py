@@ -94,6 +94,7 @@ def run_suite(name: str, options: Sequence[str], *, coverage: bool) -> NoReturn:
     if name not in SUITES:
         sys.exit(f"There is no suite {name!r}. Set SUITE to one of these:\n{describe_suites()}")
     suite = SUITES[name]
+    os.environ |= {**suite.environment, **os.environ}  # Test support reads some of these before pytest is configured.
     os.environ.setdefault("GOGC", "400")  # The run is CPU-bound, so Go programs trade memory for CPU time.
     os.environ["NO_MKDOCS_2_WARNING"] = "1"
     with tempfile.TemporaryDirectory() as site:

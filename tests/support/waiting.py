@@ -1,6 +1,7 @@
 """Helpers that poll a condition with a timeout."""
 
 import asyncio
+import os
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -8,7 +9,7 @@ from typing import TypeVar
 T = TypeVar("T")
 POLL_SECONDS = 0.02
 MAX_PAUSE_SECONDS = 1.0
-GUARD_SECONDS = 600.0
+GUARD_SECONDS = float(os.environ.get("GUARD_SECONDS", "600"))
 """The default timeout is generous so that tests also pass on slow machines."""
 
 

@@ -25,7 +25,8 @@ They take longest, so they start first. Every other module is a group of its own
 TRAINING_LIBRARIES = {
     "accelerate",
     "deepspeed",
-    "numpy",
+    "huggingface_hub",
+    "pyarrow",
     "safetensors",
     "tokenizers",
     "torch",
@@ -45,7 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
     name = config.getoption("suite")
     if name not in SUITES:
         raise pytest.UsageError(f"There is no suite {name!r}. Choose one of these:\n{describe_suites()}")
-    os.environ |= SUITES[name].environment
+    for variable, value in SUITES[name].environment.items():
+        os.environ.setdefault(variable, value)
 
 
 def list_suites(item: pytest.Item) -> tuple[str, ...]:
