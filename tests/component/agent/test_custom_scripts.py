@@ -101,6 +101,7 @@ def read_training_state(agent: AgentProcess, checkpoint: CheckpointId) -> list[b
     return parts
 
 
+@pytest.mark.suite("scripts")
 async def test_resumed_example_matches_an_uninterrupted_run(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:

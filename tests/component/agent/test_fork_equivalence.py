@@ -188,7 +188,13 @@ async def run_ranks(root: Path, environ: dict[str, str], *, prefork: bool) -> li
     return [json.loads(report.replace(root / "consumed.json").read_text()) for report in reports]
 
 
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(case, id=name, marks=pytest.mark.suite("scripts" if name.startswith("torch") else "default"))
+        for name, case in CASES.items()
+    ],
+)
 async def test_fork_matches_exec(
     case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
