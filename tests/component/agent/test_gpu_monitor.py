@@ -8,8 +8,8 @@ import pytest
 from ciuic_api.wire.messages import GpuFault, Report, Throttle
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce, start_ranks
-from tests.support import FAKES, c_library
 from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.agents import rank_command
 from tests.support.waiting import eventually
 
@@ -19,17 +19,6 @@ def driver(tmp_path: Path) -> Path:
     """Build the fake NVML library and return its directory."""
     install_driver(tmp_path)
     return tmp_path
-
-
-def install_driver(directory: Path) -> None:
-    c_library.build(FAKES / "nvml_recording.c", directory / "libnvidia-ml.so.1")
-
-
-def set_driver_state(driver: Path, *lines: str) -> dict[str, str]:
-    """Set the fake driver's state, one line per GPU, and return the environment that loads the driver."""
-    recording = driver / "recording"
-    c_library.set_response(recording, "\n".join(lines))
-    return {"LD_LIBRARY_PATH": str(driver), "NVML_RECORDING": str(recording)}
 
 
 async def wait_for_faults(agent_server: FakeAgentServer, *faults: GpuFault) -> Report:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.names import ANNOTATION_AVOID
-from tests.component.agent.test_gpu_monitor import install_driver, set_driver_state
+from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.component.agent.test_gpu_monitor import install_driver, set_driver_state
 from tests.support.documentation import TEXTS
 from tests.support.fakes.chat_server import chat_server_in_thread
+from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from tests.component.agent.test_gpu_monitor import install_driver, set_driver_state
+from tests.component.train.jobs import training
 from tests.component.train.patches import with_fp16
-from tests.component.train.test_training import training
+from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.ranks import job
 
 END_TOKEN = 0

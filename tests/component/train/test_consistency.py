@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.component.train.test_training import training
+from tests.component.train.jobs import training
 from tests.support.processes.ranks import call, job
 from tests.support.workloads.injections import DRIFTING_BUFFER, inject_at_steps
 

@@ -10,7 +10,7 @@ from ciuic_agent.data.cache import ShardCache
 from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import Split, read_manifest
-from tests.component.train.test_training import training
+from tests.component.train.jobs import training
 from tests.support.processes.ranks import job
 from tests.support.processes.s3_server import S3Server
 

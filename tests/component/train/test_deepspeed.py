@@ -15,19 +15,13 @@ import pytest
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.jobs import MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import with_fp8, with_fp16
-from tests.component.train.test_training import training
 from tests.support.deepspeed_configs import AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK
 from tests.support.processes.ranks import Attempt, call, job
 from tests.support.workloads.injections import POISONED_PARAMETER, inject_at_steps, print_clipped_norms
 
 DISK = {"device": "nvme", "nvme_path": tempfile.gettempdir()}
-STEPS, MIDDLE = 8, 4
-SHORT_RUN: dict[str, Any] = {
-    "steps": STEPS,
-    "accumulation": {"steps": 1},
-    "eval": {"everySteps": 0},
-}
 
 
 def print_engine() -> None:

@@ -10,8 +10,7 @@ import pytest
 
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic_api.wire.lineage import CheckpointId
-from tests.component.train.test_deepspeed import SHORT_RUN
-from tests.component.train.test_training import training
+from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.processes.ranks import job
 
 SLOWDOWN = 100.0

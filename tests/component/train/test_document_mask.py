@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.training.model import Model, ScoringFunc
-from tests.component.train.test_deepspeed import SHORT_RUN
-from tests.component.train.test_training import training
+from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.processes.ranks import call, job
 
 END = 0

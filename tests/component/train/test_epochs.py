@@ -6,8 +6,7 @@ from pathlib import Path
 
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import Split
-from tests.component.train.test_deepspeed import SHORT_RUN
-from tests.component.train.test_training import shard_bytes, training
+from tests.component.train.jobs import SHORT_RUN, shard_bytes, training
 from tests.component.train.test_world_size import Run
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server

@@ -8,9 +8,8 @@ import pytest
 
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.jobs import MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import print_experts_held
-from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS
-from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, job
 
 

@@ -20,7 +20,7 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store import command as checkpoints
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from tests.component.train.test_pretrained import commit_snapshot
+from tests.component.train.jobs import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
 from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
 from tests.support.processes.s3_server import S3Server

@@ -13,7 +13,7 @@ from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
-from tests.component.train.test_training import install_shards
+from tests.component.train.jobs import install_shards
 from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server

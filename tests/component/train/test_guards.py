@@ -2,7 +2,6 @@
 
 import pydoc_data.topics
 import re
-import socket
 from collections.abc import Iterator
 from functools import partial
 from multiprocessing.context import ForkServerContext
@@ -13,7 +12,6 @@ import pytest
 
 from ciuic.ipc import messages
 from ciuic.ipc.progress import ProgressReader
-from ciuic_agent.ranks.reporting import decode_rank_message
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Rollback
 from ciuic_trainer.commands.tokenize import Options, tokenize
@@ -21,6 +19,7 @@ from ciuic_trainer.data.dataset import Split, TokenSplit
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import LocalFiles
+from tests.component.train.jobs import receive_all
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.workloads.injections import (
     POISONED_MODULE,
@@ -61,17 +60,6 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
 
 def find_log_lines(attempt: Attempt, text: str) -> list[str]:
     return [line for line in attempt.output(0).splitlines() if text in line and not line.startswith("{")]
-
-
-def receive_all(receiver: socket.socket) -> list[messages.RankMessage]:
-    """Return all messages that the ranks have sent."""
-    received = []
-    with receiver:
-        while True:
-            try:
-                received.append(decode_rank_message(receiver.recv(messages.MAX_DATAGRAM_BYTES)))
-            except BlockingIOError:
-                return [message for message in received if message is not None]
 
 
 def guard_records(attempt: Attempt) -> list[dict[str, Any]]:

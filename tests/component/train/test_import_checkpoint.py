@@ -15,7 +15,7 @@ from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
-from tests.component.train.test_training import training
+from tests.component.train.jobs import training
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 

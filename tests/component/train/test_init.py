@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.component.train.test_training import training
+from tests.component.train.jobs import training
 from tests.support.processes.ranks import job
 
 EXPERTS, NORM_SCALE = "model.layers.1.mlp.experts.gate_up_proj", "model.norm.weight"

@@ -10,9 +10,8 @@ import pytest
 
 from ciuic_api.training.model import Model
 from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.jobs import SHORT_RUN, training
 from tests.component.train.patches import with_logits_limit, with_varlen_attention
-from tests.component.train.test_deepspeed import SHORT_RUN
-from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 
 VOCABULARY = 1024

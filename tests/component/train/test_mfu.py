@@ -13,8 +13,7 @@ import torch
 from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
 from ciuic_trainer.metrics.mfu import UsageMeter, tokens_per_second_at_peak
-from tests.component.train.test_deepspeed import SHORT_RUN
-from tests.component.train.test_training import training
+from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.processes.ranks import job
 
 LITE = Training.model_validate({"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096})

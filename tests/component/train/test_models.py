@@ -11,10 +11,8 @@ import pytest
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.jobs import LIKE_V2_LITE, MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
-from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS
-from tests.component.train.test_training import training
-from tests.component.train.test_transformers_config import LIKE_V2_LITE
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from tests.component.train.jobs import training
 from tests.component.train.patches import with_fp8
-from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, call, job
 
 SHORT_RUN: dict[str, Any] = {"accumulation": {"steps": 1}, "eval": {"everySteps": 0}}

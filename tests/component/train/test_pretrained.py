@@ -15,14 +15,9 @@ from transformers import AutoModelForCausalLM
 
 from ciuic.errors import ConfigurationError
 from ciuic_agent.data.request_server import DataRequestServer
-from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_store.backends.factory import open_store, parse_url
-from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import ShardRecord
-from ciuic_store.repository import CheckpointRepository
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands import export
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.hf_names import FileTensor
@@ -31,10 +26,9 @@ from ciuic_trainer.model.weight_files import LocalWeightFiles
 from ciuic_trainer.pretrained import hub
 from ciuic_trainer.pretrained.model_files import compute_revision
 from ciuic_trainer.pretrained.source import Pretrained, resolve_model
-from tests.component.train.test_deepspeed import SHORT_RUN
-from tests.component.train.test_training import training
+from tests.component.train.jobs import SHORT_RUN, commit_snapshot, training
 from tests.support.fakes.hub import serve_mirror
-from tests.support.processes.ranks import Job, job
+from tests.support.processes.ranks import job
 from tests.support.processes.s3_server import S3Server
 
 BLOCK = (24, 40)
@@ -85,19 +79,6 @@ def save_like_deepseek_v3(published: Path, dequantized: Path) -> None:
 
 def use_mirror(url: str, cache: Path) -> None:
     os.environ |= {"HF_ENDPOINT": url, "HF_HUB_CACHE": str(cache)}
-
-
-def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> None:
-    """Store an in-memory snapshot as a checkpoint, as the agents do."""
-    config = parse_url(str(directory))
-    key = build_compatibility_key(running.training)
-    run = CheckpointRepository(open_store(config), config.prefix, world_size=2, compatibility_key=key)
-    for rank in (0, 1):
-        pinned, payload = running.tier(rank).open_verified(checkpoint)
-        with pinned:
-            record = ShardRecord(rank=rank, world_size=2, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=())
-            run.put_shard(record, MemoryReader(payload))
-    run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)])
 
 
 @pytest.mark.suite("trainer")

@@ -16,8 +16,8 @@ from ciuic.protocol.accelerators import serialize_vendor
 from ciuic_api.spec.job import CustomAccelerator
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.memory_estimate import estimate_memory
+from tests.component.train.jobs import training
 from tests.component.train.patches import print_state_bytes, with_logits_limit
-from tests.component.train.test_training import training
 from tests.support.processes.ranks import Attempt, Job, job
 
 MODEL = {"hiddenSize": 384, "numHiddenLayers": 1, "intermediateSize": 2048}

@@ -7,9 +7,9 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.jobs import training
 from tests.component.train.patches import with_fp16
 from tests.component.train.state_dump import write_state
-from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
 
 RESTORED, STEPS = 6, 8

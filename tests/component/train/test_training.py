@@ -7,12 +7,10 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from ciuic.ipc import messages
-from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.learning_rate import compute_learning_rate, compute_warmup_steps, group_layers
@@ -20,29 +18,17 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from tests.component.train.test_guards import receive_all
+from tests.component.train.jobs import (
+    FULL_STEPS,
+    WORLD_SIZE,
+    install_shards,
+    receive_all,
+    shard_bytes,
+    training,
+)
 from tests.support.processes.ranks import Attempt, Job, call, job
 from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps
-
-STEPS = 40
-WORLD_SIZE = 2
-
-
-PLATEAU = {"windowSteps": 4, "minImprovement": 0.08}
-STAGES = [{"fromStep": 5, "factor": 1.5}, {"fromStep": 15, "factor": 0.5}]
-"""The stages take effect before and after the steps at which the test interrupts training."""
-
-
-def training(data: Path, **changes: Any) -> dict[str, Any]:
-    """Return a training spec that enables every stateful feature."""
-    return {
-        "steps": STEPS,
-        "data": {"path": str(data)},
-        "accumulation": {"steps": 2, "mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
-        "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": PLATEAU},
-        "eval": {"everySteps": 20, "batches": 2},
-    } | changes
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +38,7 @@ def clean(
     """Run an uninterrupted job as the baseline."""
     directory = tmp_path_factory.mktemp("clean")
     fields = training(data, trackers=["JsonLines", "TensorBoard"])
-    with job(context, directory, fields, memory_every=10, checkpoint_every=STEPS) as running:
+    with job(context, directory, fields, memory_every=10, checkpoint_every=FULL_STEPS) as running:
         attempt = running.start(1, log_dir=directory / "logs")
         assert attempt.wait() == (0, 0), attempt.outputs()
         yield running, attempt
@@ -61,15 +47,15 @@ def clean(
 def test_loss_decreases(clean: tuple[Job, Attempt]) -> None:
     losses, evaluations = clean[1].losses(), clean[1].evaluations()
     assert losses[1] == pytest.approx(math.log(1024), abs=0.1), "the initial predictions are uniform"
-    assert losses[1] - losses[STEPS] >= 1.0
-    assert evaluations[0] - evaluations[STEPS] >= 1.0, "the held-out loss decreases too"
-    assert sorted(evaluations) == [0, 20, STEPS]
+    assert losses[1] - losses[FULL_STEPS] >= 1.0
+    assert evaluations[0] - evaluations[FULL_STEPS] >= 1.0, "the held-out loss decreases too"
+    assert sorted(evaluations) == [0, 20, FULL_STEPS]
 
 
 def test_all_ranks_log_every_step_once(clean: tuple[Job, Attempt]) -> None:
     for rank in range(WORLD_SIZE):
         records = clean[1].records("step", rank)
-        assert [record["step"] for record in records] == list(range(1, STEPS + 1))
+        assert [record["step"] for record in records] == list(range(1, FULL_STEPS + 1))
         assert {(record["attempt"], record["rank"], record["applied"]) for record in records} == {(1, rank, True)}
     assert clean[1].losses(0) == clean[1].losses(1)
 
@@ -81,7 +67,7 @@ def test_learning_rate_is_the_schedule_times_all_factors(clean: tuple[Job, Attem
     plateau_factor = 1.0
     for record in clean[1].records("step"):
         step, by_accumulation = record["step"], math.sqrt(record["micro_steps"] / 2)
-        planned = [compute_learning_rate(plan, step, STEPS, warmup) for warmup in warmups]
+        planned = [compute_learning_rate(plan, step, FULL_STEPS, warmup) for warmup in warmups]
         expected = [rate * by_accumulation * plateau_factor for rate in (min(planned), max(planned))]
         assert [record["learning_rate_lowest"], record["learning_rate"]] == pytest.approx(expected), step
         plateau_factor = reductions.get(step, plateau_factor)
@@ -121,7 +107,7 @@ def test_best_checkpoint_is_recorded(clean: tuple[Job, Attempt]) -> None:
     """The best checkpoint is the uploaded one with the lowest evaluation loss."""
     pinned, payload = clean[0].tier(0).open_verified(clean[0].newest())
     with pinned:
-        assert parse_shard(payload).state["train"]["best_checkpoint"] == {"step": STEPS, "attempt": 1}
+        assert parse_shard(payload).state["train"]["best_checkpoint"] == {"step": FULL_STEPS, "attempt": 1}
 
 
 def test_rank_0_prints_one_line_per_step(clean: tuple[Job, Attempt]) -> None:
@@ -322,24 +308,3 @@ def read_shards(running: Job, checkpoint: CheckpointId) -> list[bytearray]:
         with pinned:
             results.append(bytearray(payload))
     return results
-
-
-def install_shards(
-    running: Job,
-    checkpoint: CheckpointId,
-    payloads: list[bytearray],
-    alter: Callable[[memoryview], None] | None = None,
-) -> None:
-    """Write shards to the memory tiers, as the agent does after a download from S3."""
-    for rank, shard in enumerate(payloads):
-        if alter is not None:
-            alter(memoryview(shard))
-        tier = MemoryTier(running.tier_directory(rank), rank, WORLD_SIZE)
-        tier.prepare(len(shard), 1)
-        assert tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))
-
-
-def shard_bytes(running: Job, rank: int, tensor: str) -> bytes:
-    pinned, payload = running.tier(rank).open_verified(running.newest())
-    with pinned:
-        return bytes(parse_shard(payload).data(tensor))

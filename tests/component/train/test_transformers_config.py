@@ -15,9 +15,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model, Preset
 from ciuic_trainer.model.build import build_transformers_config
-
-LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}
-"""DeepSeek-V2-Lite is the only preset without query compression and expert groups."""
+from tests.component.train.jobs import LIKE_V2_LITE
 
 
 @pytest.mark.parametrize(

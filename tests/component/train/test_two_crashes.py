@@ -8,8 +8,7 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.planner.checkpoints.selection import find_complete_snapshots
-from tests.component.train.test_deepspeed import SHORT_RUN
-from tests.component.train.test_training import training
+from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.builders import quiesced_report
 from tests.support.processes.ranks import Job, job
 from tests.support.workloads.injections import kill_before_snapshot

@@ -7,7 +7,7 @@ import sys
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-from tests.component.train.test_training import training
+from tests.component.train.jobs import training
 from tests.support.processes.ranks import call
 
 HEAVY = ("torch.", "deepspeed.", "transformers.", "numpy.", "pydantic.")

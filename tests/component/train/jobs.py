@@ -1,0 +1,92 @@
+"""Training specs and checkpoint helpers that the tests of the trainer share."""
+
+import socket
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from ciuic.ipc import messages
+from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic.snapshots.shard_format import parse_shard
+from ciuic_agent.ranks.reporting import decode_rank_message
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_store.backends.factory import open_store, parse_url
+from ciuic_store.backends.transfers import MemoryReader
+from ciuic_store.manifest import ShardRecord
+from ciuic_store.repository import CheckpointRepository
+from tests.support.processes.ranks import Job
+
+FULL_STEPS = 40
+WORLD_SIZE = 2
+PLATEAU = {"windowSteps": 4, "minImprovement": 0.08}
+STAGES = [{"fromStep": 5, "factor": 1.5}, {"fromStep": 15, "factor": 0.5}]
+"""The stages take effect before and after the steps at which the test interrupts training."""
+
+
+def training(data: Path, **changes: Any) -> dict[str, Any]:
+    """Return a training spec that enables every stateful feature."""
+    return {
+        "steps": FULL_STEPS,
+        "data": {"path": str(data)},
+        "accumulation": {"steps": 2, "mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
+        "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": PLATEAU},
+        "eval": {"everySteps": 20, "batches": 2},
+    } | changes
+
+
+def install_shards(
+    running: Job,
+    checkpoint: CheckpointId,
+    payloads: list[bytearray],
+    alter: Callable[[memoryview], None] | None = None,
+) -> None:
+    """Write shards to the memory tiers, as the agent does after a download from S3."""
+    for rank, shard in enumerate(payloads):
+        if alter is not None:
+            alter(memoryview(shard))
+        tier = MemoryTier(running.tier_directory(rank), rank, WORLD_SIZE)
+        tier.prepare(len(shard), 1)
+        assert tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))
+
+
+def shard_bytes(running: Job, rank: int, tensor: str) -> bytes:
+    pinned, payload = running.tier(rank).open_verified(running.newest())
+    with pinned:
+        return bytes(parse_shard(payload).data(tensor))
+
+
+STEPS, MIDDLE = 8, 4
+SHORT_RUN: dict[str, Any] = {
+    "steps": STEPS,
+    "accumulation": {"steps": 1},
+    "eval": {"everySteps": 0},
+}
+
+
+def receive_all(receiver: socket.socket) -> list[messages.RankMessage]:
+    """Return all messages that the ranks have sent."""
+    received = []
+    with receiver:
+        while True:
+            try:
+                received.append(decode_rank_message(receiver.recv(messages.MAX_DATAGRAM_BYTES)))
+            except BlockingIOError:
+                return [message for message in received if message is not None]
+
+
+def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> None:
+    """Store an in-memory snapshot as a checkpoint, as the agents do."""
+    config = parse_url(str(directory))
+    key = build_compatibility_key(running.training)
+    run = CheckpointRepository(open_store(config), config.prefix, world_size=2, compatibility_key=key)
+    for rank in (0, 1):
+        pinned, payload = running.tier(rank).open_verified(checkpoint)
+        with pinned:
+            record = ShardRecord(rank=rank, world_size=2, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=())
+            run.put_shard(record, MemoryReader(payload))
+    run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)])
+
+
+LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}
+"""DeepSeek-V2-Lite is the only preset without query compression and expert groups."""
