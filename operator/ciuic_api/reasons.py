@@ -883,6 +883,36 @@ class Reason(enum.StrEnum):
         command=_EDIT,
         alert=Alerting.UNTIL_RESOLVED,
     )
+    WAIT_OVERDUE = Entry(
+        "WaitOverdue",
+        Severity.CRITICAL,
+        Text("The job has waited longer than expected and is not training.", "任务等待时间超出预期，当前未在训练。"),
+        effect=Text(
+            "A blocked pod is replaced once if that loses no checkpoint. Otherwise the job keeps waiting.",
+            "若不会丢失检查点，被阻塞的 Pod 将被替换一次；否则任务继续等待。",
+        ),
+        remedy=Text(
+            "See status.wait, and check the events and logs of the pods.",
+            "请查看 status.wait，并检查 Pod 的事件和日志。",
+        ),
+        command=_DESCRIBE,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    POD_STUCK = Entry(
+        "PodStuck",
+        Severity.WARNING,
+        Text("A pod is still terminating after its grace period.", "Pod 在宽限期结束后仍处于 Terminating 状态。"),
+        effect=Text(
+            "The job continues without it, but it may still occupy the node's devices.",
+            "任务不再等待该 Pod，但它可能仍占用节点上的设备。",
+        ),
+        remedy=Text(
+            "Check the node for blocked mounts and an unresponsive container runtime. It may need a reboot.",
+            "请检查节点上是否有阻塞的挂载点或无响应的容器运行时，必要时重启节点。",
+        ),
+        command=_NODE,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
     OPERATOR_MISMATCH = Entry(
         "OperatorMismatch",
         Severity.WARNING,

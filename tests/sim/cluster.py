@@ -11,13 +11,17 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
+from ciuic_operator.controller.creation_errors import REJECTION_TTL_SECONDS
+
 from ciuic_api.names import SPARE, pod_name
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
+from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.observe import REJECTION_TTL_SECONDS
 from ciuic_operator.core.model import (
     MAX_REPORT_AGE_SECONDS,
@@ -50,6 +54,7 @@ START_SECONDS = (0.5, 4.0)
 """The range of delays between a pod's creation and the start of its container."""
 END_SECONDS = (0.2, 5.0)
 """The range of delays between a pod's deletion and its removal."""
+WAIT_CHECK_SECONDS = 5.0
 LONG_WAIT_SECONDS = 30.0
 """The operator reconciles less often once a job has waited for this long, which makes long waits cheap to simulate."""
 
@@ -106,6 +111,8 @@ class Cluster:
     """The UIDs of pods that never finish terminating. Their processes are killed, but Kubernetes does not learn of it."""
     blocked_nodes: set[str] = field(default_factory=set)
     """Nodes on which new pods cannot read their checkpoint volume."""
+    has_permanent_fault: bool = False
+    """Whether a fault was injected that ends only through the escalation of a wait."""
     script_steps: int = 0
     """The step at which a custom script ends."""
     saves_on_sigterm: bool = True
@@ -165,6 +172,8 @@ class Cluster:
     """The number of spare promotions."""
     reasons: set[str] = field(default_factory=set)
     """Every reason that has appeared in the status."""
+    alerts: dict[str, bool] = field(default_factory=dict)
+    """Every kind of alert that was sent, and whether it is still firing."""
     events: dict[tuple[str, str], None] = field(default_factory=dict)
     """The distinct (reason, message) events, in order of first occurrence."""
     pod_transitions: PodTransitions = field(default_factory=dict)
@@ -176,6 +185,7 @@ class Cluster:
         self.revision = compute_revision(self.spec, 1)
         self.start_operator()
         self._collectives()
+        self._check_waits()
 
     def edit(self, **fields: Any) -> None:
         """Change fields of the spec, as `kubectl apply` does."""
@@ -230,6 +240,20 @@ class Cluster:
                     else:
                         actor.completed(step + 1)
         self.clock.after(STEP_SECONDS * self.random.uniform(0.8, 1.2), self._collectives)
+
+    def _check_waits(self) -> None:
+        self.invariants.check_wait(self)
+        self.clock.after(WAIT_CHECK_SECONDS, self._check_waits)
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the job is waiting for a scheduler to admit it."""
+        return False
+
+    @property
+    def has_wait_alert(self) -> bool:
+        """Whether an alert tells the user that the job is not training."""
+        return any(self.alerts.get(kind) for kind in (AlertKind.WAITING, Reason.WAIT_OVERDUE))
 
     def can_communicate(self, group: Iterable[SimulatedPod]) -> bool:
         uids = {actor.uid for actor in group}
@@ -377,6 +401,9 @@ class Cluster:
         if after.reason != before.reason:
             self.reasons.add(after.reason)
         self.status, self.version = after, self.version + 1
+        if (after.reason, after.warnings, after.wait) != (before.reason, before.warnings, before.wait):
+            for alert in detect_alerts(replace(world.job, status=after), before, world.now):
+                self.alerts[alert.kind] = not alert.resolved
 
     # --- pods -------------------------------------------------------------------------------------------------
 

@@ -275,7 +275,7 @@ def block_volume(cluster: Cluster) -> str | None:
     if not actors:
         return None
     actor = cluster.random.choice(actors)
-    actor.is_volume_blocked = True
+    actor.is_volume_blocked = cluster.has_permanent_fault = True
     cluster.record_fault(Reason.HANG)
     return f"the volume of {actor.uid} is blocked"
 
@@ -297,6 +297,7 @@ def stick_pod(cluster: Cluster) -> str | None:
     if pod.slot != SPARE:
         cluster.record_fault()
     cluster.stuck_pods.add(pod.uid)
+    cluster.has_permanent_fault = True
     cluster.delete_pod(pod.uid)
     return f"pod {pod.name} is deleted, but never terminates"
 

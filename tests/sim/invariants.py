@@ -1,18 +1,22 @@
 """Invariants checked against the simulation's ground truth.
 
-They run on every persisted plan, rank start and checkpoint deletion.
+They run on every persisted plan, rank start and checkpoint deletion. The one about waits runs on a timer, because it has to
+notice that nothing happens.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MAX_FAILURE_HISTORY, TERMINAL, CheckpointRef, JobStatus, State
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, RunState, StoreState, Tier
 from ciuic_operator.core.model import EmitEvent, Plan, World
+from ciuic_operator.core.status import seconds_since
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
@@ -26,6 +30,10 @@ OBSERVATION_LAG_SECONDS = 1.0
 """The planner may not yet know about events that are this recent."""
 MIN_RETAINED = 2
 """This many of the newest checkpoints on the lineage must never be deleted."""
+ALERT_LAG_SECONDS = 65.0
+"""An alert may be this late, because an operator that has just started gives its jobs a minute."""
+MAX_SILENT_SECONDS = 3600.0
+"""Whatever deadlines the status declares, a job is not outside Running for longer than this without an alert."""
 
 
 class Violation(AssertionError):
@@ -63,6 +71,8 @@ class InvariantChecker:
     reached_since: dict[str, float] = field(default_factory=dict)
     causes: list[Cause] = field(default_factory=list)
     started_at: float = 0.0
+    explained_at: float = 0.0
+    """The last time at which the job was running, finished, queued or suspended, had an alert, or had no operator."""
 
     def record_reachability(self, uid: str, reaches: bool, now: float) -> None:
         if not reaches:
@@ -80,6 +90,33 @@ class InvariantChecker:
                 return False
             limit = restored.step if limit is None else min(limit, restored.step)
         return False
+
+    # --- waits
+
+    def check_wait(self, cluster: Cluster) -> None:
+        """Check that a job outside Running says why, and alerts after its deadline unless it is queued or suspended."""
+        status, now, wait = cluster.status, cluster.clock.now, cluster.status.wait
+        if cluster.operator is None or not status.reason or status.state in (State.RUNNING, *TERMINAL):
+            self.explained_at = now
+            return
+        if wait is None or not status.message:
+            raise Violation(f"the job is {status.state} without saying what it waits for: {status.reason}")
+        is_expected = (wait.kind is WaitKind.RESUMPTION and cluster.suspended) or (
+            wait.kind is WaitKind.QUEUE and cluster.is_queued
+        )
+        if is_expected and cluster.has_wait_alert:
+            raise Violation(f"a job that waits for {wait.kind} has an alert: {cluster.alerts}")
+        if is_expected or cluster.has_wait_alert:
+            self.explained_at = now
+            return
+        operator_time = cluster.clock.datetime + timedelta(seconds=cluster.clock_offset_seconds)
+        late_seconds = seconds_since(wait.deadline or wait.since, operator_time)
+        silent_seconds = now - self.explained_at
+        if (
+            min(late_seconds, silent_seconds) > ALERT_LAG_SECONDS
+            or silent_seconds > MAX_SILENT_SECONDS + ALERT_LAG_SECONDS
+        ):
+            raise Violation(f"no alert after {silent_seconds:.0f} s outside Running: {wait} {status.message}")
 
     # --- plans
 

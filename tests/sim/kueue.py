@@ -29,6 +29,10 @@ class QueuedCluster(Cluster):
             self.log("Kueue admits the job")
         self.clock.after(self.random.uniform(0.1, 2.0), self._admit)
 
+    @property
+    def is_queued(self) -> bool:
+        return self.queue is not None and (self.workload is None or not self.workload.admitted)
+
     def job(self) -> Job:
         return replace(super().job(), labels={LABEL_QUEUE: self.queue} if self.queue else {})
 

@@ -278,7 +278,9 @@ class SimulatedPod:
                 self.leftovers = 0
             case supervisor.Terminate():
                 requested = self.ranks
-                self.later(0.4, lambda: self._stop_gracefully(requested))
+                if requested is not None and not requested.has_sigterm:
+                    requested.has_sigterm = True
+                    self.later(0.4, lambda: self._stop_gracefully(requested))
             case supervisor.Adopt(attempt):
                 self.cluster.invariants.check_adoption(self, attempt)
                 self.ranks, self.restored, self.restore_failed, self.restoring = None, None, None, None
@@ -316,7 +318,6 @@ class SimulatedPod:
             and not ranks.hangs_at
         ]
         can_save = len(together) >= self.nodes and len({ranks.step for _, ranks in together}) == 1
-        mine.has_sigterm = True
         if self.cluster.is_script and not self.cluster.saves_on_sigterm:
             mine.alive, mine.exit_code = False, -15
             return

@@ -7,7 +7,8 @@ from random import Random
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.scheduling import DEFAULT_RELEASE_AFTER_SECONDS
-from ciuic_api.status.job import State
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_api.wire.messages import Tier
 from tests.sim.cluster import Cluster, Workload, make_spec
 from tests.sim.faults import (
     EXTERNAL_EVENTS,
@@ -149,10 +150,23 @@ def start_scenario(seed: int) -> Cluster:
 
 
 def run_to_completion(cluster: Cluster) -> None:
-    """Run until the job finishes. Raise Violation unless it completes or fails for a valid reason."""
-    cluster.clock.run(LIMIT_SECONDS, lambda: cluster.status.state in (State.COMPLETE, State.FAILED))
-    if cluster.status.state is not State.COMPLETE and not is_failure_justified(cluster):
+    """Run until the job finishes. Raise Violation unless it completes, fails for a valid reason or needs help and says so."""
+    limit_seconds = LIMIT_SECONDS * (4 if cluster.has_permanent_fault else 1)
+    cluster.clock.run(limit_seconds, lambda: cluster.status.state in TERMINAL or is_beyond_help(cluster))
+    if cluster.status.state is not State.COMPLETE and not is_failure_justified(cluster) and not is_beyond_help(cluster):
         raise Violation(f"ended as {cluster.status.state}: {cluster.status.reason} {cluster.status.message}")
+
+
+def is_beyond_help(cluster: Cluster) -> bool:
+    """Return whether the job has alerted about a blocked volume, and replacing its pod is useless or would lose progress."""
+    if not cluster.alerts.get(Reason.WAIT_OVERDUE):
+        return False
+    newest = cluster.status.last_checkpoint
+    is_unsaved = newest is not None and newest.tier != Tier.S3
+    is_blocked = any(
+        actor.is_volume_blocked and not cluster.pods[uid].deleting for uid, actor in cluster.actors.items()
+    )
+    return is_blocked and (bool(cluster.blocked_nodes) or is_unsaved)
 
 
 def is_failure_justified(cluster: Cluster) -> bool:

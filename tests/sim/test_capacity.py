@@ -9,8 +9,8 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import StopCause
-from ciuic_operator.alerts.triggers import is_waiting
 from ciuic_operator.core.model import World
+from ciuic_operator.core.status import is_blocked
 from ciuic_operator.planner import stop
 from ciuic_operator.planner.lifecycle import capacity, elastic
 from tests.sim.clock import Clock
@@ -128,7 +128,7 @@ def test_job_keeps_its_pods_and_alerts_while_the_upload_fails() -> None:
     cluster.store.up = False
     fail_node(cluster, 1)
     advance_clock(cluster, 90)
-    assert cluster.status.reason == Reason.WAITING_FOR_STORE and is_waiting(cluster.status)
+    assert cluster.status.reason == Reason.WAITING_FOR_STORE and is_blocked(cluster.status)
     assert Reason.PODS_RELEASED not in cluster.reasons
     cluster.store.up = True
     wait_until(cluster, lambda: not cluster.pods)

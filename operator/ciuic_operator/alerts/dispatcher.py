@@ -14,10 +14,11 @@ import aiohttp
 
 from ciuic_operator.core.model import Job
 from ciuic_operator.core.receivers import ReceiverType
+from ciuic_operator.core.status import is_blocked
 
 from .model import Alert
 from .sender import AlertSender
-from .triggers import detect_alerts, is_waiting, resolve_open_alerts
+from .triggers import detect_alerts, resolve_open_alerts
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +36,7 @@ class AlertDispatcher:
         if previous is None or previous.status == job.status:
             return
         self._dispatch(job, detect_alerts(job, previous.status, self._now()))
-        if is_waiting(previous.status) and not is_waiting(job.status):
+        if is_blocked(previous.status) and not is_blocked(job.status):
             self._withdraw(job.uid)
 
     def forget(self, job_uid: str) -> None:

@@ -13,18 +13,9 @@ from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Failure, JobStatus, State
 from ciuic_api.status.problems import Problem
 from ciuic_operator.core.model import Job, get_current_step
-from ciuic_operator.core.status import find_warning, follows_failure, seconds_since
+from ciuic_operator.core.status import find_warning, follows_failure, is_blocked, seconds_since
 
 from .model import Alert
-
-
-def is_waiting(status: JobStatus) -> bool:
-    """Return whether the job is blocked and needs intervention, as opposed to restarting for the same reason."""
-    return (
-        status.state not in (*TERMINAL, State.RUNNING)
-        and Reason.parse(status.reason).entry.blocks
-        and not status.announces_restart
-    )
 
 
 def is_restarting(status: JobStatus) -> bool:
@@ -60,9 +51,9 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
                 | {"seconds": _compute_downtime_seconds(failures, failure.recovered_seconds, now)}
             ),
         )
-    if is_waiting(after) and (before.reason != after.reason or not is_waiting(before)):
+    if is_blocked(after) and (before.reason != after.reason or not is_blocked(before)):
         yield alert(kind=AlertKind.WAITING, **_get_problem_fields(after.problem))
-    if is_waiting(before) and not is_waiting(after):
+    if is_blocked(before) and not is_blocked(after):
         yield alert(kind=AlertKind.WAITING, resolved=True, quiet=after.state in TERMINAL, cause=None)
     if is_restarting(before) and not is_restarting(after):
         yield alert(kind=AlertKind.RESTARTING, resolved=True, quiet=True, cause=None)
@@ -112,7 +103,7 @@ def resolve_open_alerts(job: Job, now: datetime) -> Iterator[Alert]:
         for reason, alerting in WARNINGS.items()
         if alerting is not Alerting.ONCE and find_warning(status, reason)
     ]
-    if is_waiting(status):
+    if is_blocked(status):
         kinds.append(AlertKind.WAITING)
     if is_restarting(status):
         kinds.append(AlertKind.RESTARTING)

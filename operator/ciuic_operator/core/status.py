@@ -9,6 +9,7 @@ from ciuic_api.status.job import (
     CONDITION_STATES,
     MAX_LINEAGE_LINKS,
     MAX_SKIPS,
+    TERMINAL,
     Condition,
     Failure,
     JobStatus,
@@ -135,6 +136,15 @@ def update_last_failure(status: JobStatus, **fields: Any) -> JobStatus:
     """Return a copy of the status in which the newest failure has the given fields. There must be one."""
     *older, newest = status.failure_history
     return update_status(status, failure_history=(*older, newest.model_copy(update=fields)))
+
+
+def is_blocked(status: JobStatus) -> bool:
+    """Return whether the job is blocked and needs intervention, as opposed to restarting for the same reason."""
+    return (
+        status.state not in (*TERMINAL, State.RUNNING)
+        and Reason.parse(status.reason).entry.blocks
+        and not status.announces_restart
+    )
 
 
 def follows_failure(status: JobStatus, failure: Failure) -> bool:

@@ -145,8 +145,7 @@ def plan(world: World) -> Plan:
     if phase is JobPhase.DELETING:
         return replace(result, status=fit_to_schema(result.status))
 
-    result = waits.escalate_wait(observed, result)
-    result = waits.record_wait(observed, result)
+    result = waits.supervise_wait(observed, result)
     result = stop.remove_ended_stop(observed, result)
     result = progress.clear_stale_metrics(result)
     result = capacity.track_capacity_wait(observed, result)

@@ -16,12 +16,20 @@ from datetime import timedelta
 
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, ExclusionReason, State
+from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State
 from ciuic_api.status.waits import Escalation, Wait, WaitKind
 from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import DeletePod, Plan, Waiting, World
-from ciuic_operator.core.plan_builders import make_plan, starting_state
-from ciuic_operator.core.status import is_overdue, parse_time, timestamp, update_status
+from ciuic_operator.core.model import DeletePod, Plan, Pod, Waiting, World
+from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, make_plan, set_warning, starting_state
+from ciuic_operator.core.status import (
+    find_warning,
+    is_blocked,
+    is_overdue,
+    parse_time,
+    seconds_since,
+    timestamp,
+    update_status,
+)
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 
 from .checkpoints.snapshots import would_lose_snapshot
@@ -30,39 +38,71 @@ from .placement.pods import has_tried_another_node
 
 SERIES_LIMIT_SECONDS = 3600
 """A job that has been waiting for this long without an alert gets one, however short each of its waits was."""
+REMEDIES = {
+    WaitKind.QUIESCENCE: "Check the pod's checkpoint volume and its log. A stale NFS mount blocks without an error.",
+    WaitKind.STORE: "Check the checkpoint store and the pod's log. A volume can block every access without an error.",
+    WaitKind.RESULTS: "Check the checkpoint store and the pods' checkpoint volumes. The job completes after the upload.",
+    WaitKind.FINAL_CHECKPOINT: "Check the checkpoint store and the pods' logs. The job resumes from an older checkpoint.",
+    WaitKind.AGENTS: "Check the pods' logs, and whether a NetworkPolicy or firewall blocks the connection to the operator.",
+}
+"""These remedies are more specific than the one in the catalog."""
 
 
-def escalate_wait(world: World, plan: Plan) -> Plan:
-    """Replace a plan that continues an overdue wait by one that replaces the awaited pods, if that is its escalation."""
-    waiting, wait = plan.waiting, world.job.status.wait
-    if waiting is None or waiting.kind.escalation is not Escalation.REPLACE_PODS or not waiting.pods:
+def supervise_wait(world: World, plan: Plan) -> Plan:
+    """Escalate the job's wait if it is overdue, and record in the plan's status what the job waits for now."""
+    before = world.job.status.wait
+    if before is None and plan.waiting is None and plan.status.state is State.RUNNING:
         return plan
-    if wait is None or wait.kind is not waiting.kind or not _has_missed_deadline(world, wait):
-        return plan
+    overdue = before if before is not None and _has_missed_deadline(world, before) else None
+    pods = plan.waiting.pods if overdue and plan.waiting and plan.waiting.kind is overdue.kind else ()
+    if overdue is not None and overdue.kind.escalation is Escalation.REPLACE_PODS and pods:
+        plan = _replace_pods(world, overdue, pods) or plan
+    wait, recheck_seconds = _build_wait(world, plan), plan.recheck_after
+    if wait is not None and wait.deadline is not None and not is_overdue(wait, world.now):
+        recheck_seconds = min(recheck_seconds, (parse_time(wait.deadline) - world.now).total_seconds())
+    status = update_status(plan.status, wait=wait)
+    status = set_warning(world, status, Reason.WAIT_OVERDUE, _check_wait(world, status, overdue, pods))
+    return replace(plan, status=status, recheck_after=recheck_seconds)
+
+
+def _replace_pods(world: World, wait: Wait, pods: tuple[Pod, ...]) -> Plan | None:
     # A new pod mounts its volumes again, and may get another node. If it blocks too, more replacements will not help.
-    if has_tried_another_node(world) or would_lose_snapshot(world, waiting.pods):
-        return plan
-    first = waiting.pods[0]
+    if has_tried_another_node(world) or would_lose_snapshot(world, pods):
+        return None
+    first, cause = pods[0], "a pod was blocked on it"
     status = exclude_node(
-        world, plan.status, first.node or "", ExclusionReason.POD_NOT_STARTED, "a pod was blocked on it", required=False
+        world, world.job.status, first.node or "", ExclusionReason.POD_NOT_STARTED, cause, required=False
     )
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="it is blocked") for pod in waiting.pods)
-    message = join_sentences(
-        f"The job has waited too long for {wait.kind.subject}.",
-        f"Replacing {format_count(len(actions), 'pod')}, starting with {first.name} (node {first.node}).",
-    )
+    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="it is blocked") for pod in pods)
+    others = f" and {format_count(len(pods) - 1, 'other pod')}" if len(pods) > 1 else ""
+    message = f"Replacing pod {first.name}{others}, because the job has waited too long for {wait.kind.subject}."
     return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, urgent=True)
 
 
-def record_wait(world: World, plan: Plan) -> Plan:
-    """Record in a plan's status what the job is waiting for, and schedule a pass for the deadline."""
-    wait = _build_wait(world, plan)
-    if wait is None and plan.status.wait is None:
-        return plan
-    recheck_seconds = plan.recheck_after
-    if wait is not None and wait.deadline is not None and not is_overdue(wait, world.now):
-        recheck_seconds = min(recheck_seconds, (parse_time(wait.deadline) - world.now).total_seconds())
-    return replace(plan, status=update_status(plan.status, wait=wait), recheck_after=recheck_seconds)
+def _check_wait(world: World, status: JobStatus, overdue: Wait | None, pods: tuple[Pod, ...]) -> Detection:
+    """Report a wait that has missed its deadline, even if the job has just given it up. The warning stays until the end."""
+    wait, warning = status.wait, find_warning(status, Reason.WAIT_OVERDUE)
+    if wait is None or wait.kind.escalation is Escalation.NONE:
+        return None
+    if is_blocked(status) or is_blocked(world.job.status):
+        return KEEP  # That reason has an alert of its own.
+    if overdue is not None and (warning is None or overdue.kind not in warning.findings):
+        seconds = int(seconds_since(overdue.since, world.now))
+        cause = join_sentences(f"The job has waited {seconds} s for {overdue.kind.subject}.", world.job.status.message)
+        slot = pods[0].slot if pods else None
+        return Notice(cause, slot, remedy=REMEDIES.get(overdue.kind), findings=(overdue.kind,))
+    if warning is None and seconds_since(wait.series_since, world.now) >= SERIES_LIMIT_SECONDS:
+        return Notice(join_sentences(f"The job has not trained for {SERIES_LIMIT_SECONDS} s.", status.message))
+    return KEEP
+
+
+def check_stuck_pods(world: World, _status: JobStatus) -> Notice | None:
+    """Report a pod that does not terminate. One that has exited holds nothing, and a lost node is reported as such."""
+    for pod in world.pods:
+        is_alive = pod.deleting and pod.phase not in ("Succeeded", "Failed")
+        if is_alive and pod.is_stuck(world.now) and not world.is_on_lost_node(pod):
+            return Notice("A pod is still terminating after its grace period.", pod=pod.name, node=pod.node)
+    return None
 
 
 def _build_wait(world: World, plan: Plan) -> Wait | None:

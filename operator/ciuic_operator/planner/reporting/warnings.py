@@ -7,7 +7,8 @@ a `Notice` to raise or update its warning, None to clear it, or `KEEP` to leave 
 Events and alerts follow from the change in the status, so a detector sends neither. An event is emitted whenever the text
 of a warning changes, which is why a detector returns `KEEP` instead of a new measurement.
 
-Two warnings have no detector here, because the rules read them: `progress` sets CheckpointStale, and `hang` sets NoProgress.
+Three warnings have no detector here, because they belong to a decision: `progress` sets CheckpointStale, `hang` sets
+NoProgress, and `waits` sets WaitOverdue.
 """
 
 from collections.abc import Callable, Iterator
@@ -37,6 +38,7 @@ from ciuic_operator.planner.lifecycle.validation import check_spec
 from ciuic_operator.planner.placement import quota, spares
 from ciuic_operator.planner.placement.stragglers import describe_replacement
 from ciuic_operator.planner.preflight.gate import check_preflight
+from ciuic_operator.planner.waits import check_stuck_pods
 
 from .checkpoint_use import check_checkpoint_ignored, check_checkpoint_not_detected, check_checkpoint_unused
 from .grace_period import check_grace_period
@@ -301,5 +303,6 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.SLOW_RANK: _check_straggler,
     Reason.NETWORK_PARTITION: _check_partition,
     Reason.AGENT_UNREACHABLE: _check_heartbeats,
+    Reason.POD_STUCK: check_stuck_pods,
 }
 """The detectors run in this order, and each sees the results of those before it."""

@@ -26,8 +26,9 @@ from ciuic_api.wire.messages import (
 )
 from ciuic_operator import planner
 from ciuic_operator.alerts.model import Alert
-from ciuic_operator.alerts.triggers import detect_alerts, is_waiting, resolve_open_alerts
+from ciuic_operator.alerts.triggers import detect_alerts, resolve_open_alerts
 from ciuic_operator.core.model import EmitEvent, Pod, World
+from ciuic_operator.core.status import is_blocked
 from tests.support.builders import (
     KINDS,
     NOW,
@@ -251,10 +252,10 @@ def test_blocked_job_raises_waiting_alert(fields: dict[str, Any], reason: str) -
     (alert,) = get_alerts(waiting)
     assert get_kinds([alert]) == [("Waiting", False)] and alert.reason == reason
     after = planner.plan(waiting).status
-    assert is_waiting(after) and get_alerts(make_world(after, (pod(0), pod(1, **fields)))) == [], (
+    assert is_blocked(after) and get_alerts(make_world(after, (pod(0), pod(1, **fields)))) == [], (
         "the alert is not repeated"
     )
-    assert not is_waiting(before)
+    assert not is_blocked(before)
 
 
 def test_replaced_pod_raises_restarting_instead_of_waiting() -> None:
