@@ -1,0 +1,66 @@
+"""Runs the causes of a stop with each kind of workload, and custom scripts in seeded scenarios."""
+
+from collections.abc import Callable
+
+import pytest
+
+from ciuic_api.status.job import State
+from ciuic_api.status.waits import StopCause
+from tests.sim.cluster import Cluster, Workload, make_spec
+from tests.sim.kueue import QueuedCluster, preempt_job
+from tests.sim.scenarios import describe_minimal_failure, generate_script_scenario
+from tests.sim.test_scenarios import NEVER, delete_pod, has_reached_step, slot, wait_until
+
+
+def suspend(cluster: Cluster) -> None:
+    cluster.suspended = True
+    cluster.clock.after(30, lambda: setattr(cluster, "suspended", False))
+
+
+def move(cluster: Cluster) -> None:
+    cluster.avoid_nodes = ("node0",)
+    cluster.record_fault()
+
+
+INTERRUPTIONS: dict[str, tuple[StopCause, Callable[[Cluster], object]]] = {
+    "eviction": (StopCause.DRAIN, lambda cluster: delete_pod(cluster, 1)),
+    "move": (StopCause.DRAIN, move),
+    "suspension": (StopCause.SUSPENSION, suspend),
+    "update": (StopCause.UPDATE, lambda cluster: cluster.edit(image="new")),
+    "preemption": (StopCause.PREEMPTION, preempt_job),
+}
+
+
+@pytest.mark.parametrize("workload", Workload, ids=lambda workload: workload.name.lower())
+@pytest.mark.parametrize("interruption", INTERRUPTIONS)
+def test_stop_loses_no_steps_although_the_operator_crashes(interruption: str, workload: Workload) -> None:
+    cause, interrupt = INTERRUPTIONS[interruption]
+    cluster_type = QueuedCluster if cause is StopCause.PREEMPTION else Cluster
+    spec = make_spec(nodes=2, steps=NEVER, workload=workload)
+    cluster = cluster_type(seed=1, spec=spec, script_steps=NEVER, honors_grace_period=True, spare_nodes=1)
+    cluster.memory_every, cluster.persist_every, cluster.upload_seconds = NEVER, NEVER, (8, 12)
+    wait_until(cluster, lambda: has_reached_step(cluster, 5))
+    ranks = slot(cluster, 0).ranks
+    interrupt(cluster)
+    wait_until(cluster, lambda: cluster.status.stop is not None)
+    assert cluster.status.stop is not None and cluster.status.stop.cause is cause
+    cluster.stop_operator()
+    cluster.clock.after(3, cluster.start_operator)
+    wait_until(cluster, lambda: (cluster.status.attempt, cluster.status.state) == (2, State.RUNNING))
+    status = cluster.status
+    assert ranks is not None and status.restored is not None and status.restored.step == ranks.step, (
+        cluster.format_log()
+    )
+    assert (status.stop, status.wait, status.budget, cluster.has_wait_alert) == (None, None, None, False)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_seeded_script(seed: int) -> None:
+    assert (violation := describe_minimal_failure(seed, generate_script_scenario)) is None, violation
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(7200)
+def test_many_seeded_scripts() -> None:
+    for seed in range(4000):
+        test_seeded_script(seed)
