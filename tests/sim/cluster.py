@@ -11,8 +11,6 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
-from ciuic_operator.controller.creation_errors import REJECTION_TTL_SECONDS
-
 from ciuic_api.names import SPARE, pod_name
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind

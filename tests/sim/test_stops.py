@@ -59,7 +59,7 @@ def test_seeded_script(seed: int) -> None:
     assert (violation := describe_minimal_failure(seed, generate_script_scenario)) is None, violation
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.timeout(7200)
 def test_many_seeded_scripts() -> None:
     for seed in range(4000):

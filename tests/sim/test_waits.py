@@ -113,7 +113,7 @@ def test_seeded_permanent_fault(seed: int) -> None:
     assert (violation := describe_minimal_failure(seed, generate_blocked_scenario)) is None, violation
 
 
-@pytest.mark.soak
+@pytest.mark.suite("soak")
 @pytest.mark.timeout(7200)
 def test_many_seeded_permanent_faults() -> None:
     for seed in range(1000):

@@ -53,8 +53,7 @@ def supervise_wait(world: World, plan: Plan) -> Plan:
     before = world.job.status.wait
     if before is None and plan.waiting is None and plan.status.state is State.RUNNING:
         return plan
-    overdue = before if before is not None and _has_missed_deadline(world, before) else None
-    pods = plan.waiting.pods if overdue and plan.waiting and plan.waiting.kind is overdue.kind else ()
+    overdue, pods = _find_overdue_wait(world, plan)
     if overdue is not None and overdue.kind.escalation is Escalation.REPLACE_PODS and pods:
         plan = _replace_pods(world, overdue, pods) or plan
     wait, recheck_seconds = _build_wait(world, plan), plan.recheck_after
@@ -65,8 +64,20 @@ def supervise_wait(world: World, plan: Plan) -> Plan:
     return replace(plan, status=status, recheck_after=recheck_seconds)
 
 
+def _find_overdue_wait(world: World, plan: Plan) -> tuple[Wait | None, tuple[Pod, ...]]:
+    """Return the persisted wait if it has missed its deadline, and the pods that the plan still awaits for it."""
+    wait, waiting = world.job.status.wait, plan.waiting
+    if wait is None or not _has_missed_deadline(world, wait):
+        return None, ()
+    if waiting is None or waiting.kind is not wait.kind:
+        return wait, ()
+    if waiting.deadline is not None and waiting.deadline > world.now:
+        return None, ()  # The rule has just extended the deadline.
+    return wait, waiting.pods
+
+
 def _replace_pods(world: World, wait: Wait, pods: tuple[Pod, ...]) -> Plan | None:
-    # A new pod mounts its volumes again, and may get another node. If it blocks too, more replacements will not help.
+    """Replace blocked pods if that is safe. A new pod mounts its volumes again; if it blocks too, more will not help."""
     if has_tried_another_node(world) or would_lose_snapshot(world, pods):
         return None
     first, cause = pods[0], "a pod was blocked on it"
