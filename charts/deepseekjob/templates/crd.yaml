@@ -1891,7 +1891,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 29
+                      maxItems: 31
                       items:
                         type: string
                         enum:
@@ -1923,6 +1923,8 @@ spec:
                         - RecordsTooLong
                         - SpecIgnored
                         - UnknownReceiver
+                        - WaitOverdue
+                        - PodStuck
                         - OperatorMismatch
               podTemplate:
                 type: object
@@ -2712,7 +2714,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 23
+                maxItems: 25
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
