@@ -251,7 +251,7 @@ class Cluster:
     @property
     def has_wait_alert(self) -> bool:
         """Whether an alert tells the user that the job is not training."""
-        return any(self.alerts.get(kind) for kind in (AlertKind.WAITING, Reason.WAIT_OVERDUE))
+        return any(self.alerts.get(kind) for kind in (AlertKind.WAITING, Reason.WAIT_OVERDUE, Reason.NO_PROGRESS))
 
     def can_communicate(self, group: Iterable[SimulatedPod]) -> bool:
         uids = {actor.uid for actor in group}

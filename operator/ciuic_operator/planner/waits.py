@@ -95,8 +95,8 @@ def _check_wait(world: World, status: JobStatus, overdue: Wait | None, pods: tup
     wait, warning = status.wait, find_warning(status, Reason.WAIT_OVERDUE)
     if wait is None or wait.kind.escalation is Escalation.NONE:
         return None
-    if is_blocked(status) or is_blocked(world.job.status):
-        return KEEP  # That reason has an alert of its own.
+    if is_blocked(status) or is_blocked(world.job.status) or find_warning(status, Reason.NO_PROGRESS) is not None:
+        return KEEP  # These have alerts of their own.
     if overdue is not None and (warning is None or overdue.kind not in warning.findings):
         seconds = int(seconds_since(overdue.since, world.now))
         cause = join_sentences(f"The job has waited {seconds} s for {overdue.kind.subject}.", world.job.status.message)
