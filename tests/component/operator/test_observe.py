@@ -166,7 +166,7 @@ async def test_free_nodes_are_listed_after_a_recent_failure_or_gpu_fault() -> No
 
     def failure(minutes_ago: float) -> dict[str, Any]:
         at = timestamp(NOW - timedelta(minutes=minutes_ago))
-        return {"at": at, "reason": "RankKilled", "fingerprint": "x", "countsTowardLimit": True, "step": 1}
+        return {"at": at, "reason": "RankKilled", "cause": "", "fingerprint": "x", "countsTowardLimit": True, "step": 1}
 
     assert await free() == set()
     assert await free(failureHistory=[failure(59)]) == {"free"}
@@ -373,6 +373,7 @@ async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
     failed = {
         "at": "2026-11-29T23:59:30Z",
         "reason": "RankKilled",
+        "cause": "",
         "fingerprint": "k",
         "countsTowardLimit": True,
         "step": 1,

@@ -3,13 +3,14 @@
 from datetime import timedelta
 
 import jsonschema  # type: ignore[import-untyped]
+import msgspec
 import pytest
 from pydantic import ValidationError
 
 from ciuic_api.codegen.crd import model_schema
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MAX_QUARANTINED, Quarantined, RestartCounts
-from ciuic_api.wire.messages import Diagnostics
+from ciuic_api.wire.messages import AgentFailure, Diagnostics, RankState
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.core.revision import compute_revision
@@ -128,3 +129,18 @@ def test_corrected_spec_is_not_observed_while_the_job_is_still_failed() -> None:
     assert (waiting.state, waiting.observed_generation) == (State.FAILED, 1)
     retried = planner.plan(world(edited).with_status(waiting)).status
     assert (retried.state, retried.observed_generation) == (State.PENDING, 2)
+
+
+def test_failed_job_has_a_separate_cause_location_and_remedy() -> None:
+    failure = AgentFailure(reason="RankExited", message="", rank=1, cause="ModuleNotFoundError: No module named 'x'")
+    crashed = training_report(1, failure=failure)
+    crashed = msgspec.structs.replace(crashed, ranks=(RankState(rank=1, step=17, exit_code=1),))
+    failed = planner.plan(
+        world(replace(job(status()), watchdog=False), PODS, {0: training_report(0), 1: crashed})
+    ).status
+    problem = failed.problem
+    assert problem is not None and problem.reason == failed.reason == Reason.WATCHDOG_OFF
+    assert problem.cause.startswith("ModuleNotFoundError: No module named 'x'. Rank 1 exited with code 1")
+    assert problem.location == "rank 1, slot 1, pod tiny-1-1, node node1" and "tiny-1-1" not in problem.cause
+    assert problem.remedy is not None and "ciuic.io/watchdog" in problem.remedy
+    assert failed.message == f"{problem.cause} Location: {problem.location}. {problem.remedy}"

@@ -159,6 +159,9 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     status = _record_failure(world, status, fault)
     if not job.watchdog:
         notice = fault.to_notice("The job is not restarted because the watchdog is disabled.")
+        general = Reason.WATCHDOG_OFF.entry.remedy
+        if notice.remedy is not None and general is not None:  # The fault's own remedy must not hide this one.
+            notice = notice._replace(remedy=f"{notice.remedy} {general.en}")
         return fail_job(world, status, Reason.WATCHDOG_OFF, notice)
     if (failure_plan := enforce_restart_limits(world, status, fault)) is not None:
         return failure_plan
