@@ -91,8 +91,12 @@ def new_agent(agent_server: FakeAgentServer, tmp_path: Path, prefork: bool) -> I
 
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
-    """Capture only the agent's log records."""
-    agent_only = logging.Filter("ciuic_agent")
+    """Capture only the log records of the agent and the store."""
+
+    def agent_only(record: logging.LogRecord) -> bool:
+        return record.name.startswith(("ciuic_agent", "ciuic_store"))
+
+    caplog.set_level(logging.INFO, logger="ciuic_store")
     caplog.set_level(logging.INFO, logger="ciuic_agent")
     caplog.handler.addFilter(agent_only)
     yield caplog
