@@ -156,7 +156,7 @@ def node_lost(job: jobs.TrainingJob) -> InjectedFault:
 def restart_nodes() -> None:
     for node in OTHER_NODES:
         localcluster("start", node)
-    kubectl("wait", "--for=warning=Ready", "node", "--all", "--timeout=120s")
+    kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=120s")
 
 
 def killed_without_s3(job: jobs.TrainingJob) -> InjectedFault:

@@ -66,7 +66,7 @@ def row(case: Case | Outage, samples: list[Injection], commit: str) -> str:
     cells = (
         f"`{case.name}`: {case.description}",
         len(samples),
-        format_percentiles([injection.detected for injection in samples]) if restarts or case.condition else "",
+        format_percentiles([injection.detected for injection in samples]) if restarts or case.warning else "",
         right,
         ", ".join(sorted({injection.reason for injection in samples} - {""})),
         action(case, samples),
@@ -83,7 +83,7 @@ def row(case: Case | Outage, samples: list[Injection], commit: str) -> str:
 
 def is_restarted(case: Case | Outage) -> bool:
     """Return whether the fault is expected to cause a restart."""
-    return isinstance(case, Case) and case.condition is None
+    return isinstance(case, Case) and case.warning is None
 
 
 def action(case: Case | Outage, samples: list[Injection]) -> str:
@@ -102,7 +102,7 @@ def describe_missed_targets(case: Case | Outage, samples: list[Injection]) -> st
         f"correct attribution in {MIN_ATTRIBUTION_RATE:.0%}": named < MIN_ATTRIBUTION_RATE,
         "no wrong action": any(injection.wrong for injection in samples),
     }
-    if isinstance(case, Case) and case.condition is None:
+    if isinstance(case, Case) and case.warning is None:
         seen, running = (
             p95([injection.detected for injection in samples]),
             p95([injection.running for injection in samples]),
