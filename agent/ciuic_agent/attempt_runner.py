@@ -3,6 +3,7 @@
 import logging
 import time
 from concurrent.futures import Executor
+from functools import partial
 from pathlib import Path
 
 from ciuic.ipc import messages
@@ -179,7 +180,8 @@ class AttemptRunner:
         self._start_failure = None
         pod.interrupted_attempt = 0
         self.rendezvous = pod.launcher.open_rendezvous()
-        self.readiness.begin_attempt(self._checkpoints.verify_local)
+        assert pod.directive is not None
+        self.readiness.begin_attempt(partial(self._checkpoints.verify_local, pod.directive))
         self.preflight.begin_attempt(is_waiting_to_start)
 
     def _start_ranks(self, directive: Directive) -> None:

@@ -1,4 +1,8 @@
-"""Coordination of the checkpoint workers: upload, restore, peer replication and scans of the run in S3."""
+"""Applies the operator's directives to the checkpoint source and to the workers around it.
+
+The workers upload, restore, replicate to a peer and scan the run in the store. `checkpoints/source.py` describes the order in
+which an attempt uses them. Only `_create_source` knows which source the job has.
+"""
 
 import functools
 import math
@@ -6,15 +10,15 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, JOB_UID_ENV, RESUME_ENV
+from msgspec.structs import replace
+
 from ciuic.ipc.progress import Progress, Source
-from ciuic_agent.checkpoints import snapshots
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
-from ciuic_agent.checkpoints.source import UploadContext
+from ciuic_agent.checkpoints.snapshots import PeerReader, SnapshotSource
+from ciuic_agent.checkpoints.source import CheckpointSource, UploadContext
 from ciuic_agent.checkpoints.uploader import MAX_MESSAGE_CHARACTERS, Uploader
-from ciuic_agent.directories.source import DirectoryUploader
-from ciuic_agent.directories.watcher import DirectoryWatcher
+from ciuic_agent.directories.source import DirectorySource
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.handoff import HandoffReceiver
 from ciuic_agent.peers.heartbeat import PeerMonitor
@@ -60,15 +64,12 @@ class CheckpointCoordinator:
         self._directive_at = time.monotonic()
         self._upload_pending_at: float | None = None
         self._uploader: Uploader | None = None
-        self._watcher: DirectoryWatcher | None = None
         self._ranks_started_at: float | None = None
         self._is_restore_ignored = False
+        self._source = self._create_source()
         if self.store is not None:
-            create_uploader: Callable[..., Uploader] = Uploader
-            if pod.config.checkpoint_directory is not None:
-                self._watcher = DirectoryWatcher(pod.config, self.store)
-                create_uploader = functools.partial(DirectoryUploader, self._watcher)
-            self._uploader = create_uploader(
+            self._uploader = Uploader(
+                source=self._source,
                 repository=self.store,
                 claim=self.scanner.claim,
                 owns=self.scanner.owns,
@@ -76,6 +77,23 @@ class CheckpointCoordinator:
                 deletion_seconds=DELETION_CONFIRMATION_SECONDS,
             )
             self._uploader.start()
+
+    def _create_source(self) -> CheckpointSource:
+        if self._pod.config.checkpoint_directory is not None and self.store is not None:
+            return DirectorySource(self._pod.config, self.store)
+        return SnapshotSource(
+            self._pod.get_tiers,
+            self.store,
+            get_replica_tiers=lambda: self.replicator.replica_tiers,
+            locate_peer=self._locate_peer,
+        )
+
+    def _locate_peer(self, directive: Directive, is_needed: Callable[[], bool]) -> PeerReader | None:
+        restore = directive.restore
+        if restore is None or restore.tier != Tier.PEER or not self._pod.config.memory_peers:
+            return None
+        peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
+        return functools.partial(read_shard, peer, directive.token, restore.checkpoint, is_needed)
 
     def apply_directive(self, directive: Directive, *, changed: bool) -> None:
         """Pass a directive to the workers. A repeated directive also matters: it renews the permission to delete."""
@@ -101,7 +119,7 @@ class CheckpointCoordinator:
             # This pod has copied the snapshot from another pod, but has not started any ranks.
             self._assign_uploads(directive, directive.parent, confirmed_at=-math.inf)
         if directive.save_replicas:
-            self._uploader.add_replicas(self.replicator.replica_tiers, directive.save)
+            self._uploader.add_replicas(directive.save)
         self._uploader.request_upload(directive.save)
 
     def begin_attempt(self) -> None:
@@ -119,8 +137,6 @@ class CheckpointCoordinator:
         if self._uploader is not None:
             self._uploader.set_context(UploadContext())
         self._pod.launcher.resize(directive.nodes)
-        if self.store is not None:
-            self.store.world_size = _count_shards(self._pod)
         self.replicator.apply_directive(directive)
         self.handoff.received = ()
 
@@ -131,7 +147,7 @@ class CheckpointCoordinator:
         self._lineage_attempt = directive.attempt
         # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
         self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
-        snapshots.discard_off_lineage(self._pod.get_tiers(), directive)
+        self._source.discard_off_lineage(directive)
         self.replicator.begin_attempt(directive)
 
     def start_restore(self, directive: Directive) -> None:
@@ -141,66 +157,45 @@ class CheckpointCoordinator:
         def is_needed() -> bool:
             return self._pod.local.attempt == directive.attempt and not self._pod.is_terminating
 
-        if self._watcher is not None:
-            self.restorer.start(checkpoint, functools.partial(self._watcher.prepare, directive, is_needed), is_needed)
-            return
-        assert directive.restore is not None and checkpoint is not None
-        read_from_peer = None
-        if directive.restore.tier == Tier.PEER and self._pod.config.memory_peers:
-            peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
-            read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
-        fetch = functools.partial(
-            snapshots.fetch_checkpoint, self._pod.get_tiers(), checkpoint, self.store, is_needed, read_from_peer
-        )
-        self.restorer.start(checkpoint, fetch, is_needed)
+        self.restorer.start(checkpoint, functools.partial(self._source.prepare, directive, is_needed), is_needed)
 
     def list_local(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints of which this pod has its own part, without verifying them."""
-        return self._watcher.complete if self._watcher else snapshots.list_snapshots(self._pod.get_tiers())
+        return self._source.list_local()
 
-    def verify_local(self) -> tuple[CheckpointId, ...]:
+    def verify_local(self, directive: Directive) -> tuple[CheckpointId, ...]:
         """Return the local checkpoints that the next attempt can restore. This blocks, so run it in a worker thread."""
-        if self._watcher is not None and self._pod.directive is not None:
-            return self._watcher.list_restorable(self._pod.directive)
         self.handoff.wait_until_idle()
-        return snapshots.list_verified_snapshots(self._pod.get_tiers())
+        return self._source.verify(directive)
 
     def is_prepared(self) -> bool:
-        """Return whether the script's checkpoint directory, if any, is ready for the current attempt."""
-        return self._watcher is None or self._watcher.prepared_attempt == self._pod.local.attempt
+        """Return False if the current attempt needs `start_restore` even if it has no checkpoint to restore."""
+        return self._source.is_prepared(self._pod.local.attempt)
 
     def handle_ranks_starting(self) -> None:
-        """Pass the restored path to the ranks, and start watching for their checkpoints."""
-        pod, self._ranks_started_at = self._pod, time.monotonic()
-        if self._watcher is not None:
-            self._watcher.attempt.directory = pod.launcher.get_attempt_dir(pod.local.attempt)
-            pod.launcher.checkpoint_environ = {
-                DIRECTORY_ENV: pod.config.checkpoint_directory or "",
-                JOB_UID_ENV: pod.config.job_uid,
-                RESUME_ENV: self._watcher.restored_path,
-            }
+        """Tell the source to expect checkpoints, and pass its variables to the ranks."""
+        launcher, self._ranks_started_at = self._pod.launcher, time.monotonic()
+        attempt_dir = launcher.get_attempt_dir(self._pod.local.attempt)
+        launcher.checkpoint_environ = dict(self._source.handle_ranks_starting(attempt_dir))
 
     def handle_ranks_exited(self, *, succeeded: bool) -> None:
-        """Request a last scan of the checkpoint directory and, if the script has finished, the upload of its outputs."""
-        if self._watcher is not None and self._ranks_started_at is not None and self._watcher.attempt.succeeded is None:
-            self._watcher.attempt.succeeded = succeeded
+        """Tell the source that the ranks of the current attempt, if there were any, write nothing more."""
+        if self._ranks_started_at is not None:
+            self._source.handle_ranks_exited(succeeded=succeeded)
 
     def assess_use(self, progress: Progress | None, now: float) -> CheckpointUse | None:
-        """Report whether a custom script saves and loads checkpoints, given the progress of rank 0."""
-        pod, watcher, restored = self._pod, self._watcher, self.restorer.restored
-        if self._ranks_started_at is None or self.store is None or not pod.config.command:
+        """Report whether a script saves and loads checkpoints, given the progress of rank 0."""
+        restored = self.restorer.restored
+        if self._ranks_started_at is None or self.store is None or self._pod.config.capabilities.resumes_exactly:
             return None
         if restored is not None and progress is not None and progress.source is not Source.COUNTED:
             self._is_restore_ignored |= progress.first_step == 0 and 0 < progress.step < restored.step
-        if watcher is None:  # `checkpoint.load` allocates the snapshot buffers.
-            detected = any(tier.has_buffers() for tier in pod.get_tiers().values())
-        else:
-            detected = watcher.attempt.trainer is not None or bool(watcher.complete)
-        return CheckpointUse(
+        observed = self._source.describe_use()
+        return replace(
+            observed,
             running_seconds=now - self._ranks_started_at,
-            detected=detected,
-            problem=redact(watcher.problem)[:MAX_MESSAGE_CHARACTERS] if watcher else "",
-            ignored=self._is_restore_ignored or (watcher is not None and watcher.attempt.repeats_steps),
+            problem=redact(observed.problem)[:MAX_MESSAGE_CHARACTERS],
+            ignored=observed.ignored or self._is_restore_ignored,
         )
 
     def handle_checkpoint_written(self) -> None:
@@ -229,8 +224,8 @@ class CheckpointCoordinator:
         return self._uploader is None or self._uploader.is_done()
 
     def has_unsaved_checkpoint(self) -> bool:
-        """Return whether memory holds a checkpoint that the operator may still request for upload."""
-        return self._uploader is not None and self._uploader.has_unsaved_snapshot()
+        """Return whether a checkpoint may still become pending although the ranks have exited."""
+        return self._uploader is not None and self._uploader.may_have_unsaved_checkpoint()
 
     def has_uploads_to_resume(self) -> bool:
         """Return whether the container has restarted and the uploader still needs a directive to resume its work."""
@@ -262,16 +257,11 @@ class CheckpointCoordinator:
             attempt=tip,
             slot=directive.slot,
             lineage=directive.lineage,
-            tiers=self._pod.get_tiers(),
+            shard_count=self._source.count_shards(self._pod.launcher.nodes, self._pod.config.ranks_per_node),
             keep=directive.keep,
             confirmed_at=confirmed_at,
         )
         self._uploader.set_context(context)
-
-
-def _count_shards(pod: PodState) -> int:
-    """Return the number of shards in a checkpoint: one per pod for a directory, and otherwise one per rank."""
-    return pod.launcher.world_size if pod.config.checkpoint_directory is None else pod.config.nodes
 
 
 def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
@@ -286,7 +276,6 @@ def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
     return CheckpointRepository(
         store,
         config.prefix,
-        world_size=_count_shards(pod),
         compatibility_key=pod.config.compatibility_key,
         job_uid=pod.config.job_uid,
     ), ""

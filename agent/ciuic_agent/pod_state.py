@@ -35,7 +35,7 @@ class PodState:
 
     def get_tiers(self) -> Tiers:
         """Return the memory tier of each local rank. A pod without a slot or without checkpoints has none."""
-        if self.config.checkpoint_directory is not None:
+        if self.config.capabilities.has_checkpoint_directory:
             return {}
         has_checkpoints = self.config.training is not None or self.config.store is not None
         if self.directive is None or self.directive.slot == SPARE or not has_checkpoints:

@@ -38,7 +38,7 @@ from ciuic_store.shards import ShardReader
 def main(arguments: Sequence[str] | None = None) -> None:
     options = _parse_options(arguments)
     try:
-        options.action(open_run(options, world_size=1, compatibility_key=""), options)
+        options.action(open_run(options), options)
     except (DamagedCheckpointError, ShardFormatError) as error:
         sys.exit(f"error: the checkpoint cannot be used: {error}")
     except (ExportError, StoreError, OSError) as error:
@@ -124,7 +124,6 @@ def fork_run(run: CheckpointRepository, options: argparse.Namespace) -> None:
     target = CheckpointRepository(
         open_store(config),
         config.prefix,
-        world_size=manifest.world_size,
         compatibility_key=manifest.compatibility_key,
         job_uid=run.find_writer(checkpoint),
     )
@@ -137,7 +136,7 @@ def fork_run(run: CheckpointRepository, options: argparse.Namespace) -> None:
     for shard in manifest.shards:
         target.put_shard(replace(shard, best=None, block_size_bytes=BLOCK_BYTES), _ShardSource(reader, shard.rank))
         print(f"Copied shard {shard.rank + 1} of {manifest.world_size}.")
-    if target.commit(checkpoint, lineage):
+    if target.commit(checkpoint, lineage, manifest.world_size):
         raise ExportError(f"{options.destination} does not list all copied shards; run the command again")
     print(f"Copied checkpoint {checkpoint} to {options.destination}.")
 

@@ -1,4 +1,4 @@
-"""Commits, reads and deletes the checkpoints of one run. All calls block. The run's prefix contains:
+"""Commits, reads and deletes the checkpoints of one run in a store. All calls block. The run's prefix contains:
 
 claims/                                       the jobs that have owned the run
 attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
@@ -7,9 +7,22 @@ steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; wr
 manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
 directories/<attempt>.<uid>.json              the checkpoints that slot 0 has found in a script's checkpoint directory
 outputs/a<attempt>.<uid>/                     the other files in that directory when the script finished
+diagnostics/a<attempt>/                       what the pods collected about a stall or a failure
 
-`<uid>` is the UID of the job that wrote the object, so no job can overwrite another's data. Imported checkpoints have none.
-Objects are neither read nor deleted if the claims assign their attempt number to another job than their writer.
+Lifecycle of a checkpoint. Every pod calls `put_shard` for its shards, without waiting for the others. One pod calls `commit`
+until all shard records exist, and then writes the manifest. Retention later deletes the manifest and then the shards.
+
+A store offers no transactions or locks, only objects that appear atomically, and any writer can die between two requests.
+The order of the requests therefore carries all guarantees:
+
+- A checkpoint exists if and only if its manifest does. The manifest is written last and deleted first, so an interruption
+  leaves only shards that no reader uses and that retention collects.
+- Whoever finds a manifest can also trace its lineage, because the attempt records are written before it.
+- A key always gets the same content, so every write can be repeated after a lost response.
+- No job can overwrite another's data, because `<uid>` is the UID of the writer. Imported checkpoints have none. Objects
+  are neither read nor deleted if the claims assign their attempt number to another job than their writer. This is what
+  keeps a run safe in stores without conditional writes, where two jobs can briefly believe that they own it.
+- A deletion asks for permission before each step, because the attempt may have been superseded since it began.
 """
 
 import io
@@ -58,16 +71,15 @@ Result = TypeVar("Result")
 
 
 class CheckpointRepository:
-    def __init__(
-        self, store: Store, prefix: str, *, world_size: int, compatibility_key: str, job_uid: str = ""
-    ) -> None:
+    """One job's view of a run. It can be shared between threads, because it only caches what never changes."""
+
+    def __init__(self, store: Store, prefix: str, *, compatibility_key: str, job_uid: str = "") -> None:
         self._job_uid = job_uid
         self._claims = ClaimLog(store, prefix)
         self._committed: dict[CheckpointId, str] | None = None
         """The name in the store of each checkpoint that was committed at the time of the last listing."""
         self._store = store
         self._prefix = prefix
-        self.world_size = world_size
         self._compatibility_key = compatibility_key
         self._recorded: set[Attempt] = set()
         """These attempt records are known to exist in S3."""
@@ -304,8 +316,8 @@ class CheckpointRepository:
         if stored != data:
             raise WriteConflictError(f"{key} in {self._store.location} was written by another client")
 
-    def commit(self, checkpoint: CheckpointId, lineage: Sequence[Attempt]) -> list[int]:
-        """Commit a checkpoint by writing its manifest. If any shards are missing, returns their ranks and writes nothing.
+    def commit(self, checkpoint: CheckpointId, lineage: Sequence[Attempt], world_size: int) -> list[int]:
+        """Write the manifest of a checkpoint with `world_size` shards. If any are missing, returns their ranks instead.
 
         The attempts in `lineage` are recorded too. Even an attempt without checkpoints is needed to link later attempts to
         the checkpoints of its ancestors.
@@ -313,27 +325,29 @@ class CheckpointRepository:
         if self._is_inherited(checkpoint):
             return []
         names = {_basename(entry.key) for entry in self._store.list(self._key("steps", self._name(checkpoint), ""))}
-        missing = [rank for rank in range(self.world_size) if f"rank-{rank:05d}.json" not in names]
+        missing = [rank for rank in range(world_size) if f"rank-{rank:05d}.json" not in names]
         if missing:
             return missing
-        records = self._map_concurrently(lambda rank: self._read_shard_record(checkpoint, rank), range(self.world_size))
+        records = self._map_concurrently(
+            lambda rank: self._read_shard_record(checkpoint, rank, world_size), range(world_size)
+        )
         self.record_lineage(checkpoint.attempt, lineage)
         manifest = Manifest(
             checkpoint=checkpoint,
-            world_size=self.world_size,
+            world_size=world_size,
             compatibility_key=self._compatibility_key,
             shards=tuple(records),
         )
         self._put_once(self._key("manifests", f"{self._name(checkpoint)}.json"), manifest)
         return []
 
-    def _read_shard_record(self, checkpoint: CheckpointId, rank: int) -> ShardRecord:
+    def _read_shard_record(self, checkpoint: CheckpointId, rank: int, world_size: int) -> ShardRecord:
         key = f"{self._shard_key(checkpoint, rank)}.json"
         try:
             record = msgspec.json.decode(self._store.get(key)[0], type=ShardRecord)
         except msgspec.DecodeError as error:
             raise DamagedCheckpointError(f"{key} cannot be read: {error}") from error
-        if (record.checkpoint, record.rank, record.world_size) != (checkpoint, rank, self.world_size):
+        if (record.checkpoint, record.rank, record.world_size) != (checkpoint, rank, world_size):
             raise DamagedCheckpointError(f"{key} describes another shard")
         return record
 
@@ -404,9 +418,9 @@ class CheckpointRepository:
     # --- Reading ---
 
     def read_shard(
-        self, checkpoint: CheckpointId, rank: int, is_needed: Callable[[], bool] = lambda: True
+        self, checkpoint: CheckpointId, rank: int, world_size: int, is_needed: Callable[[], bool] = lambda: True
     ) -> ShardStream:
-        """Stream the shard for a rank of this job, resharding the checkpoint if it was written at another world size.
+        """Stream the shard for one of `world_size` ranks, resharding the checkpoint if it was written at another size.
 
         Raises DamagedCheckpointError or ObjectNotFoundError, either immediately or while the stream is read.
         """
@@ -414,9 +428,9 @@ class CheckpointRepository:
         if mismatch := describe_key_difference(manifest.compatibility_key, self._compatibility_key):
             raise DamagedCheckpointError(f"it is incompatible with this job: {mismatch}")
         reader = self.open_reader(manifest, is_needed)
-        if manifest.world_size == self.world_size:
+        if manifest.world_size == world_size:
             return reader.read_original(rank)
-        return reader.read_resharded(rank, self.world_size)
+        return reader.read_resharded(rank, world_size)
 
     def open_reader(self, manifest: Manifest, is_needed: Callable[[], bool] = lambda: True) -> ShardReader:
         name = self._locate(manifest.checkpoint)

@@ -84,11 +84,9 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointId | int |
         ) from error
 
 
-def open_run(options: argparse.Namespace, *, world_size: int, compatibility_key: str) -> CheckpointRepository:
+def open_run(options: argparse.Namespace, compatibility_key: str = "") -> CheckpointRepository:
     config = locate_url(options, options.run)
-    return CheckpointRepository(
-        open_store(config), config.prefix, world_size=world_size, compatibility_key=compatibility_key
-    )
+    return CheckpointRepository(open_store(config), config.prefix, compatibility_key=compatibility_key)
 
 
 def locate_url(options: argparse.Namespace, url: str) -> StoreConfig:

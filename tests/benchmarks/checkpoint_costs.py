@@ -149,7 +149,7 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
     s3 = S3Server(directory)
     s3.start()
     os.environ |= s3.environment()
-    run = CheckpointRepository(S3Store(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
+    run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="")
     raw = boto3.client("s3", endpoint_url=s3.endpoint, region_name="us-east-1")
     pinned, payload = job.tier(0).open_verified(checkpoint)
     with pinned:
@@ -161,7 +161,7 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
             samples["upload"].append(timed(lambda: upload(run, job.tier(0), 0, checkpoint)))
             samples["raw upload"].append(timed(lambda: raw.upload_fileobj(io.BytesIO(data), s3.bucket, "raw")))
         upload(run, job.tier(1), 1, checkpoint)
-        assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
+        assert run.commit(checkpoint, (Attempt(attempt=1),), WORLD) == []
         with peer_server(job.directory / "peer") as (listener, peer_tier):
             snapshots.fetch_checkpoint({0: peer_tier}, checkpoint, run, lambda: True)
             read_from_peer = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)

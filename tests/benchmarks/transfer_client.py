@@ -10,12 +10,10 @@ import time
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from inspect import signature
 from pathlib import Path
-from typing import Any
 
 from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic_agent.checkpoints.snapshots import fetch_checkpoint
+from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.peers import heartbeat
@@ -62,12 +60,16 @@ class Pod:
         self.results[name] = time.monotonic() - started_at
 
     async def use_agent(self) -> None:
-        run = new_run(self.s3, world_size=SHARDS)
-        older: dict[str, Any] = {"world_size": SHARDS} if "world_size" in signature(Uploader).parameters else {}
+        run = new_run(self.s3)
         uploader = Uploader(
-            repository=run, claim=lambda: True, owns=bool, on_commit=lambda: None, deletion_seconds=0, **older
+            source=SnapshotSource(lambda: self.tiers),
+            repository=run,
+            claim=lambda: True,
+            owns=bool,
+            on_commit=lambda: None,
+            deletion_seconds=0,
         )
-        uploader.set_context(UploadContext(attempt=1, slot=0, lineage=(FIRST,), tiers=self.tiers))
+        uploader.set_context(UploadContext(attempt=1, slot=0, lineage=(FIRST,), shard_count=SHARDS))
 
         def upload() -> None:
             uploader.start()

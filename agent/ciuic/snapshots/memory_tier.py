@@ -171,7 +171,7 @@ class MemoryTier:
     def __init__(self, directory: Path, rank: int, world_size: int, max_buffers: int = BUFFERS) -> None:
         self._directory = directory
         self._rank = rank
-        self._world_size = world_size
+        self.world_size = world_size
         self._max_buffers = max_buffers
         self._paths = tuple(directory / f"buffer-{number}" for number in range(BUFFERS))
         """The buffer paths are built once, because building them at every step makes CPython's interned string table grow."""
@@ -286,7 +286,7 @@ class MemoryTier:
             SnapshotHeader(
                 checkpoint=checkpoint,
                 rank=self._rank,
-                world_size=self._world_size,
+                world_size=self.world_size,
                 size_bytes=size_bytes,
                 crc32=crc32,
                 persist=persist,
@@ -362,7 +362,7 @@ class MemoryTier:
 
     def _matches_rank(self, header: SnapshotHeader) -> bool:
         """Return whether a snapshot was written for this rank and world size. Any other shard holds different partitions."""
-        return (header.rank, header.world_size) == (self._rank, self._world_size)
+        return (header.rank, header.world_size) == (self._rank, self.world_size)
 
 
 def _peek_header(path: Path) -> SnapshotHeader | None:

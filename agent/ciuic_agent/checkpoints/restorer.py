@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from ciuic.snapshots.memory_tier import MemoryTierError
-from ciuic_agent.checkpoints import snapshots
+from ciuic_agent.checkpoints.source import InsufficientMemoryError, RestoreDelayedError
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
@@ -21,10 +21,6 @@ logger = logging.getLogger(__name__)
 RETRY_SECONDS = 1.0
 SLOW_RESTORE_SECONDS = 600.0
 """A restore that takes longer than this is reported, because all other pods are waiting for it."""
-
-
-class UploadPendingError(Exception):
-    """The checkpoint can be restored as soon as its upload has finished."""
 
 
 class Restorer:
@@ -82,9 +78,7 @@ class Restorer:
             return
         if outcome is None:
             self.restored, self._delay, self._started_at = checkpoint, None, math.inf
-        elif isinstance(
-            outcome, (StoreUnreachableError, StoreRejectedError, snapshots.BufferBusyError, UploadPendingError)
-        ):
+        elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, RestoreDelayedError)):
             # A transient error must not disqualify a valid checkpoint.
             message = f"waiting for checkpoint {checkpoint}; last error: {outcome}"
             if self._delay is None or self._delay[1] != message:
@@ -94,7 +88,7 @@ class Restorer:
             await asyncio.sleep(RETRY_SECONDS)
         elif checkpoint is not None and isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
             self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
-        elif isinstance(outcome, snapshots.InsufficientMemoryError):
+        elif isinstance(outcome, InsufficientMemoryError):
             logger.error("%s", outcome)
             self.pod_failure = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
         elif isinstance(outcome, OSError) and outcome.errno in (errno.EACCES, errno.EROFS):

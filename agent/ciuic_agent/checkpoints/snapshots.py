@@ -1,17 +1,31 @@
-"""Listing, verifying and restoring the snapshots (in-memory checkpoints) of all ranks in this pod."""
+"""The checkpoint source for snapshots, which each rank writes to its own buffers in the memory tier.
+
+A rank's snapshot is one shard. Its header says whether it is meant for the store and whether it has been uploaded, so the
+source needs no state or thread of its own. `ciuic.snapshots.memory_tier` explains how ranks and readers share the buffers.
+"""
 
 import errno
 import logging
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
-from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierFull, ShardCorrupt, SnapshotNotFoundError
+from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierFull, ShardCorrupt, SnapshotHeader, SnapshotNotFoundError
+from ciuic_agent.checkpoints.source import (
+    CheckpointSource,
+    InsufficientMemoryError,
+    RestoreDelayedError,
+    Shard,
+    SourceDamagedError,
+    Upload,
+    UploadContext,
+)
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import CheckpointUse, Directive
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
-from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ShardStream
 
@@ -33,12 +47,157 @@ PeerReader = Callable[[int], PeerShard]
 """A function that reads the given rank's checkpoint shard from a peer's memory."""
 
 
-class InsufficientMemoryError(Exception):
-    """The memory volume is too small for the checkpoint. The checkpoint itself is valid."""
+PeerLocator = Callable[[Directive, Callable[[], bool]], PeerReader | None]
+"""A function that finds the peer that has the directive's checkpoint, if any. Reads end once the callback returns False."""
 
 
-class BufferBusyError(Exception):
-    """An upload is reading the snapshot buffer that a restore needs, so the restore must be retried."""
+class SnapshotSource(CheckpointSource):
+    """The snapshots of this pod's ranks. Without any tiers, it is the source of a job that has no checkpoints."""
+
+    has_bounded_backlog = True
+
+    def __init__(
+        self,
+        get_tiers: Callable[[], Tiers],
+        repository: CheckpointRepository | None = None,
+        *,
+        get_replica_tiers: Callable[[], Tiers] = dict,
+        locate_peer: PeerLocator = lambda directive, is_needed: None,
+    ) -> None:
+        """Create the source. The tiers are passed as functions, because they depend on the pod's slot and the job's size."""
+        self._get_tiers = get_tiers
+        self._get_replica_tiers = get_replica_tiers
+        self._repository = repository
+        self._locate_peer = locate_peer
+        self._upload_tiers: Tiers = {}
+        """The tiers from which the current context uploads. The mapping is replaced and never modified."""
+
+    # --- Attempts ---
+
+    def list_local(self) -> tuple[CheckpointId, ...]:
+        return list_snapshots(self._get_tiers())
+
+    def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
+        return list_verified_snapshots(self._get_tiers())
+
+    def discard_off_lineage(self, directive: Directive) -> None:
+        discard_off_lineage(self._get_tiers(), directive)
+
+    def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
+        if directive.restore is not None:
+            read_from_peer = self._locate_peer(directive, is_needed)
+            fetch_checkpoint(
+                self._get_tiers(), directive.restore.checkpoint, self._repository, is_needed, read_from_peer
+            )
+
+    def describe_use(self) -> CheckpointUse:
+        # `checkpoint.load` allocates the snapshot buffers.
+        return CheckpointUse(detected=any(tier.has_buffers() for tier in self._get_tiers().values()))
+
+    # --- Uploads ---
+
+    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
+        return nodes * ranks_per_node
+
+    def count_uploads(self) -> int:
+        return len(self._upload_tiers)
+
+    def follow(self, context: UploadContext) -> set[CheckpointId]:
+        """Cancel the uploads that would only occupy buffers.
+
+        These are the ones off the lineage and, if the restored checkpoint is itself waiting for upload, all older ones.
+        """
+        self._upload_tiers = self._get_tiers() if context.attempt else {}
+        uploaded = {
+            header.checkpoint for _, header in self._list_headers() if header.persist and header.upload_finished
+        }
+        pending, restored = self.list_pending(), context.restored
+        is_restored_pending = any(upload.checkpoint == restored for upload in pending)
+        for checkpoint, rank in pending:
+            is_superseded = restored is not None and is_restored_pending and checkpoint < restored
+            if is_superseded or not context.is_on_lineage(checkpoint):
+                _cancel_upload(self._upload_tiers[rank], checkpoint)
+        return uploaded
+
+    def list_pending(self) -> list[Upload]:
+        pending = [Upload(header.checkpoint, rank) for rank, header in self._list_headers() if header.pending]
+        return sorted(pending, reverse=True)
+
+    def _list_headers(self) -> list[tuple[int, SnapshotHeader]]:
+        return [(rank, header) for rank, tier in self._upload_tiers.items() for header in tier.list_snapshots()]
+
+    def request_upload(self, checkpoint: CheckpointId) -> bool:
+        is_new = False
+        for tier in self._upload_tiers.values():
+            with suppress(SnapshotNotFoundError):
+                pinned, header = tier.pin(checkpoint)
+                with pinned:
+                    if not header.persist:
+                        pinned.request_upload()
+                        is_new = True
+        return is_new
+
+    def add_replicas(self, checkpoint: CheckpointId) -> set[int]:
+        replicas = self._get_replica_tiers()
+        for tier in replicas.values():
+            for header in tier.list_snapshots():
+                if header.pending and header.checkpoint != checkpoint:
+                    _cancel_upload(tier, header.checkpoint)
+        self._upload_tiers = {**replicas, **self._upload_tiers}
+        return set(replicas)
+
+    def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
+        """The operator may request the upload of a rank's newest snapshot if that is only meant for memory."""
+        per_rank = [tier.list_snapshots() for tier in self._upload_tiers.values()]
+        return any(headers and not headers[0].persist for headers in per_rank)
+
+    @contextmanager
+    def open_upload(
+        self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
+    ) -> Iterator[Sequence[Shard]]:
+        checkpoint, rank = upload
+        try:
+            tier = self._upload_tiers[rank]
+            pinned, header = tier.pin(checkpoint)
+        except (KeyError, SnapshotNotFoundError):  # The job was resized, or the snapshot was overwritten.
+            pinned = None
+        if pinned is None:
+            yield ()
+            return
+        try:
+            payload = pinned.payload()
+            record = ShardRecord(
+                rank=rank,
+                world_size=header.world_size,
+                checkpoint=checkpoint,
+                size_bytes=header.size_bytes,
+                crc32s=(),
+                best=read_best_checkpoint(payload),
+            )
+            yield [Shard(record, MemoryReader(payload, is_needed, header.crc32))]
+            pinned.finish_upload()
+        except TransferCanceledError:
+            pinned.finish_upload()
+            raise
+        except ShardCorrupt as error:
+            pinned.finish_upload()
+            raise SourceDamagedError(
+                f"the in-memory snapshot {checkpoint} of rank {rank} fails its checksum"
+            ) from error
+        finally:
+            pinned.close()
+            if not is_needed():
+                tier.discard(checkpoint)  # It was pinned when the other off-lineage snapshots were discarded.
+
+
+def _cancel_upload(tier: MemoryTier, checkpoint: CheckpointId) -> None:
+    with suppress(SnapshotNotFoundError):
+        pinned, _ = tier.pin(checkpoint)
+        with pinned:
+            pinned.finish_upload()
+
+
+# --- The snapshots or replicas of several ranks ---
 
 
 def list_snapshots(tiers: Tiers) -> tuple[CheckpointId, ...]:
@@ -80,17 +239,6 @@ def verify_snapshot(tier: MemoryTier, checkpoint: CheckpointId) -> None:
     pinned.close()
 
 
-def _find_problem(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
-    """Return None if the snapshot is valid, an empty string if it is missing, or an error message if it is corrupt."""
-    try:
-        verify_snapshot(tier, checkpoint)
-    except SnapshotNotFoundError:
-        return ""
-    except ShardCorrupt as error:
-        return str(error)
-    return None
-
-
 def discard_off_lineage(tiers: Tiers, directive: Directive) -> None:
     """Discard snapshots that are not on the attempt's lineage. The uploader later discards any that it has pinned."""
     for rank, tier in tiers.items():
@@ -112,19 +260,21 @@ def fetch_checkpoint(
 ) -> None:
     """Load a checkpoint into each rank's memory tier. A valid local snapshot is preferred, then a peer's replica, then S3.
 
-    Raises BufferBusyError during a conflicting upload, InsufficientMemoryError if the volume is too small, and the source's error
-    if the checkpoint is corrupt or unavailable. The transfer is aborted with an exception once `is_needed` returns False.
+    Raises RestoreDelayedError during a conflicting upload, InsufficientMemoryError if the volume is too small, and the
+    peer's or store's error if the checkpoint is corrupt or unavailable. The transfer is aborted once `is_needed` returns False.
     """
 
     def fetch(rank: int) -> None:
         tier = tiers[rank]
-        problem = _find_problem(tier, checkpoint)
-        if problem is None:
+        try:
+            verify_snapshot(tier, checkpoint)
             return
-        if problem:
-            logger.warning("%s; fetching the shard again", problem)
+        except SnapshotNotFoundError:
+            pass
+        except ShardCorrupt as error:
+            logger.warning("%s; fetching the shard again", error)
         if not tier.discard(checkpoint):  # otherwise the corrupt snapshot would hide the fetched one
-            raise BufferBusyError(f"the snapshot of rank {rank} is in use by an upload")
+            raise RestoreDelayedError(f"the snapshot of rank {rank} is in use by an upload")
         source = _fetch_shard(tier, rank, len(tiers), checkpoint, repository, is_needed, read_from_peer)
         logger.info("rank %s: fetched checkpoint %s from %s", rank, checkpoint, source)
 
@@ -157,7 +307,9 @@ def _fetch_shard(
     if repository is None:
         raise peer_error
     try:
-        _write_shard(tier, rank, rank_count, checkpoint, repository.read_shard(checkpoint, rank, is_needed))
+        _write_shard(
+            tier, rank, rank_count, checkpoint, repository.read_shard(checkpoint, rank, tier.world_size, is_needed)
+        )
     except (DamagedCheckpointError, ObjectNotFoundError):
         if isinstance(peer_error, StoreUnreachableError):
             raise peer_error from None
@@ -174,7 +326,7 @@ def _write_shard(
             tier.prepare(size_bytes, rank_count)
             reservation = tier.reserve(persist=True)
             if reservation is None:
-                raise BufferBusyError(f"all snapshot buffers of rank {rank} are in use")
+                raise RestoreDelayedError(f"all snapshot buffers of rank {rank} are in use")
             tier.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
         except MemoryTierFull as error:
             raise InsufficientMemoryError(str(error)) from error

@@ -1,31 +1,64 @@
-"""The part of the operator's latest directive that controls checkpoint uploads."""
+"""The interface between the agent and the place in the pod where a job's checkpoints appear.
 
-from collections.abc import Mapping
+A job's ranks write either snapshots to the memory tier (`snapshots.py`) or files to a directory (`directories/`). A
+`CheckpointSource` hides the difference. The source knows what this pod has and how to read and restore it. The uploader
+knows the store, and the coordinator knows the operator's directives. Neither asks which source it has.
+
+Lifecycle. An agent has one source for its whole life. Each attempt uses it in this order:
+
+1. `verify`, once the old ranks are gone. The operator selects a checkpoint from the results of all pods.
+2. `follow` and `discard_off_lineage`, once that selection has fixed the attempt's lineage.
+3. `prepare`, until it succeeds or the attempt is superseded.
+4. `handle_ranks_starting`, and later `handle_ranks_exited`.
+
+Uploads are independent of these steps. They continue between attempts, so that a restart never waits for the store.
+
+Invariants:
+
+- The methods for the event loop never touch a volume or the network, because a blocked loop sends no heartbeats and the
+  pod would be declared lost. They may read the memory tier. The other methods run in worker threads and may block forever.
+- A source keeps what is pending next to the data, and not in the agent, so that uploads survive a container restart.
+- A source never reports a checkpoint of which it has only seen the beginning.
+"""
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
 
-from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import RetentionPolicy
+from ciuic_api.wire.messages import CheckpointUse, Directive, RetentionPolicy
+from ciuic_store.backends.transfers import RangeReader
+from ciuic_store.manifest import ShardRecord
 
 
 @dataclass(frozen=True, kw_only=True)
 class UploadContext:
-    """The attempt, lineage and retention policy under which this pod uploads checkpoints."""
+    """Everything that an upload, a commit or a deletion needs to know about the job.
+
+    The event loop replaces it as a whole, so a worker thread never combines the values of two attempts. The default
+    instance permits nothing.
+    """
 
     attempt: int = 0
     """Only checkpoints on the lineage of this attempt are uploaded."""
     slot: int = 0
+    shard_count: int = 0
+    """The number of shards that all pods together upload for one checkpoint. It changes when an elastic job is resized."""
     lineage: tuple[Attempt, ...] = ()
-    tiers: Mapping[int, MemoryTier] = field(default_factory=dict)
-    """The memory tier of each local rank, keyed by global rank."""
     keep: RetentionPolicy = field(default_factory=RetentionPolicy)
-    confirmed_at: float = -1e9
+    confirmed_at: float = -math.inf
     """The monotonic time at which the operator last confirmed that this attempt is current."""
+    replaces_slot_zero: bool = False
+    """Whether this pod uploads its replicas in place of a lost slot 0."""
 
     @property
     def commits(self) -> bool:
-        """Whether this pod writes the manifests: it is slot 0, or uploads the replicas of slot 0."""
-        return self.slot == 0 or 0 in self.tiers
+        """Whether this pod writes the manifests."""
+        return self.slot == 0 or self.replaces_slot_zero
 
     def is_on_lineage(self, checkpoint: CheckpointId) -> bool:
         """Return whether the checkpoint is on the lineage of this attempt."""
@@ -36,21 +69,134 @@ class UploadContext:
         """The checkpoint that this attempt resumed from, if any."""
         return next((link.restored for link in self.lineage if link.attempt == self.attempt), None)
 
-    def list_pending(self) -> list[tuple[int, SnapshotHeader]]:
-        """Return (rank, snapshot) for each local shard that is waiting for upload, including those off the lineage."""
-        return [
-            (rank, snapshot)
-            for rank, tier in self.tiers.items()
-            for snapshot in tier.list_snapshots()
-            if snapshot.pending
-        ]
 
-    def list_uploaded(self) -> list[SnapshotHeader]:
-        """Return the local shards that are on the lineage and whose upload has finished."""
-        uploaded = [
-            snapshot
-            for tier in self.tiers.values()
-            for snapshot in tier.list_snapshots()
-            if snapshot.persist and snapshot.upload_finished
-        ]
-        return [snapshot for snapshot in uploaded if self.is_on_lineage(snapshot.checkpoint)]
+class Upload(NamedTuple):
+    """A piece of a checkpoint that this pod uploads, and retries, independently of its other pieces."""
+
+    checkpoint: CheckpointId
+    number: int
+    """Distinguishes the pieces of one checkpoint. Only the source interprets it."""
+
+
+class Shard(NamedTuple):
+    """One object for the store. `body` is valid only while its upload is open."""
+
+    record: ShardRecord
+    body: RangeReader
+
+
+class SourceDamagedError(Exception):
+    """The pod's copy of a checkpoint is corrupt or has changed, so retrying its upload cannot succeed."""
+
+
+class RestoreDelayedError(Exception):
+    """The checkpoint is intact but an upload has to finish first, so the restore must be retried."""
+
+
+class InsufficientMemoryError(Exception):
+    """The memory volume is too small for the checkpoint. The checkpoint itself is valid."""
+
+
+class CheckpointSource(ABC):
+    """The checkpoints in this pod. Methods that have a default are for capabilities that a source may lack."""
+
+    has_bounded_backlog: bool
+    """Whether the job skips saves while uploads are pending, so that the uploader is certain to catch up."""
+
+    def start(self, on_work: Callable[[], None]) -> None:
+        """Start any background work. `on_work` may be called from any thread when there is something new to upload."""
+        return
+
+    # --- Attempts: methods for the event loop ---
+
+    @abstractmethod
+    def list_local(self) -> tuple[CheckpointId, ...]:
+        """Return the checkpoints of which this pod has its own part, newest first, without verifying them."""
+
+    def discard_off_lineage(self, directive: Directive) -> None:
+        """Forget the checkpoints of abandoned branches. A source for which this can block does it in `prepare`."""
+        return
+
+    def is_prepared(self, attempt: int) -> bool:
+        """Return False if the attempt needs a call of `prepare` even if it has no checkpoint to restore."""
+        return True
+
+    def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
+        """Begin to expect checkpoints, and return the environment variables that the ranks need."""
+        return {}
+
+    def handle_ranks_exited(self, *, succeeded: bool) -> None:
+        """Note that nothing more is written in this attempt. This is called repeatedly."""
+        return
+
+    @abstractmethod
+    def describe_use(self) -> CheckpointUse:
+        """Return what the source has observed about whether the script saves and loads its checkpoints."""
+
+    # --- Attempts: blocking methods ---
+
+    @abstractmethod
+    def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
+        """Return the local checkpoints that the directive's attempt can restore, newest first. No rank is running."""
+
+    @abstractmethod
+    def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
+        """Put the directive's checkpoint, if any, where the ranks load it from. This is idempotent.
+
+        Raises DamagedCheckpointError if the checkpoint is unusable, and RestoreDelayedError, InsufficientMemoryError,
+        StoreError or OSError otherwise. It ends early with an exception once `is_needed` returns False.
+        """
+
+    # --- Uploads: methods for the event loop ---
+
+    @abstractmethod
+    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
+        """Return the number of shards in a checkpoint of a job of this size."""
+
+    @abstractmethod
+    def count_uploads(self) -> int:
+        """Return the number of uploads that make up this pod's part of a checkpoint."""
+
+    @abstractmethod
+    def follow(self, context: UploadContext) -> set[CheckpointId]:
+        """Drop the uploads that a new context does not need, and return the checkpoints that were already uploaded."""
+
+    @abstractmethod
+    def list_pending(self) -> list[Upload]:
+        """Return the uploads that have not finished, most urgent first. The upload thread calls this too."""
+
+    def request_upload(self, checkpoint: CheckpointId) -> bool:
+        """Make a checkpoint pending that was meant to stay in the pod. Returns whether that changed anything."""
+        return False
+
+    def add_replicas(self, checkpoint: CheckpointId) -> set[int]:
+        """Also upload the replicas of a lost pod until the next `follow`, and return the numbers of their shards."""
+        return set()
+
+    @abstractmethod
+    def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
+        """Return whether a checkpoint may still become pending although the ranks have exited."""
+
+    def is_settled(self) -> bool:
+        """Return whether `list_pending` covers everything that the ranks have written, and no output is left."""
+        return True
+
+    # --- Uploads: blocking methods ---
+
+    @abstractmethod
+    def open_upload(
+        self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
+    ) -> AbstractContextManager[Sequence[Shard]]:
+        """Provide the shards of a pending upload and protect them from the job. There are none if it has just vanished.
+
+        The upload stops being pending if the block ends normally, with TransferCanceledError, or with an error in the
+        data, which is raised as SourceDamagedError. After any other exception, it can be retried.
+        """
+
+    def abandon(self, checkpoint: CheckpointId) -> None:
+        """Note that a checkpoint will never be committed."""
+        return
+
+    def upload_next_output(self, upload: Callable[[str, Path], None]) -> bool:
+        """Call `upload` with the name and path of one final output of the job. Returns False if none is left."""
+        return False

@@ -1,34 +1,49 @@
-"""Upload of snapshots from the memory tier to S3. Slot 0 also commits checkpoints and deletes expired ones.
+"""Moves checkpoints from a `CheckpointSource` to the store. Slot 0 also commits them and deletes expired ones.
 
-Uploads and commits continue while the operator is unreachable. Deletion requires a recent directive and ownership of
-the run, because a disconnected attempt must not delete checkpoints that its successor needs.
+Lifecycle of a checkpoint. It is *pending* while the source lists an upload of it. Once this pod has uploaded a shard, slot 0
+also counts it as *uncommitted*, and polls the store until the shards of all pods are there. It is then *committed*. It is
+*abandoned* instead if its data is damaged, another job owns the run, a newer one is committed, or shards stop arriving.
+
+Pods coordinate only through the store, so uploads and commits continue while the operator is unreachable. One thread does
+the work in order of value: uploads, commits, final outputs, and deletions last, which can take minutes. After an error it
+backs off and starts over, which is safe because every step is idempotent.
+
+Invariants:
+
+- A checkpoint becomes uncommitted before it stops being pending. `is_done` is therefore never true in between, when the
+  pod could be deleted with a checkpoint that has no manifest.
+- Each step reads the `UploadContext` once, and uses only that one for what it writes.
+- Only checkpoints on the current lineage are uploaded or committed. A running upload is canceled when it leaves it.
+- Deletion requires a recent directive and ownership of the run, because a disconnected attempt must not delete
+  checkpoints that its successor needs.
 """
 
 import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
-from ciuic.snapshots.memory_tier import MemoryTier, ShardCorrupt, SnapshotHeader, SnapshotNotFoundError
 from ciuic_agent.checkpoints.run_scanner import RunNotOwnedError
-from ciuic_agent.checkpoints.source import UploadContext
+from ciuic_agent.checkpoints.source import CheckpointSource, SourceDamagedError, Upload, UploadContext
 from ciuic_agent.threads import Worker
+from ciuic_api.backoff import backoff_seconds
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy, UploadState
 from ciuic_store.backends.base import StoreError, WriteConflictError
-from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError
-from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
+from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.redaction import redact
 from ciuic_store.repository import CheckpointRepository
 
 logger = logging.getLogger(__name__)
 
-BACKOFF_SECONDS = (0.5, 15.0)
+BACKOFF_SECONDS = (1.0, 15.0)
 IDLE_SECONDS = 1.0
 LATE_SHARD_POLL_SECONDS = 0.2
 SHARD_POLL_SECONDS = (0.3, 2.0)
@@ -40,6 +55,7 @@ MIN_ORPHAN_AGE = timedelta(hours=24)
 """Objects in S3 that no attempt can use are deleted at this age, when their writer has certainly exited."""
 GC_INTERVAL_SECONDS = 3600.0
 MAX_MESSAGE_CHARACTERS = 500
+MAX_CONCURRENT_UPLOADS = 64
 
 
 @dataclass(frozen=True)
@@ -58,6 +74,7 @@ class Uploader:
     def __init__(
         self,
         *,
+        source: CheckpointSource,
         repository: CheckpointRepository,
         claim: Callable[[], bool],
         owns: Callable[[int], bool],
@@ -71,6 +88,7 @@ class Uploader:
         `on_commit` is called after a manifest is written and before `get_state` reports it. A directive permits
         deletions for `deletion_seconds`.
         """
+        self._source = source
         self._repository = repository
         self._claim = claim
         self._owns = owns
@@ -102,6 +120,7 @@ class Uploader:
         self._worker = Worker("uploads", self._upload_until_stopped)
 
     def start(self) -> None:
+        self._source.start(self.wake)
         self._worker.start()
 
     # --- Methods for the event loop ---
@@ -116,29 +135,21 @@ class Uploader:
     def set_context(self, context: UploadContext) -> None:
         """Switch the uploader to a new attempt and cancel the uploads that it does not need.
 
-        Checkpoints off the lineage are canceled. If the restored checkpoint is itself waiting for upload, older ones are
-        canceled too, because they would only occupy buffers. Slot 0 commits its newest uploaded checkpoint again, since
-        a restarted agent does not know whether the manifest was written.
+        Slot 0 commits its newest uploaded checkpoint again, since a restarted agent does not know whether the manifest
+        was written.
         """
-        newest = max(self._list_uploaded(context), default=None) if context.commits else None
+        newest = max(filter(context.is_on_lineage, self._source.follow(context)), default=None)
         with self._lock:
-            if context.attempt != self._context.attempt:
+            previous, self._context = self._context, context
+            if context.attempt != previous.attempt:
                 self._committed, self._abandoned = None, set()
-            self._context = context
             self._uncommitted = {
                 candidate: waiting
                 for candidate, waiting in self._uncommitted.items()
-                if context.commits and context.is_on_lineage(candidate)
+                if context.commits and self._is_wanted(candidate, previous)
             }
-            if newest is not None:
+            if context.commits and newest is not None:
                 self._uncommitted.setdefault(newest, _PendingCommit(self._clock()))
-        pending = context.list_pending()
-        superseded = context.restored if context.restored in {snapshot.checkpoint for _, snapshot in pending} else None
-        for rank, snapshot in pending:
-            if not context.is_on_lineage(snapshot.checkpoint) or (
-                superseded is not None and snapshot.checkpoint < superseded
-            ):
-                _cancel_upload(context.tiers[rank], snapshot.checkpoint)
         self.wake()
 
     def confirm_attempt(self, attempt: int, keep: RetentionPolicy, now: float) -> None:
@@ -147,36 +158,23 @@ class Uploader:
             if attempt == self._context.attempt:
                 self._context = replace(self._context, keep=keep, confirmed_at=now)
 
-    def add_replicas(self, tiers: Mapping[int, MemoryTier], checkpoint: CheckpointId) -> None:
+    def add_replicas(self, checkpoint: CheckpointId) -> None:
         """Take over the upload of another slot's shards of one checkpoint, until the next call of `set_context`."""
-        for tier in tiers.values():
-            for snapshot in tier.list_snapshots():
-                if snapshot.pending and snapshot.checkpoint != checkpoint:
-                    _cancel_upload(tier, snapshot.checkpoint)
         with self._lock:
-            self._context = replace(self._context, tiers={**tiers, **self._context.tiers})
+            if 0 in self._source.add_replicas(checkpoint):
+                self._context = replace(self._context, replaces_slot_zero=True)
         self.wake()
 
     def request_upload(self, checkpoint: CheckpointId) -> None:
-        """Mark a memory-only snapshot for upload, because a pod that holds part of it may be deleted."""
-        context = self._context
-        if not context.is_on_lineage(checkpoint):
-            return
-        for tier in context.tiers.values():
-            with suppress(SnapshotNotFoundError):
-                pinned, snapshot = tier.pin(checkpoint)
-                with pinned:
-                    if not snapshot.persist:
-                        pinned.request_upload()
-                        logger.info(
-                            "uploading checkpoint %s because a pod that holds part of it is terminating", checkpoint
-                        )
-                        self.wake()
+        """Upload a checkpoint that was meant to stay in the pods, because a pod that holds part of it may be deleted."""
+        if self._context.is_on_lineage(checkpoint) and self._source.request_upload(checkpoint):
+            logger.info("uploading checkpoint %s because a pod that holds part of it is terminating", checkpoint)
+            self.wake()
 
     def get_state(self) -> UploadState:
         """Return the last committed checkpoint, the upload backlog and any current upload error."""
         with self._lock:
-            waiting = set(self._uncommitted) | self._list_pending()
+            waiting = set(self._uncommitted) | {upload.checkpoint for upload in self._list_pending(self._context)}
             since, now = self._failing_since, self._clock()
             if not waiting:
                 self._waiting_since = None
@@ -194,35 +192,48 @@ class Uploader:
             )
 
     def is_done(self) -> bool:
-        """Return whether no checkpoint is waiting to be uploaded or committed by this pod."""
+        """Return whether nothing is waiting to be found, uploaded or committed by this pod."""
         with self._lock:
-            return not self._uncommitted and not self._list_pending()
+            return self._source.is_settled() and not self._uncommitted and not self.has_pending_shards()
 
     def has_pending_shards(self) -> bool:
         """Return whether this pod still has to upload its own part of a checkpoint."""
-        return bool(self._list_pending())
+        return bool(self._list_pending(self._context))
 
-    def has_unsaved_snapshot(self) -> bool:
-        """Return whether any rank's newest snapshot is not marked for upload to S3."""
-        return any(
-            snapshots and not snapshots[0].persist
-            for snapshots in (tier.list_snapshots() for tier in self._context.tiers.values())
-        )
+    def may_have_unsaved_checkpoint(self) -> bool:
+        """Return whether a checkpoint may still become pending although the ranks have exited."""
+        return self._source.may_have_unsaved_checkpoint(self._context)
 
-    def _list_pending(self) -> set[CheckpointId]:
-        return {snapshot.checkpoint for _, snapshot in self._context.list_pending()}
+    def _list_pending(self, context: UploadContext) -> list[Upload]:
+        return [upload for upload in self._source.list_pending() if context.is_on_lineage(upload.checkpoint)]
 
-    def _list_uploaded(self, context: UploadContext) -> set[CheckpointId]:
-        return {snapshot.checkpoint for snapshot in context.list_uploaded()}
+    def _is_wanted(self, checkpoint: CheckpointId, origin: UploadContext) -> bool:
+        """Return whether the current context can use a checkpoint whose upload began in the context `origin`."""
+        current = self._context
+        return current.is_on_lineage(checkpoint) and current.shard_count == origin.shard_count
 
     # --- Methods for the upload thread ---
+
+    def work_once(self) -> bool:
+        """Do the most valuable piece of work, and return False if there was none. Raises the errors of the store."""
+        self._record_rollback()
+        if not self._source.has_bounded_backlog and self.has_pending_shards():
+            # The uploads may never catch up, so they must not postpone commits. A damaged record is reported later.
+            with suppress(DamagedCheckpointError):
+                if self._commit_next():
+                    return True
+        return (
+            self._upload_next()
+            or self._commit_next()
+            or self._source.upload_next_output(self._upload_output)
+            or self._delete_next()
+        )
 
     def _upload_until_stopped(self) -> None:
         failures = idle = 0
         while not self._worker.stopping:
             try:
-                self._record_rollback()
-                made_progress = self._upload_next() or self._commit_next() or self._delete_next()
+                made_progress = self.work_once()
             except (StoreError, DamagedCheckpointError) as error:
                 failures += 1
                 self._record_failure(str(error))
@@ -237,8 +248,7 @@ class Uploader:
                 if not made_progress:
                     self._worker.sleep(self._choose_idle_seconds(idle))
                 continue
-            low, high = BACKOFF_SECONDS
-            self._worker.sleep(random.uniform(0.5, 1.0) * min(high, low * 2 ** min(failures, 10)))
+            self._worker.sleep(random.uniform(0.5, 1.0) * backoff_seconds(failures, *BACKOFF_SECONDS))
 
     def _choose_idle_seconds(self, idle: int) -> float:
         low, high = SHARD_POLL_SECONDS
@@ -284,82 +294,56 @@ class Uploader:
         self._recorded_rollback_attempt = context.attempt
 
     def _upload_next(self) -> bool:
-        """Upload all local shards of the newest pending checkpoint. Returns False if no upload is pending."""
+        """Upload this pod's part of the most urgent checkpoint. Returns False if no upload is pending."""
         context = self._context
-        waiting = [
-            (rank, snapshot) for rank, snapshot in context.list_pending() if context.is_on_lineage(snapshot.checkpoint)
-        ]
-        if not waiting:
+        pending = self._list_pending(context)
+        if not pending:
             return False
-        checkpoint = max(snapshot.checkpoint for _, snapshot in waiting)
-        started_at = self._clock()
-        uploads: dict[int, Future[int]] = {}
-        with ThreadPoolExecutor(len(context.tiers), "shards") as pool:
+        checkpoint, started_at = pending[0].checkpoint, self._clock()
+        running: dict[Upload, Future[int]] = {}
+        with ThreadPoolExecutor(MAX_CONCURRENT_UPLOADS, "shards") as pool:
             while True:  # ranks finish their snapshots at different times, so later ones join the running upload
-                for rank, snapshot in context.list_pending():
-                    if snapshot.checkpoint == checkpoint and rank not in uploads:
-                        uploads[rank] = pool.submit(self._upload_shard, rank, context.tiers[rank], checkpoint)
-                if not wait(uploads.values(), LATE_SHARD_POLL_SECONDS).not_done:
+                for upload in self._list_pending(context):
+                    if upload.checkpoint == checkpoint and upload not in running:
+                        running[upload] = pool.submit(self._upload, upload, context)
+                if not wait(running.values(), LATE_SHARD_POLL_SECONDS).not_done:
                     break
-        sizes = [upload.result() for upload in uploads.values()]
-        if all(sizes) and len(sizes) == len(context.tiers):
+        sizes = [future.result() for future in running.values()]
+        if all(sizes) and len(sizes) == self._source.count_uploads():
             self._record_throughput(sum(sizes), started_at)
         return True
 
-    def _upload_shard(self, rank: int, tier: MemoryTier, checkpoint: CheckpointId) -> int:
-        """Verify and upload one shard. Returns its size in bytes, or 0 if it was skipped."""
+    def _upload(self, upload: Upload, context: UploadContext) -> int:
+        """Upload one piece of a checkpoint. Returns its size in bytes, or 0 if it was skipped."""
+        checkpoint, started_at = upload.checkpoint, self._clock()
         try:
-            pinned, snapshot = tier.pin(checkpoint)
-        except SnapshotNotFoundError:
-            return 0  # the snapshot was overwritten after it was listed
-        try:
-            with pinned:
-                is_uploaded = self._upload(rank, snapshot, pinned.payload())
-                pinned.finish_upload()
-        finally:
-            if not self._context.is_on_lineage(checkpoint):
-                tier.discard(checkpoint)  # it was pinned when the other off-lineage snapshots were discarded
-        return snapshot.size_bytes if is_uploaded else 0
-
-    def _upload(self, rank: int, snapshot: SnapshotHeader, payload: memoryview) -> bool:
-        checkpoint, started_at = snapshot.checkpoint, self._clock()
-        record = ShardRecord(
-            rank=rank,
-            world_size=snapshot.world_size,
-            checkpoint=checkpoint,
-            size_bytes=snapshot.size_bytes,
-            crc32s=(),
-            best=read_best_checkpoint(payload),
-        )
-        body = MemoryReader(payload, lambda: self._context.is_on_lineage(checkpoint), snapshot.crc32)
-        try:
-            self._repository.put_shard(record, body)
+            with self._source.open_upload(upload, context, lambda: self._is_wanted(checkpoint, context)) as shards:
+                for shard in shards:
+                    self._repository.put_shard(shard.record, shard.body)
+                if shards:
+                    self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
+                    self._queue_commit(checkpoint, context)
+                return sum(shard.record.size_bytes for shard in shards)
         except TransferCanceledError:
             logger.info("canceled the upload of checkpoint %s, which is not on the current lineage", checkpoint)
-            return False
-        except ShardCorrupt:
-            logger.warning(
-                "skipping the upload of a corrupt snapshot: the in-memory snapshot %s of rank %s fails its checksum",
-                checkpoint,
-                rank,
-            )
+        except SourceDamagedError as error:
+            logger.warning("skipping the upload of checkpoint %s: %s", checkpoint, error)
             self._abandon(checkpoint)
-            return False
-        self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
-        # Queue the commit before marking the upload as finished, so that `is_done` is never true in between.
-        self._queue_commit(checkpoint)
-        return True
+        return 0
+
+    def _upload_output(self, name: str, path: Path) -> None:
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            logger.info("uploaded %s to %s", path, self._repository.put_output(self._context.attempt, name, file))
 
     def _record_throughput(self, size_bytes: int, started_at: float) -> None:
         seconds = self._clock() - started_at
         with self._lock:
             self._size_bytes, self._bytes_per_second = size_bytes, size_bytes / seconds if seconds > 0 else 0.0
 
-    def _queue_commit(self, checkpoint: CheckpointId) -> None:
+    def _queue_commit(self, checkpoint: CheckpointId, origin: UploadContext) -> None:
         with self._lock:
             self._waiting_since = None
-            context = self._context
-            if context.commits and context.is_on_lineage(checkpoint) and checkpoint not in self._abandoned:
+            if self._context.commits and self._is_wanted(checkpoint, origin) and checkpoint not in self._abandoned:
                 self._uncommitted[checkpoint] = _PendingCommit(self._clock())
 
     def _commit_next(self) -> bool:
@@ -367,15 +351,14 @@ class Uploader:
 
         Committing a newer one first would supersede it, although it may have the best evaluation loss.
         """
-        context = self._context
         with self._lock:
-            waiting = sorted(self._uncommitted)
+            context, waiting = self._context, sorted(self._uncommitted)
         corruption: DamagedCheckpointError | None = None
         for checkpoint in waiting:
             try:
                 if not self._claim():
                     return False
-                missing = self._repository.commit(checkpoint, context.lineage)
+                missing = self._repository.commit(checkpoint, context.lineage, context.shard_count)
             except (WriteConflictError, RunNotOwnedError) as error:
                 logger.warning("checkpoint %s cannot be committed: %s", checkpoint, error)
                 self._abandon(checkpoint)
@@ -404,6 +387,8 @@ class Uploader:
             pending = self._uncommitted.get(checkpoint)
             if pending is None:
                 return False
+            if self._committed is not None and checkpoint < self._committed:
+                return True  # Other pods may have skipped it in favor of the newer one.
             if pending.missing is None or missing < pending.missing:
                 since = pending.since if pending.missing is None else self._clock()
                 self._uncommitted[checkpoint] = pending = _PendingCommit(since, missing)
@@ -418,6 +403,7 @@ class Uploader:
             if self._context.is_on_lineage(checkpoint):
                 self._committed = max(checkpoint, self._committed or checkpoint)
             # Older ones that still wait for a shard are superseded.
+            self._abandoned = {candidate for candidate in self._abandoned if candidate > checkpoint}
             self._uncommitted = {
                 candidate: waiting
                 for candidate, waiting in self._uncommitted.items()
@@ -430,6 +416,7 @@ class Uploader:
         with self._lock:
             self._abandoned.add(checkpoint)
             self._uncommitted.pop(checkpoint, None)
+        self._source.abandon(checkpoint)
 
     def _delete_next(self) -> bool:
         """Delete one expired checkpoint, if any. Deleting thousands of shards takes minutes, so uploads have priority."""
@@ -455,12 +442,3 @@ class Uploader:
                 before = datetime.now(UTC) - MIN_ORPHAN_AGE
                 yield from self._repository.delete_abandoned(context.attempt, context.lineage, before, may_delete)
                 self._last_gc_at = self._clock()
-
-
-def _cancel_upload(tier: MemoryTier, checkpoint: CheckpointId) -> None:
-    try:
-        pinned, _ = tier.pin(checkpoint)
-    except SnapshotNotFoundError:
-        return
-    with pinned:
-        pinned.finish_upload()

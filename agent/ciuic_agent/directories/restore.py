@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from ciuic_agent.checkpoints.restorer import UploadPendingError
+from ciuic_agent.checkpoints.source import RestoreDelayedError
 from ciuic_agent.directories.volume import Volume
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig
@@ -67,7 +67,7 @@ def prepare_directory(
     """Restore the directive's checkpoint, if any, and move incomplete checkpoints aside.
 
     Returns the directory, which a new pod may learn only from the checkpoint, and the name of the checkpoint in it.
-    Raises UploadPendingError, DamagedCheckpointError, StoreError, TransferCanceledError or OSError.
+    Raises RestoreDelayedError, DamagedCheckpointError, StoreError, TransferCanceledError or OSError.
     """
     part: Part | None = None
     downloads: list[_Download] = []
@@ -121,7 +121,7 @@ def _locate(
         if local.files.items() <= current.items():
             return local, []
     if local is not None and checkpoint not in repository.list_checkpoints():
-        raise UploadPendingError("the pods are still uploading the files that they need from each other")
+        raise RestoreDelayedError("the pods are still uploading the files that they need from each other")
     downloads = [_Download(repository, checkpoint, is_needed)]
     best = downloads[0].best
     if best is not None and best != checkpoint:

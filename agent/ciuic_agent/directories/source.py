@@ -1,113 +1,151 @@
-"""Upload of staged directory checkpoints and final outputs. Commits and retention work as for snapshots."""
+"""The checkpoint source for a script that saves files to a directory.
 
-import logging
-from contextlib import suppress
+The watcher finds and stages the checkpoints. This module turns a staged part into one archive per pod, so a checkpoint has
+as many shards as the job has pods. Of the pods that share a volume, the first one uploads all files, and also an empty
+archive for each of the others.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 
-from ciuic_agent.checkpoints.source import UploadContext
-from ciuic_agent.checkpoints.uploader import Uploader
+from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, JOB_UID_ENV, RESUME_ENV
+from ciuic_agent.checkpoints.source import CheckpointSource, Shard, SourceDamagedError, Upload, UploadContext
 from ciuic_agent.directories.watcher import DirectoryWatcher
+from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, trace_lineage
+from ciuic_api.wire.messages import CheckpointUse, Directive
 from ciuic_store import layouts
-from ciuic_store.archive import ArchiveReader, FileChangedError, Part
+from ciuic_store.archive import ArchiveReader, FileChangedError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import ShardRecord
+from ciuic_store.repository import CheckpointRepository
 
-logger = logging.getLogger(__name__)
 
+class DirectorySource(CheckpointSource):
+    has_bounded_backlog = False
 
-class DirectoryUploader(Uploader):
-    """Uploads one shard per pod instead of one per rank, so its world size is the number of pods."""
+    def __init__(self, config: AgentConfig, repository: CheckpointRepository) -> None:
+        self._config = config
+        self._watcher = DirectoryWatcher(config, repository)
 
-    def __init__(self, watcher: DirectoryWatcher, **settings: Any) -> None:
-        super().__init__(**settings)
-        self._watcher = watcher
+    def start(self, on_work: Callable[[], None]) -> None:
+        self._watcher.start(on_work)
 
-    def start(self) -> None:
-        self._watcher.start(self.wake)
-        super().start()
+    # --- Attempts ---
 
-    def is_done(self) -> bool:
-        return self._watcher.is_done() and super().is_done()
+    def list_local(self) -> tuple[CheckpointId, ...]:
+        return self._watcher.complete
 
-    def has_unsaved_snapshot(self) -> bool:
-        """Return whether slot 0 may be about to announce a checkpoint that this pod cannot recognize by itself."""
-        return self._context.slot > 0
+    def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
+        return self._watcher.list_restorable(directive)
 
-    def _list_pending(self) -> set[CheckpointId]:
-        return set(filter(self._context.is_on_lineage, self._watcher.pending))
+    def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
+        self._watcher.prepare(directive, is_needed)
 
-    def _list_uploaded(self, context: UploadContext) -> set[CheckpointId]:
-        return set(filter(context.is_on_lineage, self._watcher.complete)) - set(self._watcher.pending)
+    def is_prepared(self, attempt: int) -> bool:
+        return self._watcher.prepared_attempt == attempt
 
-    def _abandon(self, checkpoint: CheckpointId) -> None:
-        super()._abandon(checkpoint)
+    def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
+        self._watcher.attempt.directory = attempt_dir
+        return {
+            DIRECTORY_ENV: self._config.checkpoint_directory or "",
+            JOB_UID_ENV: self._config.job_uid,
+            RESUME_ENV: self._watcher.restored_path,
+        }
+
+    def handle_ranks_exited(self, *, succeeded: bool) -> None:
+        """Request a last scan of the directory and, if the script has finished, the upload of its outputs."""
+        if self._watcher.attempt.succeeded is None:
+            self._watcher.attempt.succeeded = succeeded
+
+    def describe_use(self) -> CheckpointUse:
+        watcher = self._watcher
+        return CheckpointUse(
+            detected=watcher.attempt.trainer is not None or bool(watcher.complete),
+            problem=watcher.problem,
+            ignored=watcher.attempt.repeats_steps,
+        )
+
+    # --- Uploads ---
+
+    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
+        return nodes
+
+    def count_uploads(self) -> int:
+        return 1
+
+    def follow(self, context: UploadContext) -> set[CheckpointId]:
+        return set(self._watcher.complete) - set(self._watcher.pending)
+
+    def list_pending(self) -> list[Upload]:
+        priority = self._watcher.priority
+        ordered = sorted(self._watcher.pending, key=lambda checkpoint: (checkpoint == priority, checkpoint))
+        return [Upload(checkpoint, 0) for checkpoint in reversed(ordered)]
+
+    def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
+        """Slot 0 may be about to announce a checkpoint that this pod cannot recognize by itself."""
+        return context.slot > 0
+
+    def is_settled(self) -> bool:
+        return self._watcher.is_done()
+
+    @contextmanager
+    def open_upload(
+        self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
+    ) -> Iterator[Sequence[Shard]]:
+        checkpoint = upload.checkpoint
+        self._watcher.uploading = checkpoint
+        staged = self._watcher.pending.get(checkpoint)
+        if staged is None:
+            yield ()
+            return
+        volume, part = staged
+        directory = volume.get_staging_dir(checkpoint)
+        shards = []
+        for slot in part.slots:
+            archive = ArchiveReader(part if slot == part.slots[0] else replace(part, files={}), directory, is_needed)
+            record = ShardRecord(
+                rank=slot,
+                world_size=context.shard_count,
+                checkpoint=checkpoint,
+                size_bytes=archive.size_bytes,
+                crc32s=(),
+                best=_find_best(directory / part.name, context) if slot == 0 else None,
+            )
+            shards.append(Shard(record, archive))
+        try:
+            yield shards
+        except FileChangedError as error:
+            self.abandon(checkpoint)
+            raise SourceDamagedError(f"{error} changed before it was uploaded") from error
+        except TransferCanceledError:
+            self.abandon(checkpoint)
+            raise
+        self._watcher.finish_upload(checkpoint, uploaded=True)
+
+    def abandon(self, checkpoint: CheckpointId) -> None:
+        """Stop offering the checkpoint for a restore, because the pods could not get each other's files."""
         self._watcher.finish_upload(checkpoint, uploaded=False)
 
-    def _upload_next(self) -> bool:
-        # A script does not wait for uploads, so a backlog must not postpone commits forever.
-        return self._commit_next() or self._upload_part() or self._upload_output()
-
-    def _upload_part(self) -> bool:
-        context, watcher, pending = self._context, self._watcher, self._watcher.pending
-        waiting = set(filter(context.is_on_lineage, pending))
-        if not waiting:
-            return False
-        checkpoint = max(waiting, key=lambda candidate: (candidate == watcher.priority, candidate))
-        volume, part = pending[checkpoint]
-        watcher.uploading, started_at = checkpoint, self._clock()
-        try:
-            self._upload_archive(context.slot, part, volume.get_staging_dir(checkpoint))
-            for slot in part.slots[1:]:
-                self._upload_archive(slot, replace(part, files={}), volume.get_staging_dir(checkpoint))
-        except FileChangedError as error:
-            logger.warning("skipping checkpoint %s because %s changed before it was uploaded", checkpoint, error)
-            self._abandon(checkpoint)
-        except TransferCanceledError:
-            self._abandon(checkpoint)
-        else:
-            self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
-            self._record_throughput(sum(version.size_bytes for version in part.files.values()), started_at)
-            self._queue_commit(checkpoint)
-            watcher.finish_upload(checkpoint, uploaded=True)
-        return True
-
-    def _has_commit_timed_out(self, checkpoint: CheckpointId, missing: int) -> bool:
-        """Stop waiting at once for a superseded checkpoint, because other pods may have skipped it."""
-        is_superseded = self._committed is not None and checkpoint < self._committed
-        return is_superseded or super()._has_commit_timed_out(checkpoint, missing)
-
-    def _upload_archive(self, slot: int, part: Part, directory: Path) -> None:
-        archive = ArchiveReader(part, directory, lambda: self._context.is_on_lineage(part.checkpoint))
-        record = ShardRecord(
-            rank=slot,
-            world_size=self._repository.world_size,
-            checkpoint=part.checkpoint,
-            size_bytes=archive.size_bytes,
-            crc32s=(),
-            best=self._find_best(directory / part.name) if slot == 0 else None,
-        )
-        self._repository.put_shard(record, archive)
-
-    def _find_best(self, checkpoint_dir: Path) -> CheckpointId | None:
-        """Identify the Trainer's best checkpoint. It was written by the last attempt that started before its step."""
-        step = layouts.read_best_step(checkpoint_dir)
-        if step is None:
-            return None
-        for link in reversed(trace_lineage(self._context.attempt, self._context.lineage)):
-            if link.restored is None or link.restored.step < step:
-                return CheckpointId(step, link.attempt)
-        return None
-
-    def _upload_output(self) -> bool:
+    def upload_next_output(self, upload: Callable[[str, Path], None]) -> bool:
         outputs = self._watcher.attempt.outputs
         if not outputs:
             return False
         name, path = next(iter(outputs.items()))
-        with suppress(FileNotFoundError), path.open("rb") as file:
-            logger.info("uploaded %s to %s", path, self._repository.put_output(self._context.attempt, name, file))
+        upload(name, path)
         del outputs[name]
         return True
+
+
+def _find_best(checkpoint_dir: Path, context: UploadContext) -> CheckpointId | None:
+    """Identify the Trainer's best checkpoint. It was written by the last attempt that started before its step."""
+    step = layouts.read_best_step(checkpoint_dir)
+    if step is None:
+        return None
+    for link in reversed(trace_lineage(context.attempt, context.lineage)):
+        if link.restored is None or link.restored.step < step:
+            return CheckpointId(step, link.attempt)
+    return None

@@ -1,4 +1,27 @@
-"""Watches the checkpoint directory and stages each checkpoint once this pod's part of it is complete."""
+"""Watches a script's checkpoint directory, and stages each checkpoint once this pod's part of it is complete.
+
+The script knows nothing of the agent. It writes a checkpoint over minutes, from several pods, and may delete an older one at
+any time. The watcher must therefore infer completeness from the files, and hold on to them without hindering the script.
+
+Lifecycle of an attempt:
+
+1. `list_restorable` scans once more for what the previous attempt left behind.
+2. `prepare` restores the selected checkpoint, moves incomplete ones aside and records a *baseline* of the existing files.
+3. While the ranks run, a thread polls the directory. It finds this volume's *part* of each new checkpoint, and *stages* it
+   with hard links, which outlive the script's rotation. The part is then pending until `finish_upload` removes the links.
+4. After the ranks have exited, a final scan finds the last checkpoint and, if they succeeded, the other outputs.
+
+Invariants:
+
+- Only files that differ from the baseline count as evidence, because an attempt may overwrite an older checkpoint.
+- A part is staged only if two scans in a row find the same files, or if the ranks have exited and it is the newest.
+- Of the pods that share a volume, only the lowest slot stages parts. The others read its records; see `volume.py`.
+- Only rank 0 writes the file that completes most layouts, so pods on other volumes follow the announcements of slot 0.
+- The script's own files are never deleted while it may use them. At most MAX_PARTS parts hold disk space.
+- The event loop only reads attributes, which are replaced as a whole. It never takes the lock, since a volume can block.
+
+Polling is used instead of inotify, which does not report the writes of other nodes on a network file system.
+"""
 
 import logging
 import threading

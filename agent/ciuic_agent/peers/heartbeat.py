@@ -139,7 +139,9 @@ class PeerMonitor:
         )
 
     def get_listener(self, slot: int) -> Listener | None:
-        return self._monitored[slot].peer.listener if slot in self._monitored else None
+        """Return the endpoint of a monitored peer. This may be called from any thread."""
+        monitored = self._monitored.get(slot)
+        return monitored.peer.listener if monitored is not None else None
 
     async def _handle_ping(self, request: web.Request) -> web.Response:
         if not self._replicator.is_authorized(request.headers.get("Authorization", "")):

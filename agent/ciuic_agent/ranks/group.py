@@ -85,7 +85,7 @@ class RankGroup:
         self.launch: Launch | None = None
         self._readers: dict[int, ProgressReader] = {}
         self._activity: dict[int, ActivityTracker] = {}
-        """The activity of each rank. It is empty for the built-in trainer, which reports all of its work."""
+        """The activity of each rank. It is empty if the ranks announce all of their work as phases."""
         self._command_activity = ActivityTracker()
         self._metrics_tracker = MetricsTracker(0)
         self._startup_stage = StartupStage.LOADING
@@ -124,14 +124,14 @@ class RankGroup:
         """Start the local ranks and return their number. Raises OSError before starting any if their files are unwritable."""
         specs = self._launcher.prepare_ranks(directive)
         self._attempt = directive.attempt
-        if self._launcher.is_custom_script:
+        if not self._launcher.capabilities.has_phases:
             self._activity = {rank.number: ActivityTracker() for rank in specs}
         self._memory_at_start = cgroup_memory.read_memory_stats()
         self._metrics_tracker = MetricsTracker(directive.restore.checkpoint.step if directive.restore else 0)
         self._startup_stage = StartupStage.LOADING
         self.log.begin_attempt()
         self._readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
-        if self._launcher.has_custom_command:
+        if self._launcher.command:
             directory = self._launcher.get_attempt_dir(directive.attempt)
             self._discovery = WorkerDiscovery(directory, directive.per_node, time.monotonic())
             if directive.per_node:

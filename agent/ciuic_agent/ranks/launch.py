@@ -64,6 +64,9 @@ class Launcher:
 
     def __init__(self, config: AgentConfig, environ: Mapping[str, str], memory_dir: Path, scratch_dir: Path) -> None:
         self._config = config
+        self.capabilities = config.capabilities
+        self.command = config.command
+        """The user's command, which may start workers of its own. It is empty for the built-in trainer."""
         self._environ = environ
         self._memory_dir = memory_dir
         self._scratch_dir = scratch_dir
@@ -103,12 +106,8 @@ class Launcher:
         self.nodes = nodes
 
     @property
-    def has_custom_command(self) -> bool:
-        return bool(self._config.command)
-
-    @property
     def _uses_startup_hook(self) -> bool:
-        return self._config.startup_hook and self.has_custom_command
+        return self._config.startup_hook and bool(self.command)
 
     def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
@@ -193,7 +192,7 @@ class Launcher:
         base = self.build_environ() | self.checkpoint_environ
         if self._uses_startup_hook:
             base[workers.ATTEMPT_DIR] = str(directory)
-        if self.has_custom_command:
+        if self.command:
             topology = Topology(self._config.nodes, self._config.ranks_per_node, directive.slot, address, int(port))
             base = prepare_launcher_variables(topology, self.address, directory) | base
         specs = []
@@ -265,23 +264,19 @@ class Launcher:
     def get_data_dir(self, attempt: int) -> Path:
         return self.get_attempt_dir(attempt) / "data"
 
-    @property
-    def is_custom_script(self) -> bool:
-        return bool(self._config.command)
-
     def get_attempt_dir(self, attempt: int) -> Path:
         return self._scratch_dir / f"attempt-{attempt}"
 
     def _build_command(self, environ: Mapping[str, str]) -> tuple[str, ...]:
-        if self.has_custom_command:
-            return expand_command(self._config.command, environ)
+        if self.command:
+            return expand_command(self.command, environ)
         return (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer")
 
     def start_fork_server(self) -> ForkServer | None:
         """Start a fork server, or return None if ranks must be started by exec."""
         if not self._config.prefork:
             return None
-        if self._config.command:
+        if self.command:
             return self._start_script_fork_server()
         modules = list(TRAINER_MODULES)
         if (self._config.training or {}).get("precision") == "fp8":
@@ -317,7 +312,7 @@ class Launcher:
         }
         if (interface := find_interface_name(self.address)) is not None:
             defaults["GLOO_SOCKET_IFNAME"] = (interface, "has the pod's IP; the host name may resolve to loopback")
-        if not self._config.command and "PYTORCH_ALLOC_CONF" not in self._environ:
+        if not self.command and "PYTORCH_ALLOC_CONF" not in self._environ:
             reason = "avoids a cache flush in every step when GPU memory is nearly full"
             defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
         defaults |= {variable.name: (variable.value, variable.reason) for variable in self.preflight_variables}

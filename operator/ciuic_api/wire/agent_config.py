@@ -7,6 +7,8 @@ from typing import Any
 
 import msgspec
 
+from ciuic_api.capabilities import Capabilities, derive_capabilities
+
 ENV = "CIUIC_AGENT_CONFIG"
 TOKEN_PATH = "/var/run/secrets/ciuic.io/token"
 SCRATCH_PATH = "/tmp/ciuic"
@@ -88,6 +90,14 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     grace_seconds: int = 30
     chaos: bool = False
     """Whether fault injection is allowed in this pod."""
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return derive_capabilities(
+            is_built_in=not self.command,
+            has_store=self.store is not None,
+            has_checkpoint_directory=self.checkpoint_directory is not None,
+        )
 
 
 def encode(config: AgentConfig) -> str:

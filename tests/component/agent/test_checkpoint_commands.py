@@ -18,7 +18,7 @@ from tests.support.processes.s3_server import S3Server
 
 def open_run(directory: Path, uid: str = "mine") -> CheckpointRepository:
     config = parse_url(str(directory))
-    return CheckpointRepository(open_store(config), config.prefix, world_size=WORLD, compatibility_key="", job_uid=uid)
+    return CheckpointRepository(open_store(config), config.prefix, compatibility_key="", job_uid=uid)
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def test_export_merges_the_files_of_all_pods(tmp_path: Path, s3: S3Server, crede
             checkpoint=checkpoint, root=str(root), name="step-10", layout=Layout.MARKER, slots=(slot,), files=files
         )
         put_data(run, checkpoint, slot, ArchiveReader(part, root, lambda: True).read())
-    run.commit(checkpoint, (FIRST,))
+    run.commit(checkpoint, (FIRST,), WORLD)
     arguments = ["export", str(tmp_path / "run"), f"s3://{s3.bucket}/model", f"--endpoint={s3.endpoint}"]
     main(arguments)
     exported = {name: (s3.bucket_path / "model" / name).read_text() for name in s3.objects("model")}

@@ -7,7 +7,7 @@ from ciuic_store.backends.base import StoreUnreachableError, WriteConflictError
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
-from tests.support.processes.runs import FIRST, file, new_run, owner, put, save, scan_run
+from tests.support.processes.runs import FIRST, WORLD, file, new_run, owner, put, save, scan_run
 from tests.support.processes.s3_server import S3Server
 
 
@@ -15,12 +15,12 @@ def test_checkpoint_is_visible_only_after_commit(s3: S3Server, run: CheckpointRe
     old = save(run, 10, FIRST)
     new = CheckpointId(20, 1)
     put(run, new, 0)
-    assert run.commit(new, (FIRST,)) == [1]
+    assert run.commit(new, (FIRST,), WORLD) == [1]
     put(run, new, 1)
     assert scan_run(s3, run).manifests == (old,)  # as after a crash between the last shard and the manifest
-    assert run.commit(new, (FIRST,)) == []
+    assert run.commit(new, (FIRST,), WORLD) == []
     assert scan_run(s3, run).manifests == (new, old)
-    assert run.commit(new, (FIRST,)) == []  # a retry, as after a lost response
+    assert run.commit(new, (FIRST,), WORLD) == []  # a retry, as after a lost response
 
 
 def test_shard_without_a_record_counts_as_missing(s3: S3Server, run: CheckpointRepository) -> None:
@@ -28,7 +28,7 @@ def test_shard_without_a_record_counts_as_missing(s3: S3Server, run: CheckpointR
     put(run, checkpoint, 0)
     put(run, checkpoint, 1)
     file(s3, "steps/10.a1/rank-00001.json").unlink()
-    assert run.commit(checkpoint, (FIRST,)) == [1]
+    assert run.commit(checkpoint, (FIRST,), WORLD) == [1]
 
 
 def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: S3Server, run: CheckpointRepository) -> None:
@@ -38,14 +38,14 @@ def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: S3Serv
     put(other, checkpoint, 0)
     put(other, checkpoint, 1)
     with pytest.raises(WriteConflictError):
-        other.commit(checkpoint, (attempt_link(1, parent=0, restored=CheckpointId(5, 0)),))
+        other.commit(checkpoint, (attempt_link(1, parent=0, restored=CheckpointId(5, 0)),), WORLD)
     assert scan_run(s3, run).manifests == (CheckpointId(10, 1),)
 
 
 def test_existing_manifest_is_not_overwritten(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(WriteConflictError):
-        new_run(s3, compatibility_key="another").commit(checkpoint, (FIRST,))
+        new_run(s3, compatibility_key="another").commit(checkpoint, (FIRST,), WORLD)
 
 
 def test_ancestors_without_checkpoints_are_recorded(s3: S3Server, run: CheckpointRepository) -> None:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,6 +20,7 @@ import pytest
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.run_scanner import RunScanner
+from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_api.wire.agent_config import StoreConfig
@@ -93,9 +95,7 @@ class Pods:
     memory: Path
 
     def open_repository(self) -> CheckpointRepository:
-        return CheckpointRepository(
-            self.store, f"runs/{self.name}", world_size=len(SLOTS), compatibility_key="contract"
-        )
+        return CheckpointRepository(self.store, f"runs/{self.name}", compatibility_key="contract")
 
     def tier(self, rank: int) -> MemoryTier:
         return MemoryTier(self.memory / self.name / f"rank-{rank}", rank, len(SLOTS))
@@ -107,6 +107,7 @@ class Pods:
             scanner = RunScanner(CONFIG, "boot", run)
             scanner.directive = quiesce_directive(2, slot)
             agent = Uploader(
+                source=SnapshotSource(partial(dict, {slot: self.tier(slot)})),
                 repository=run,
                 claim=scanner.claim,
                 owns=scanner.owns,
@@ -115,11 +116,11 @@ class Pods:
             )
             agent.set_context(
                 UploadContext(
-                    attempt=2, slot=slot, lineage=LINEAGE, tiers={slot: self.tier(slot)}, keep=RetentionPolicy(last=2)
+                    attempt=2, slot=slot, lineage=LINEAGE, shard_count=len(SLOTS), keep=RetentionPolicy(last=2)
                 )
             )
             agent.confirm_attempt(2, RetentionPolicy(last=2), time.monotonic())
-            while agent._upload_next() or agent._commit_next() or agent._delete_next():
+            while agent.work_once():
                 pass
 
     def train(self) -> None:
@@ -156,7 +157,7 @@ def new_pods(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
                 crc32s=compute_checksums(payload),
             )
             run.put_shard(record, MemoryReader(payload))
-        assert run.commit(checkpoint, (FIRST,)) == []
+        assert run.commit(checkpoint, (FIRST,), len(SLOTS)) == []
 
     def make(name: str) -> Pods:
         shutil.copytree(s3.bucket_path / "runs/template", s3.bucket_path / "runs" / name)  # with its attributes
@@ -209,5 +210,5 @@ def assert_newest(pods: Pods, last: str) -> None:
     for_new_job = newest if "attempts/2.json" in written else OLD_CHECKPOINTS[-1]
     assert find_restorable(pods.open_repository(), known_attempts=()) == for_new_job, last
     for checkpoint, rank in itertools.product({newest, for_new_job}, SLOTS):
-        shard = pods.open_repository().read_shard(checkpoint, rank)
+        shard = pods.open_repository().read_shard(checkpoint, rank, len(SLOTS))
         assert b"".join(shard.chunks) == content(checkpoint, rank), last

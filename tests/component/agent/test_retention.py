@@ -102,7 +102,7 @@ def test_best_checkpoint_is_retained(run: CheckpointRepository, best: dict[int, 
         checkpoint = CheckpointId(step, 1)
         for rank in range(WORLD):
             put_data(run, checkpoint, rank, build_shard_header(checkpoint, CheckpointId(best_step, 1)))
-        assert run.commit(checkpoint, (FIRST,)) == []
+        assert run.commit(checkpoint, (FIRST,), WORLD) == []
     deleted = list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: True))
     assert [checkpoint.step for checkpoint in deleted] == superfluous
     assert read_best_checkpoint(memoryview(build_shard_header(CheckpointId(10, 1), None))) is None

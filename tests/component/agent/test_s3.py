@@ -27,7 +27,7 @@ from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, compute_checksums
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
-from tests.support.processes.runs import PREFIX, WORLD, config, content, put
+from tests.support.processes.runs import PREFIX, config, content, put
 from tests.support.processes.s3_server import S3Server
 
 FAKE_ENDPOINT = "https://s3.example.com"
@@ -86,7 +86,7 @@ def test_probe_leaves_no_objects(s3: S3Server, run: CheckpointRepository) -> Non
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
 def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: S3Server, credentials: None, prefix: str) -> None:
     with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):
-        CheckpointRepository(S3Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
+        CheckpointRepository(S3Store(s3.config()), prefix, compatibility_key="").probe("nonce")
 
 
 class LostResponseStore(S3Store):
@@ -102,7 +102,7 @@ class LostResponseStore(S3Store):
 
 
 def test_probe_recovers_from_a_lost_response(s3: S3Server, credentials: None) -> None:
-    run = CheckpointRepository(LostResponseStore(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
+    run = CheckpointRepository(LostResponseStore(s3.config()), PREFIX, compatibility_key="")
     scanner = RunScanner(config(s3), "boot", run)
     scanner.directive = Directive(attempt=1, run=False, slot=0)
     states = []
@@ -170,9 +170,7 @@ def test_scan_reports_store_problems(
     started_at = time.monotonic()
     run, store_error = None, ""
     try:
-        run = CheckpointRepository(
-            S3Store(s3.config(**changes.get(problem, {}))), PREFIX, world_size=WORLD, compatibility_key=""
-        )
+        run = CheckpointRepository(S3Store(s3.config(**changes.get(problem, {}))), PREFIX, compatibility_key="")
     except StoreRejectedError as error:
         store_error = str(error)
     scanner = RunScanner(config(s3), "boot", run, store_error)
@@ -303,7 +301,7 @@ def test_commit_retries_throttled_record_reads(
 ) -> None:
     ranks, checkpoint, requests = 40, CheckpointId(10, 1), Counter[str]()
     monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
-    run = CheckpointRepository(S3Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
+    run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="")
     for rank in range(ranks):
         record = ShardRecord(
             rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=compute_checksums(memoryview(b"1"))
@@ -316,7 +314,7 @@ def test_commit_retries_throttled_record_reads(
         return response(request.url, 503) if requests[request.url] == 1 else original(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", busy)
-    assert run.commit(checkpoint, (attempt_link(1),)) == []
+    assert run.commit(checkpoint, (attempt_link(1),), ranks) == []
     assert sum(requests.values()) == 2 * 4
 
 

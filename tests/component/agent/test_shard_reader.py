@@ -20,7 +20,7 @@ def test_shards_round_trip(run: CheckpointRepository, size_bytes: int) -> None:
     checkpoint = CheckpointId(10, 1)
     for rank in range(WORLD):
         put(run, checkpoint, rank, size_bytes)
-    run.commit(checkpoint, (FIRST,))
+    run.commit(checkpoint, (FIRST,), WORLD)
     for rank in range(WORLD):
         assert read(run, checkpoint, rank) == content(checkpoint, rank, size_bytes)
 
@@ -70,7 +70,7 @@ def large(run: CheckpointRepository) -> CheckpointId:
     checkpoint = CheckpointId(10, 1)
     for rank in range(WORLD):
         put_data(run, checkpoint, rank, shard(checkpoint, rank, WORLD, LARGE))
-    assert run.commit(checkpoint, (FIRST,)) == []
+    assert run.commit(checkpoint, (FIRST,), WORLD) == []
     return checkpoint
 
 
@@ -88,7 +88,7 @@ def test_resharding_reads_only_the_needed_ranges(
     monkeypatch.setattr(S3Store, "_read_range", counted)
     for rank in range(world_size):
         requests.clear()
-        actual = parse_shard(memoryview(read(new_run(s3, world_size=world_size), large, rank)))
+        actual = parse_shard(memoryview(read(new_run(s3), large, rank, world_size)))
         expected = parse_shard(memoryview(shard(large, rank, world_size, LARGE)))
         assert actual.identity == expected.identity
         for name in ("parameters.1", "exp_avg.1", "exp_avg_sq.1"):
@@ -99,16 +99,16 @@ def test_resharding_reads_only_the_needed_ranges(
 def test_resharding_detects_corruption(s3: S3Server, large: CheckpointId) -> None:
     corrupt_file(file(s3, f"steps/{large}/rank-00001"))
     with pytest.raises(DamagedCheckpointError, match="rank-00001 in the store fails its checksum"):
-        read(new_run(s3, world_size=1), large, 0)
+        read(new_run(s3), large, 0, 1)
 
 
 def test_resharding_rejects_an_invalid_shard(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(DamagedCheckpointError, match="is not a valid shard"):
-        read(new_run(s3, world_size=3), checkpoint, 0)
+        read(new_run(s3), checkpoint, 0, 3)
 
 
 def test_incompatible_checkpoint_is_rejected(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(DamagedCheckpointError, match="is incompatible with this job"):
-        new_run(s3, compatibility_key="other").read_shard(checkpoint, 0)
+        new_run(s3, compatibility_key="other").read_shard(checkpoint, 0, WORLD)

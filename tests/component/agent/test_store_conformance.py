@@ -70,7 +70,7 @@ class Run:
     prefix: str
 
     def open(self, uid: str) -> CheckpointRepository:
-        return CheckpointRepository(self.store, self.prefix, world_size=WORLD, compatibility_key="", job_uid=uid)
+        return CheckpointRepository(self.store, self.prefix, compatibility_key="", job_uid=uid)
 
     def claim(self, uid: str, attempt: int, take_over: str = "") -> CheckpointRepository:
         repository = self.open(uid)
@@ -189,12 +189,12 @@ def test_replaced_job_cannot_touch_its_successor_with_the_same_attempt_number(ru
     newest = save(new, 20, second, (FIRST,))
     before = run.list_keys()
     put(new, base, 0)  # The successor is drained and uploads the snapshot that it has restored.
-    assert new.commit(base, (FIRST, second)) == [] and run.list_keys() == before
+    assert new.commit(base, (FIRST, second), WORLD) == [] and run.list_keys() == before
 
     for checkpoint in (newest, CheckpointId(30, 2)):
         for rank in range(WORLD):
             put_data(old, checkpoint, rank, b"stale")
-        old.commit(checkpoint, (FIRST, second))
+        old.commit(checkpoint, (FIRST, second), WORLD)
     stale_keys = run.list_keys() - before
     assert "manifests/20.a2.old.json" in stale_keys
     assert old.claim(owner(9, "old"), "") == owner(2, "new")
@@ -248,7 +248,7 @@ def test_multipart_upload_is_read_back_and_an_interrupted_one_is_aborted(run: Ru
     repository, checkpoint, data = run.claim("job", 1), CheckpointId(10, 1), os.urandom(PART_BYTES + 17)
     put_data(repository, checkpoint, 0, data)
     put(repository, checkpoint, 1)
-    assert repository.commit(checkpoint, (FIRST,)) == []
+    assert repository.commit(checkpoint, (FIRST,), WORLD) == []
     if isinstance(run.store, S3Store):
         run.store._call("create_multipart_upload", Key=f"{run.prefix}/steps/20.a1.job/rank-00000")
     run.claim("job", 2)

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from ciuic.snapshots.memory_tier import MemoryTier, ShardCorrupt
-from ciuic_agent.checkpoints.snapshots import fetch_checkpoint, list_verified_snapshots
-from ciuic_agent.checkpoints.source import UploadContext
+from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint, list_verified_snapshots
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
@@ -19,7 +18,14 @@ from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError, 
 from ciuic_store.manifest import compute_checksums
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
-from tests.component.agent.test_uploader import CHECKPOINT, DATA, make_filled_tier, start_uploader, upload_other_shard
+from tests.component.agent.test_uploader import (
+    CHECKPOINT,
+    DATA,
+    make_filled_tier,
+    start_source_uploader,
+    start_uploader,
+    upload_other_shard,
+)
 from tests.support.processes.runs import FIRST, PREFIX, WORLD, content, read, save
 from tests.support.processes.s3_server import S3Server
 from tests.support.processes.volumes import small_volume
@@ -31,7 +37,7 @@ def open_directory(path: Path) -> Store:
 
 
 def open_run(path: Path) -> CheckpointRepository:
-    return CheckpointRepository(open_directory(path), PREFIX, world_size=WORLD, compatibility_key="")
+    return CheckpointRepository(open_directory(path), PREFIX, compatibility_key="")
 
 
 def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
@@ -79,8 +85,7 @@ async def test_shards_move_concurrently_even_if_one_rank_is_late(
     tiers, fetched = (
         {rank: MemoryTier(tmp_path / f"{name}{rank}", rank, WORLD) for rank in range(WORLD)} for name in "ab"
     )
-    worker = start_uploader(run, tiers[0])
-    worker.set_context(UploadContext(attempt=1, slot=0, lineage=(FIRST,), tiers=tiers))
+    worker = start_source_uploader(run, SnapshotSource(lambda: tiers))
     for rank, tier in tiers.items():
         if rank:
             await eventually("the first upload starts", lambda: together.n_waiting)

@@ -13,7 +13,8 @@ import pytest
 
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import uploader
-from ciuic_agent.checkpoints.source import UploadContext
+from ciuic_agent.checkpoints.snapshots import SnapshotSource
+from ciuic_agent.checkpoints.source import CheckpointSource, UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.threads import Worker
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
@@ -44,13 +45,20 @@ def run(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRep
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    yield CheckpointRepository(S3Store(s3.config()), "runs/team/tiny", world_size=WORLD, compatibility_key="contract")
+    yield CheckpointRepository(S3Store(s3.config()), "runs/team/tiny", compatibility_key="contract")
 
 
 def start_uploader(
     run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], float] = time.monotonic
 ) -> Uploader:
+    return start_source_uploader(run, SnapshotSource(lambda: {0: tier}), clock)
+
+
+def start_source_uploader(
+    run: CheckpointRepository, source: CheckpointSource, clock: Callable[[], float] = time.monotonic, slot: int = 0
+) -> Uploader:
     worker = Uploader(
+        source=source,
         repository=run,
         claim=lambda: True,
         owns=lambda attempt: True,
@@ -59,7 +67,7 @@ def start_uploader(
         clock=clock,
     )
     worker.start()
-    worker.set_context(UploadContext(attempt=1, slot=0, lineage=(attempt_link(1),), tiers={0: tier}))
+    worker.set_context(UploadContext(attempt=1, slot=slot, lineage=(attempt_link(1),), shard_count=WORLD))
     return worker
 
 
@@ -88,9 +96,9 @@ async def test_peer_uploads_and_commits_the_replica_of_slot_0(run: CheckpointRep
     for tier in (replica, own):
         tier.prepare(len(DATA), 1)
         assert tier.write(CHECKPOINT, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-    worker = start_uploader(run, replica)
-    worker.set_context(UploadContext(attempt=1, slot=1, lineage=(attempt_link(1),), tiers={1: own}))
-    worker.add_replicas({0: replica}, CHECKPOINT)
+    source = SnapshotSource(lambda: {1: own}, get_replica_tiers=lambda: {0: replica})
+    worker = start_source_uploader(run, source, slot=1)
+    worker.add_replicas(CHECKPOINT)
     worker.request_upload(CHECKPOINT)
     await eventually("the commit", lambda: worker.get_state().committed == CHECKPOINT)
     assert run.list_checkpoints() == [CHECKPOINT]
@@ -128,9 +136,9 @@ def record_commits(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -
     """Return a list that records every try to commit a checkpoint."""
     commit, commits = run.commit, list[CheckpointId]()
 
-    def recording_commit(checkpoint: CheckpointId, lineage: tuple[Attempt, ...]) -> list[int]:
+    def recording_commit(checkpoint: CheckpointId, lineage: tuple[Attempt, ...], world_size: int) -> list[int]:
         commits.append(checkpoint)
-        return commit(checkpoint, lineage)
+        return commit(checkpoint, lineage, world_size)
 
     monkeypatch.setattr(run, "commit", recording_commit)
     return commits
@@ -246,7 +254,7 @@ async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
     worker = start_uploader(run, tier)
     assert {snapshot.checkpoint for snapshot in tier.list_snapshots() if snapshot.pending} == {CHECKPOINT, newer}
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=newer))
-    worker.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, shard_count=WORLD))
     assert [snapshot.checkpoint for snapshot in tier.list_snapshots() if snapshot.pending] == [newer]
     s3.start()
 
@@ -258,7 +266,7 @@ async def test_only_a_confirmed_attempt_deletes(
     """An attempt without a recent directive may have been superseded."""
     tier, lineage = make_filled_tier(tmp_path), (attempt_link(1),)
     worker = start_uploader(run, tier)
-    context = UploadContext(attempt=1, lineage=lineage, tiers={0: tier}, keep=RetentionPolicy(last=2))
+    context = UploadContext(attempt=1, lineage=lineage, shard_count=WORLD, keep=RetentionPolicy(last=2))
     worker.set_context(replace(context, confirmed_at=time.monotonic() - confirmed_seconds_ago))
     upload_other_shard(run)
     await eventually("the first commit", worker.is_done)
@@ -288,7 +296,7 @@ async def test_uploads_have_priority_over_deletions(
     monkeypatch.setattr(S3Store, "delete", delete_and_snapshot)
     worker = start_uploader(run, tier)
     context = UploadContext(
-        attempt=1, lineage=(link,), tiers={0: tier}, keep=RetentionPolicy(last=2), confirmed_at=time.monotonic()
+        attempt=1, lineage=(link,), shard_count=WORLD, keep=RetentionPolicy(last=2), confirmed_at=time.monotonic()
     )
     worker.set_context(context)
     upload_other_shard(run)
@@ -344,7 +352,7 @@ async def test_rollback_is_recorded_before_the_first_commit(run: CheckpointRepos
     worker = start_uploader(run, make_filled_tier(tmp_path))
     upload_other_shard(run)
     await eventually("the manifest", worker.is_done)
-    worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT)))
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT), shard_count=WORLD))
     await eventually("the rollback is recorded", lambda: run.list_attempts() == [attempt_link(1), ROLLBACK_ATTEMPT])
 
 
@@ -353,15 +361,15 @@ async def test_rollback_is_not_recorded_without_checkpoints(
 ) -> None:
     """The record would suggest that checkpoints were lost, and a recreated job would refuse to start."""
     passes: list[bool] = []
-    upload_next = Uploader._upload_next
+    work_once = Uploader.work_once
 
     def counted(worker: Uploader) -> bool:
         passes.append(True)
-        return upload_next(worker)
+        return work_once(worker)
 
-    monkeypatch.setattr(Uploader, "_upload_next", counted)
+    monkeypatch.setattr(Uploader, "work_once", counted)
     worker = start_uploader(run, MemoryTier(tmp_path / "rank-0", 0, WORLD))
-    worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT)))
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT), shard_count=WORLD))
     seen = len(passes)
     await eventually("a full iteration of the uploader", lambda: len(passes) > seen + 1)
     assert run.list_attempts() == []
@@ -383,7 +391,39 @@ async def test_off_lineage_snapshot_is_discarded_after_a_failed_upload(
     worker = start_uploader(run, tier)
     await eventually("the upload starts", started.is_set)
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=CheckpointId(10, 1)))
-    worker.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, shard_count=WORLD))
     assert not tier.discard(CHECKPOINT), "the upload pins the snapshot"
     unblocked.set()
     await eventually("the snapshot is discarded", lambda: tier.list_snapshots() == [])
+
+
+@pytest.mark.parametrize("interrupted", ["put_shard", "record_lineage"])
+async def test_resize_during_an_upload_or_commit_never_mixes_two_sizes(
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interrupted: str
+) -> None:
+    """A manifest is written only once, so one with the wrong number of shards would damage the checkpoint forever."""
+    upload_other_shard(run)
+    tier = make_filled_tier(tmp_path)
+    worker = Uploader(
+        source=SnapshotSource(lambda: {0: tier}),
+        repository=run,
+        claim=lambda: True,
+        owns=bool,
+        on_commit=lambda: None,
+        deletion_seconds=0.0,
+    )
+    original = getattr(run, interrupted)
+
+    def resize_afterward(*arguments: object) -> None:
+        original(*arguments)
+        lineage = (attempt_link(1), attempt_link(2, parent=1, restored=CheckpointId(30, 1)))
+        worker.set_context(UploadContext())
+        shutil.rmtree(tmp_path / "rank-0")
+        worker.set_context(UploadContext(attempt=2, shard_count=1, lineage=lineage))
+
+    monkeypatch.setattr(run, interrupted, resize_afterward)
+    worker.set_context(UploadContext(attempt=1, shard_count=WORLD, lineage=(attempt_link(1),)))
+    while worker.work_once():
+        pass
+    sizes = [run.get_manifest(checkpoint).world_size for checkpoint in run.list_checkpoints()]
+    assert worker.is_done() and sizes == ([] if interrupted == "put_shard" else [WORLD])

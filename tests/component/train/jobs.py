@@ -79,13 +79,13 @@ def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> 
     """Store an in-memory snapshot as a checkpoint, as the agents do."""
     config = parse_url(str(directory))
     key = build_compatibility_key(running.training)
-    run = CheckpointRepository(open_store(config), config.prefix, world_size=2, compatibility_key=key)
+    run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key)
     for rank in (0, 1):
         pinned, payload = running.tier(rank).open_verified(checkpoint)
         with pinned:
             record = ShardRecord(rank=rank, world_size=2, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=())
             run.put_shard(record, MemoryReader(payload))
-    run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)])
+    run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)], 2)
 
 
 LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}

@@ -37,9 +37,7 @@ def test_training_resumes_at_the_saved_step_and_data_cursor(
     context: ForkServerContext, store: S3Store, tmp_path: Path, world_size: int
 ) -> None:
     with job(context, tmp_path, training_spec(world_size), world_size=world_size) as running:
-        run = CheckpointRepository(
-            store, PREFIX, world_size=world_size, compatibility_key=build_compatibility_key(running.training)
-        )
+        run = CheckpointRepository(store, PREFIX, compatibility_key=build_compatibility_key(running.training))
         snapshots.fetch_checkpoint(
             {rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True
         )

@@ -126,12 +126,12 @@ def test_training_resumes_from_an_imported_checkpoint(
         assert "has checkpoints already" in call(context, run_import, s3.environment(), arguments)
 
         checkpoint, key = CheckpointId(STEPS, 1), build_compatibility_key(running.training)
-        run = CheckpointRepository(S3Store(s3.config()), RUN, world_size=2, compatibility_key=key)
+        run = CheckpointRepository(S3Store(s3.config()), RUN, compatibility_key=key)
         for rank in (0, 1):
             pinned, payload = running.tier(rank).open_verified(checkpoint)
             with pinned:
                 native = parse_shard(payload)
-                imported = parse_shard(memoryview(b"".join(run.read_shard(checkpoint, rank).chunks)))
+                imported = parse_shard(memoryview(b"".join(run.read_shard(checkpoint, rank, 2).chunks)))
                 assert imported.specs == {
                     name: spec for name, spec in native.specs.items() if not name.startswith("rng.")
                 }
@@ -139,7 +139,7 @@ def test_training_resumes_from_an_imported_checkpoint(
                 assert [name for name in native.state if native.state[name] != imported.state[name]] == ["train", "rng"]
 
     with job(context, tmp_path / "after", training(data, steps=STEPS + 1), world_size=1) as running:
-        run = CheckpointRepository(S3Store(s3.config()), RUN, world_size=1, compatibility_key=key)
+        run = CheckpointRepository(S3Store(s3.config()), RUN, compatibility_key=key)
         snapshots.fetch_checkpoint({0: running.tier(0)}, checkpoint, run, lambda: True)
         resumed = running.start(2, restore=checkpoint)
         assert resumed.wait() == (0,), resumed.outputs()
@@ -168,8 +168,6 @@ def test_stages_below_3(
     options = ("--endpoint", s3.endpoint, "--region", "us-east-1", "--path-style")
     arguments = (str(saved), str(file), f"s3://{s3.bucket}/{RUN}", *options)
     assert call(context, run_import, s3.environment(), arguments) is None
-    run = CheckpointRepository(
-        S3Store(s3.config()), RUN, world_size=2, compatibility_key=build_compatibility_key(running.training)
-    )
-    shards = [b"".join(run.read_shard(CheckpointId(STEPS, 1), rank).chunks) for rank in (0, 1)]
+    run = CheckpointRepository(S3Store(s3.config()), RUN, compatibility_key=build_compatibility_key(running.training))
+    shards = [b"".join(run.read_shard(CheckpointId(STEPS, 1), rank, 2).chunks) for rank in (0, 1)]
     assert call(context, find_mismatches, saved, shards) == []

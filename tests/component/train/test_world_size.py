@@ -62,10 +62,8 @@ class Run:
         directory = self.directory / f"job-{self.attempts}"
         return job(self.context, directory, training(self.data, world_size), world_size=world_size, memory_every=EVERY)
 
-    def store(self, world_size: int) -> CheckpointRepository:
-        return CheckpointRepository(
-            S3Store(self.s3.config()), "runs/team/tiny", world_size=world_size, compatibility_key="contract"
-        )
+    def store(self) -> CheckpointRepository:
+        return CheckpointRepository(S3Store(self.s3.config()), "runs/team/tiny", compatibility_key="contract")
 
     def start(self, running: Job, restore: CheckpointId | None = None) -> Attempt:
         self.attempts += 1
@@ -73,11 +71,11 @@ class Run:
         self.lineage.append(ciuic_api.wire.lineage.Attempt(attempt=self.attempts, parent=parent, restored=restore))
         if restore is not None:
             tiers = {rank: running.tier(rank) for rank in range(running.world_size)}
-            snapshots.fetch_checkpoint(tiers, restore, self.store(running.world_size), lambda: True)
+            snapshots.fetch_checkpoint(tiers, restore, self.store(), lambda: True)
         return running.start(self.attempts, restore=restore)
 
     def upload(self, running: Job, checkpoint: CheckpointId) -> CheckpointId:
-        run = self.store(running.world_size)
+        run = self.store()
         for rank in range(running.world_size):
             pinned, payload = running.tier(rank).open_verified(checkpoint)
             with pinned:
@@ -89,7 +87,7 @@ class Run:
                     crc32s=compute_checksums(payload),
                 )
                 run.put_shard(record, MemoryReader(payload))
-        assert run.commit(checkpoint, self.lineage) == []
+        assert run.commit(checkpoint, self.lineage, running.world_size) == []
         return checkpoint
 
 

@@ -19,10 +19,8 @@ PREFIX = "runs/team/tiny"
 FIRST = attempt_link(1)
 
 
-def new_run(s3: S3Server, compatibility_key: str = "contract", world_size: int = WORLD) -> CheckpointRepository:
-    return CheckpointRepository(
-        S3Store(s3.config()), PREFIX, world_size=world_size, compatibility_key=compatibility_key
-    )
+def new_run(s3: S3Server, compatibility_key: str = "contract") -> CheckpointRepository:
+    return CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key=compatibility_key)
 
 
 def config(s3: S3Server, uid: str = JOB_UID) -> AgentConfig:
@@ -54,7 +52,7 @@ def save(run: CheckpointRepository, step: int, link: Attempt, lineage: tuple[Att
     checkpoint = CheckpointId(step, link.attempt)
     for rank in range(WORLD):
         put(run, checkpoint, rank)
-    assert run.commit(checkpoint, (*lineage, link)) == []
+    assert run.commit(checkpoint, (*lineage, link), WORLD) == []
     return checkpoint
 
 
@@ -68,8 +66,8 @@ def scan_run(
     return watch.run_state
 
 
-def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int) -> bytes:
-    _, pieces = run.read_shard(checkpoint, rank)
+def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, world_size: int = WORLD) -> bytes:
+    _, pieces = run.read_shard(checkpoint, rank, world_size)
     return b"".join(pieces)
 
 

@@ -94,7 +94,7 @@ def export(options: argparse.Namespace) -> None:
     directory: Path = options.directory
     if directory.exists():
         raise ExportError(f"{directory} already exists; specify a new directory")
-    run = open_run(options, world_size=1, compatibility_key="")
+    run = open_run(options)
     manifest = select_checkpoint(run, options.checkpoint)
     model = read_model(manifest)
     if options.pretrained and model.pretrained is None:

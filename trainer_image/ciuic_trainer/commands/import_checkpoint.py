@@ -84,7 +84,7 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
         pretrained, revision = fetch_pretrained(options, training.model, None, Path(scratch))
         _require_model(saved.layout, training, pretrained)
     key = build_compatibility_key(training)
-    run = open_run(options, world_size=saved.world_size, compatibility_key=key)
+    run = open_run(options, compatibility_key=key)
     if run.list_attempts() or run.list_checkpoints():
         raise ExportError(f"{options.run} has checkpoints already; choose another checkpoint.run")
     if (owner := run.read_owner()) is not None:
@@ -102,7 +102,7 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     for rank in range(saved.world_size):
         identity = ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=saved.world_size)
         _upload(run, _build_snapshot(saved, rank, metadata), identity)
-    run.commit(checkpoint, [Attempt(attempt=ATTEMPT)])
+    run.commit(checkpoint, [Attempt(attempt=ATTEMPT)], saved.world_size)
     return checkpoint, saved.world_size
 
 
