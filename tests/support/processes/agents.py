@@ -83,7 +83,7 @@ class AgentProcess:
         }
         self.process = launcher.start_python(
             ("-c", NO_HEARTBEAT_PROGRAM) if self.no_heartbeats else ("-m", "ciuic_agent"),
-            preload="ciuic_agent.main",
+            preload="ciuic_agent.runtime",
             environment=add_time_scale(environment),
             directory=self.directory,
             log=self.directory / "agent.log",
