@@ -19,7 +19,6 @@ from ciuic_operator.core.status_limits import fit_to_schema
 from tests.support.builders import (
     NOW,
     PODS,
-    AgentFailure,
     JobStatus,
     State,
     checkpoint,
