@@ -12,7 +12,7 @@ from ciuic_api.status.waits import StopCause
 from ciuic_operator.core.model import World
 from ciuic_operator.core.status import is_blocked
 from ciuic_operator.planner import stop
-from ciuic_operator.planner.lifecycle import capacity, elastic
+from ciuic_operator.planner.lifecycle import capacity
 from tests.sim.clock import Clock
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.invariants import Violation
@@ -238,12 +238,12 @@ def test_many_seeded_shortages() -> None:
 
 
 def assume_saved(world: World, cause: StopCause) -> stop.Assessment:
-    assessment = stop.assess_checkpoint(world, cause)
-    return (
-        replace(assessment, outcome=stop.Outcome.SAVED)
-        if world.job.status.stop or cause is StopCause.SHORTAGE
-        else assessment
-    )
+    return replace(stop.assess_checkpoint(world, cause), outcome=stop.Outcome.SAVED)
+
+
+def assume_saved_for_growth(world: World, cause: StopCause) -> stop.Assessment:
+    is_growing = stop.is_stopping_for(world.job.status, StopCause.GROWTH)
+    return assume_saved(world, cause) if is_growing else stop.assess_checkpoint(world, cause)
 
 
 def shrink_once() -> None:
@@ -255,8 +255,8 @@ def shrink_once() -> None:
     [
         (capacity, "assess_checkpoint", assume_saved, test_job_keeps_its_pods_and_alerts_while_the_upload_fails),
         (capacity, "_may_be_pulling", lambda world, pod: False, test_pods_are_kept_while_they_pull_their_image),
-        (elastic, "assess_checkpoint", assume_saved, shrink_once),
-        (elastic, "next_attempt", lambda world, status: status, shrink_once),
+        (capacity, "assess_checkpoint", assume_saved_for_growth, shrink_once),
+        (capacity, "next_attempt", lambda world, status: status, shrink_once),
         (SimulatedPod, "resize", lambda pod, nodes: None, shrink_once),
     ],
 )

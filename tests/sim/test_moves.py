@@ -8,7 +8,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Tier
 from ciuic_operator.core.status import find_warning
-from ciuic_operator.planner.placement import moves
+from ciuic_operator.planner.placement import spares
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
 
@@ -46,7 +46,7 @@ def taint(cluster: Cluster, *nodes: str) -> None:
 
 @pytest.fixture
 def no_extra_pods(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(moves, "may_create_extra_pods", lambda world: False)
+    monkeypatch.setattr(spares, "may_create_extra_pods", lambda world: False)
 
 
 @pytest.mark.usefixtures("no_extra_pods")

@@ -20,9 +20,9 @@ from ciuic_operator.diagnosis.heartbeats import PodOutage
 from ciuic_operator.planner import JobPhase
 from ciuic_operator.planner.checkpoints import selection
 from ciuic_operator.planner.checkpoints.selection import Selection, Verdict
-from ciuic_operator.planner.lifecycle import startup, suspend
+from ciuic_operator.planner.lifecycle import startup, suspension
 from ciuic_operator.planner.lifecycle.directives import build_directives
-from ciuic_operator.planner.recovery import failure_policy, hang, lost_pod
+from ciuic_operator.planner.recovery import failure_policy, fault_rules, hang
 from tests.sim.scenarios import find_violation, start_scenario
 
 SEEDS = 60
@@ -156,7 +156,7 @@ def patch_lost_pod_detection(patch: Patch, detect: Callable[[World, Pod], PodOut
         candidates = (detect(world, pod) for pod in world.current_pods.values())
         return tuple(item for item in candidates if item.seconds >= seconds)
 
-    patch.setattr(lost_pod, "find_lost_pods", broken)
+    patch.setattr(fault_rules, "find_lost_pods", broken)
 
 
 def most_pods_can_be_lost(patch: Patch) -> None:
@@ -196,7 +196,7 @@ def start_ranks_on_spare(patch: Patch) -> None:
 
 
 def reuse_attempt_after_suspend(patch: Patch) -> None:
-    patch.setattr(suspend, "next_attempt", lambda _world, status: status)
+    patch.setattr(suspension, "next_attempt", lambda _world, status: status)
 
 
 def ignore_hangs(patch: Patch) -> None:

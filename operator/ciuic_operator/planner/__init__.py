@@ -14,19 +14,10 @@ from ciuic_operator.core.status_limits import fit_to_schema
 from ciuic_operator.planner.lifecycle.directives import add_measurements, build_directives
 
 from . import stop, waits
-from .lifecycle import admission, capacity, completion, elastic, running, startup, suspend, update, validation
+from .lifecycle import admission, capacity, completion, running, startup, suspension, validation
 from .placement import pods, quota, spares
-from .recovery import (
-    drain,
-    failure_policy,
-    hang,
-    late_eviction_cause,
-    launch_mode,
-    log_rules,
-    lost_pod,
-    rollback,
-)
-from .reporting import grace_period, progress, recovery_times, transport, warnings
+from .recovery import drain, failure_policy, fault_rules, hang
+from .reporting import checkpoint_risks, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]
 
@@ -51,23 +42,23 @@ class JobPhase(enum.Enum):
 # The last rule of each phase always returns a plan.
 RULES: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.DELETING: (completion.handle_deletion,),
-    JobPhase.FINISHED: (update.retry_failed_job, completion.clean_up_finished_job),
-    JobPhase.SUSPENDED: (suspend.suspend_job,),
+    JobPhase.FINISHED: (suspension.retry_failed_job, completion.clean_up_finished_job),
+    JobPhase.SUSPENDED: (suspension.suspend_job,),
     JobPhase.QUEUED: (admission.wait_for_admission,),
-    JobPhase.RESUMING: (update.apply_update, suspend.resume_job),
+    JobPhase.RESUMING: (suspension.apply_update, suspension.resume_job),
     JobPhase.PREPARING: (
         # No pod may be built from an edited spec while older pods exist.
-        update.apply_update,
+        suspension.apply_update,
         # Deadlines do not run while the spec is refused, but they end every wait below.
         validation.reject_invalid_spec,
         completion.enforce_deadlines,
         # A job that has released its pods or has just shrunk must not replace the missing ones.
         capacity.wait_for_retry,
-        elastic.reassign_surplus_pods,
+        capacity.reassign_surplus_pods,
         # Clean up after the last attempt first: this can exclude a node or fail the job.
         pods.delete_duplicate_pods,
-        lost_pod.handle_lost_pods,
-        late_eviction_cause.reclassify_eviction,
+        fault_rules.handle_lost_pods,
+        fault_rules.reclassify_eviction,
         # Unusable pods go before new ones are created. Checkpoints that only they hold are uploaded first.
         pods.wait_for_old_pods,
         pods.replace_mismatched_pods,
@@ -75,7 +66,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         pods.apply_node_exclusions,
         # A spare fills an empty slot faster than a new pod.
         spares.promote_spares,
-        elastic.restore_full_size,
+        capacity.restore_full_size,
         capacity.end_capacity_wait,
         quota.wait_for_quota,
         pods.create_missing_pods,
@@ -93,29 +84,29 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         completion.enforce_deadlines,
         pods.delete_duplicate_pods,
         # An edit may be the fix for a failure, so it does not wait for a backoff.
-        update.apply_update,
+        suspension.apply_update,
         # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
-        launch_mode.check_launch,
+        fault_rules.check_launch,
         # Once the final checkpoint is committed, a fault must not cause a restart.
         completion.complete_job,
         transport.enforce_required_rdma,
         # Specific causes come before the generic rank failures that they lead to.
-        rollback.handle_divergence,
+        fault_rules.handle_divergence,
         # The exit codes and errors of ranks that were asked to stop mean neither success nor failure.
         drain.drain_pods,
-        lost_pod.handle_lost_pods,
-        log_rules.apply_fatal_log_rules,
-        late_eviction_cause.reclassify_eviction,
-        elastic.finish_growth,  # Ranks that were asked to stop have not failed.
+        fault_rules.handle_lost_pods,
+        fault_rules.apply_fatal_log_rules,
+        fault_rules.reclassify_eviction,
+        capacity.finish_growth,  # Ranks that were asked to stop have not failed.
         failure_policy.handle_failure,
         # Planned restarts come after failures, so that they cannot hide one from the restart limits.
         failure_policy.handle_restart_request,
         drain.move_pods,
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
-        log_rules.apply_log_rules,
+        fault_rules.apply_log_rules,
         hang.handle_hang,
         hang.report_stalled_command,
-        elastic.begin_growth,
+        capacity.begin_growth,
         running.report_running,
     ),
 }
@@ -156,9 +147,9 @@ def plan(world: World) -> Plan:
     # These steps detect changes since the persisted status, so they get the original world.
     result = warnings.update_warnings(world, result)
     result = recovery_times.update_accounting(world, result)
-    result = grace_period.report_drain_loss(world, result)
-    result = replace(result, status=update.record_revision(observed.job, result.status))
-    result = replace(result, status=update.hold_observed_generation(world.job, result.status))
+    result = checkpoint_risks.report_drain_loss(world, result)
+    result = replace(result, status=suspension.record_revision(observed.job, result.status))
+    result = replace(result, status=suspension.hold_observed_generation(world.job, result.status))
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(result.status, persisted=world.job.status)
     directives = add_measurements(result, build_directives(observed, status))

@@ -24,7 +24,7 @@ from rich.progress import Progress
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.goodput import STAGES
-from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
+from ciuic_operator.planner.recovery.failure_policy import ROLLBACKS_ALLOWED
 from tests.benchmarks.fault_matrix.cases import RANK, Case, get_warnings, make_injector
 from tests.benchmarks.fault_matrix.environments import (
     fake_gpus,

@@ -18,8 +18,7 @@ from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, is_outdated, list_quota_holders
 from ciuic_operator.pods.builder import termination_grace_seconds
 
-from .suspend import release_pods
-from .update import must_defer_change
+from .suspension import must_defer_change, release_pods
 from .validation import find_spec_error
 
 RECHECK_SECONDS = 5.0

@@ -19,8 +19,7 @@ from ciuic_operator.core.plan_builders import (
 )
 from ciuic_operator.core.status import append_lineage_link, update_status
 from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint, to_skipped_samples
-from ciuic_operator.planner.placement.preflight import handle_unhealthy_pods
-from ciuic_operator.planner.preflight.gate import record_failed_checks, run_preflight
+from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
 
 from .directives import get_takeover_uid, lacks_takeover_annotation
 

@@ -18,13 +18,14 @@ from ciuic_operator.planner.checkpoints.snapshots import (
     find_unsaved_snapshot,
     startup_wait_seconds,
 )
-from ciuic_operator.planner.placement.moves import (
+from ciuic_operator.planner.placement.spares import (
+    count_expected_spares,
+    count_warm_spares,
     get_termination_taint,
     has_time_to_prepare,
     list_planned_moves,
     must_leave_first,
 )
-from ciuic_operator.planner.placement.spares import count_expected_spares, count_warm_spares
 from ciuic_operator.planner.stop import (
     STARTUP_PHASES,
     Outcome,

@@ -1,21 +1,20 @@
-"""Decides whether a failure restarts the job or fails it, based on the restart limit and crash-loop detection."""
+"""Decides whether a failure restarts the job or fails it.
 
-from collections.abc import Set
+Every rule that detects a fault ends in `restart_or_fail`. It applies a backoff if one is due, records the failure, fails the
+job if the watchdog is off or a limit is exceeded, may exclude a node, and then begins the next attempt. Disruptions such as
+evictions are recorded but not counted, because the job did not cause them.
+
+The limits read `status.failureHistory`. It is bounded, so it keeps the newest entries of each class that a limit counts.
+"""
+
+from collections.abc import Sequence, Set
 from dataclasses import replace
 from datetime import timedelta
 
 from ciuic_api.reasons import HARDWARE_REASONS, Reason
 from ciuic_api.status.goodput import Stages
-from ciuic_api.status.job import (
-    FINGERPRINT_MAX,
-    RECENT_FAILURES,
-    Failure,
-    JobStatus,
-    Quarantined,
-    RestartBudget,
-    State,
-)
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, FailureKind
+from ciuic_api.status.job import FINGERPRINT_MAX, RECENT_FAILURES, Failure, JobStatus, Quarantined, RestartBudget, State
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, FailureKind, Tier
 from ciuic_operator.core.goodput import format_timestamp
 from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
@@ -28,7 +27,6 @@ from ciuic_operator.diagnosis.heartbeats import (
     PodOutage,
     find_lost_pods,
 )
-from ciuic_operator.planner.failure_history import append_failure, list_crash_loop_candidates
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .backoff import apply_backoff, apply_crash_loop_backoff, is_correlated, record_correlated_failure
@@ -43,6 +41,8 @@ ROOT_CAUSE_WAIT_SECONDS = 5.0
 MISSED_HEARTBEAT_SECONDS = 1.0
 """A pod may be lost if both the operator and a peer have missed its heartbeats for this long."""
 POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
+ROLLBACKS_ALLOWED = 2
+OLD_CAUSE_CHARACTERS = 300
 
 
 def handle_failure(world: World) -> Plan | None:
@@ -292,3 +292,53 @@ def _describe_repeated_failures(world: World, status: JobStatus, count: int, ide
     window_seconds = world.job.watchdog_config.restarts.window_seconds
     is_close = identical and seconds_since(recent[0].at, world.now) <= window_seconds
     return f"{count} times in a row with the same error" if is_close else ""
+
+
+# The failure history
+
+
+def append_failure(history: Sequence[Failure], failure: Failure) -> tuple[Failure, ...]:
+    """Add a failure. Older causes are shortened, because the whole status is written every few seconds."""
+    older = [entry.model_copy(update={"cause": entry.cause[:OLD_CAUSE_CHARACTERS]}) for entry in history]
+    return prune_history((*older, failure))
+
+
+def prune_history(history: Sequence[Failure]) -> tuple[Failure, ...]:
+    """Keep the newest entries of each class, so that frequent preemptions cannot push out what a limit counts."""
+    indexes = range(len(history))
+    keep = set(indexes[-RECENT_FAILURES:])
+    keep.update([i for i in indexes if history[i].counts_toward_limit][-RECENT_FAILURES:])
+    keep.update([i for i in indexes if history[i].reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:])
+    keep.update(_find_last_setback(history))
+    return tuple(history[i] for i in sorted(keep))
+
+
+def list_crash_loop_candidates(status: JobStatus) -> list[Failure]:
+    """Return the failures that count toward crash-loop detection, oldest first.
+
+    Counting starts over when the job is resumed, because the user may have fixed the cause. It also starts over when a
+    disruption forces the job back to an older step, because it has to repeat steps before it can show progress.
+    """
+    start = max(_find_last_setback(status.failure_history), default=0)
+    return [
+        entry
+        for entry in status.failure_history[start:]
+        if entry.counts_toward_limit and entry.at >= (status.start_time or "")
+    ]
+
+
+def _find_last_setback(history: Sequence[Failure]) -> tuple[int, ...]:
+    """Find the last disruption that restored an older step than the recovery before it, as the loss of a node can.
+
+    Returns the indexes of both entries, or an empty tuple.
+    """
+    setback: tuple[int, ...] = ()
+    previous_index = previous_step = 0
+    for index, entry in enumerate(history):
+        if entry.restored is None and entry.tier != Tier.NONE:
+            continue  # The ranks were not started again after this failure.
+        step = entry.restored.step if entry.restored is not None else 0
+        if not entry.counts_toward_limit and step < previous_step:
+            setback = (previous_index, index)
+        previous_index, previous_step = index, step
+    return setback

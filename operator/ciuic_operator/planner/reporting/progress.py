@@ -29,8 +29,7 @@ from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.stragglers import detect_straggler
 from ciuic_operator.planner.checkpoints.selection import find_usable_snapshots, merge_attempts
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHealth, find_terminating_agents
-from ciuic_operator.planner.placement.node_exclusion import refresh_exclusions
-from ciuic_operator.planner.placement.stragglers import update_straggler_exclusions
+from ciuic_operator.planner.placement.node_exclusion import refresh_exclusions, update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
 
 MAX_METRIC_VALUE = 1e15

@@ -33,15 +33,19 @@ from ciuic_operator.diagnosis.heartbeats import (
 )
 from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines, requires_action
 from ciuic_operator.diagnosis.stragglers import describe_straggler
-from ciuic_operator.planner.lifecycle.update import describe_deferred_update
+from ciuic_operator.planner.lifecycle.suspension import describe_deferred_update
 from ciuic_operator.planner.lifecycle.validation import check_spec
 from ciuic_operator.planner.placement import quota, spares
-from ciuic_operator.planner.placement.stragglers import describe_replacement
+from ciuic_operator.planner.placement.node_exclusion import describe_replacement
 from ciuic_operator.planner.preflight.gate import check_preflight
 from ciuic_operator.planner.waits import check_stuck_pods
 
-from .checkpoint_use import check_checkpoint_ignored, check_checkpoint_not_detected, check_checkpoint_unused
-from .grace_period import check_grace_period
+from .checkpoint_risks import (
+    check_checkpoint_ignored,
+    check_checkpoint_not_detected,
+    check_checkpoint_unused,
+    check_grace_period,
+)
 from .transport import check_transport
 
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})

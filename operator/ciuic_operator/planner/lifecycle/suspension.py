@@ -1,4 +1,9 @@
-"""Planner rules that apply an edited spec by replacing all pods, and that retry a failed job. See decision 0050."""
+"""Takes all pods away from a job and gives it new ones: suspension, resumption, updates and the retry of a failed job.
+
+`release_pods` saves a final checkpoint through the stop protocol, deletes the pods and waits until they are gone. The state
+is Suspending meanwhile, whatever the cause. The job always resumes as a new attempt, even if the cause went away before any
+pod was deleted, because its ranks have been asked to stop. Pods of two specs never train together. See decision 0050.
+"""
 
 from dataclasses import replace
 
@@ -6,18 +11,86 @@ from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
-from ciuic_api.status.waits import StopCause
+from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.core.goodput import record_suspension
 from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import DeletePod, Job, Plan, World
-from ciuic_operator.core.plan_builders import keep_state
+from ciuic_operator.core.model import Action, DeletePod, EmitEvent, Job, Plan, World
+from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_plan, make_wait_plan, next_attempt
 from ciuic_operator.core.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
-from ciuic_operator.core.status import find_warning, parse_time, set_observed_generation, update_status
+from ciuic_operator.core.status import find_warning, parse_time, set_observed_generation, timestamp, update_status
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
-from ciuic_operator.planner.stop import Outcome, assess_checkpoint
+from ciuic_operator.planner.placement.pods import get_termination_deadline
+from ciuic_operator.planner.recovery.fault_rules import find_rollback_request, record_rollback
+from ciuic_operator.planner.stop import POLICIES, Outcome, assess_checkpoint, wait_for_checkpoint
 
-from .suspend import release_pods, resume_job
 from .validation import find_spec_problem
+
+
+def suspend_job(world: World) -> Plan:
+    """Suspend a job: stop its ranks, wait for the final checkpoint to be uploaded, then delete its pods."""
+    if (plan := release_pods(world, StopCause.SUSPENSION, "Suspending the job.")) is not None:
+        return plan
+    message = "The job is suspended. Set runPolicy.suspend to false to resume it."
+    return make_wait_plan(
+        world, WaitKind.RESUMPTION, Reason.SUSPENDED, message, state=State.SUSPENDED, recheck_after=3600.0
+    )
+
+
+def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | None = None) -> Plan | None:
+    """Take the next step toward deleting all pods after a final checkpoint. Return None once the pods are gone.
+
+    `summary` is a sentence that begins each status message. `reason` replaces the usual one of the cause.
+    """
+    status, reason = world.job.status, reason or POLICIES[cause].reason
+    pods = [pod for pod in world.pods if not world.is_gone(pod)]
+    if not pods or (status.state is State.SUSPENDED and all(pod.deleting for pod in pods)):
+        return None
+    rollback = find_rollback_request(world)
+    if rollback is not None and status.rollback is None:
+        status = record_rollback(status, rollback)
+    world = world.with_status(clear_stall(world, status))
+    assessment = assess_checkpoint(world, cause)
+    remaining = [pod for pod in pods if not pod.deleting]
+    if remaining and assessment.outcome is Outcome.PENDING:
+        return wait_for_checkpoint(world, assessment, summary, state=State.SUSPENDING, reason=reason)
+    message = join_sentences(summary, assessment.message, "Deleting the pods.")
+    actions: tuple[Action, ...] = tuple(
+        DeletePod(name=pod.name, uid=pod.uid, message="the job is suspended") for pod in remaining
+    )
+    if remaining and assessment.outcome is Outcome.IMPOSSIBLE:
+        actions += (EmitEvent(reason=reason, message=message, is_problem=True),)
+    if not remaining:
+        message = join_sentences(summary, f"Waiting for pod {pods[0].name} to terminate.")
+    return make_wait_plan(
+        world,
+        WaitKind.TERMINATION,
+        reason,
+        message,
+        status=update_status(world.job.status, stop=assessment.stop),
+        state=State.SUSPENDING,
+        deadline=get_termination_deadline(pods),
+        actions=actions,
+    )
+
+
+def resume_job(world: World, cause: str = "") -> Plan:
+    """Resume a job with a new attempt, because a stopped attempt is never started again. `cause` begins the message."""
+    status = world.job.status
+    if status.state is State.SUSPENDING and status.ranks_started and len(world.current_pods) < world.job.nodes:
+        # Some pods are already terminating, so what remains of the stop is a drain.
+        assessment = assess_checkpoint(world, StopCause.DRAIN)
+        if assessment.outcome is Outcome.PENDING:
+            return wait_for_checkpoint(world, assessment, "A pod is terminating.", reason=Reason.SUSPENDING)
+    if status.attempt > 0:
+        status = next_attempt(world, status)
+    status = update_status(
+        status, start_time=timestamp(world.now), image=None, agent_image=None, budget=None, stop=None
+    )
+    message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
+    return make_plan(world, status, State.PENDING, Reason.RESUMED, f"{cause} {message}".lstrip(), urgent=True)
+
+
+# Updates and retries
 
 
 def apply_update(world: World) -> Plan | None:

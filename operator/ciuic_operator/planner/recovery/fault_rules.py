@@ -1,0 +1,259 @@
+"""Planner rules for faults that have a specific cause. They come before the rank failures that these causes lead to.
+
+- A lost pod reaches neither the operator nor its peers. Its replacement does not wait for it to terminate. If it keeps
+  running behind a partition, its new checkpoints are not on the lineage, and the agent server rejects it.
+- The kubelet reports an eviction for exceeding a storage limit only after the job has restarted for a deleted pod. Deletions
+  do not count toward the restart limit, so without a correction the job would be evicted and restarted forever.
+- A custom command must start one group of workers of the right size.
+- A log rule restarts or fails the job when a line matches, or when an expected line does not appear in time.
+- The trainer requests a rollback when the model diverges, and the planner limits how often that happens. The samples to skip
+  stay in the status until the next attempt starts, and then become part of its lineage record.
+"""
+
+from dataclasses import replace
+
+from ciuic_api.launchers import LaunchMode
+from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction
+from ciuic_api.status.job import JobStatus, PendingRollback, State
+from ciuic_api.wire.messages import Rollback
+from ciuic_operator.core.messages import join_sentences
+from ciuic_operator.core.model import DeletePod, Plan, World
+from ciuic_operator.core.plan_builders import build_problem, make_plan, next_attempt, starting_state
+from ciuic_operator.core.status import seconds_since, update_last_failure, update_status
+from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
+from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
+from ciuic_operator.diagnosis.log_rules import Finding, find_matches, find_missing_lines, requires_action
+from ciuic_operator.planner.checkpoints.selection import to_skipped_samples
+from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
+
+from .failure_policy import (
+    MISSED_HEARTBEAT_SECONDS,
+    ROLLBACKS_ALLOWED,
+    count_restart,
+    enforce_restart_limits,
+    fail_without_retry,
+    make_lost_pod_fault,
+    restart_or_fail,
+)
+from .hang import collect_diagnostics, select_diagnostics_uri, wait_for_diagnostics
+
+TOPOLOGY_OPTIONS = {
+    "torchrun": "--standalone, --nnodes and --nproc-per-node",
+    "accelerate launch": "--num_machines and --num_processes",
+    "deepspeed": "--hostfile, --include, --num_nodes and --num_gpus",
+}
+PROGRESS_STEPS = 1000
+"""A job that has used up its rollbacks gets another only if it has advanced this many steps since the first of them."""
+
+
+# Lost pods
+
+
+def handle_lost_pods(world: World) -> Plan | None:
+    """End the current attempt if a pod is lost, then delete that pod so that it is recreated."""
+    status, failure = world.job.status, world.job.status.last_failure
+    unresponsive = find_lost_pods(world)
+    if not unresponsive and failure is not None and failure.reason == Reason.POD_LOST and not status.ranks_started:
+        # This pod already caused the restart and has sent no heartbeat since, so a shorter timeout applies.
+        unresponsive = tuple(
+            entry for entry in find_lost_pods(world, SUSPECT_AFTER_SECONDS) if entry.pod.slot == failure.slot
+        )
+    if not unresponsive:
+        return None
+    if status.ranks_started:
+        return restart_or_fail(world, status, make_lost_pod_fault(unresponsive))
+    actions = tuple(
+        DeletePod(name=entry.pod.name, uid=entry.pod.uid, message="its heartbeats stopped") for entry in unresponsive
+    )
+    status, _, note = decide_exclusion(world, status, make_lost_pod_fault(unresponsive))
+    names = ", ".join(entry.pod.name for entry in unresponsive[:4])
+    message = join_sentences(
+        f"Replacing {format_count(len(unresponsive), 'pod')} that stopped sending heartbeats: {names}.", note
+    )
+    return make_plan(world, status, starting_state(status), Reason.POD_LOST, message, actions=actions, urgent=True)
+
+
+# Evictions
+
+
+def reclassify_eviction(world: World) -> Plan | None:
+    """Count the last pod deletion toward the restart limit if the pod was evicted for exceeding its storage limit."""
+    status = world.job.status
+    entry = status.last_failure
+    if entry is None or entry.reason != Reason.POD_DELETED or status.attempt != entry.attempt + 1:
+        return None
+    evicted = next((pod for pod in world.pods if pod.phase == "Failed" and pod.incarnation == entry.incarnation), None)
+    if evicted is None:
+        return None
+    fault = classify_pod_fault(world, evicted.slot, evicted)
+    if fault.reason is not Reason.STORAGE_EXCEEDED:
+        return None
+    notice = fault.to_notice()
+    problem = build_problem(world, fault.reason, notice).model_dump(include={"reason", "cause", "remedy"})
+    status = update_last_failure(status, **problem, fingerprint=fault.fingerprint, counts_toward_limit=True)
+    counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
+    status = update_status(count_restart(world, status), restarts=status.restarts.model_copy(update=counts))
+    return enforce_restart_limits(world, status, fault) or make_plan(
+        world, status, status.state, fault.reason, notice, urgent=True
+    )
+
+
+# Launchers
+
+
+def check_launch(world: World) -> Plan | None:
+    """Switch to PerNode when a launcher appears at run time, and fail a job whose workers have the wrong world size."""
+    spec, status = world.job.spec, world.job.status
+    if spec.command is None:
+        return None
+    for slot, report in world.reports.items():
+        launch = report.launch
+        if launch is None or report.attempt != status.attempt:
+            continue
+        if launch.launcher and status.launch_mode is not LaunchMode.PER_NODE:
+            if spec.launch_mode is LaunchMode.AUTO:
+                return _restart_per_node(world, launch.launcher)
+            if spec.ranks_per_node > 1:
+                message = (
+                    f"The command starts {launch.launcher}, but launchMode is PerRank, so each pod would run"
+                    f" {spec.ranks_per_node} launchers."
+                )
+                return _fail(world, slot, message, "Set launchMode to PerNode, or run the script without a launcher.")
+        if launch.world_size not in (0, spec.world_size):
+            message = (
+                f"The workers have WORLD_SIZE {launch.world_size}, but nodes ({spec.nodes}) x ranksPerNode"
+                f" ({spec.ranks_per_node}) is {spec.world_size}."
+            )
+            return _fail(world, slot, message, _suggest_remedy(launch.launcher))
+    return None
+
+
+def _restart_per_node(world: World, launcher: str) -> Plan:
+    """Start a new attempt without recording a failure. It has the same parent, because this attempt has not trained."""
+    before = world.job.status
+    status = update_status(next_attempt(world, before), launch_mode=LaunchMode.PER_NODE, parent=before.parent)
+    message = (
+        f"The command starts {launcher}, so it is started again, once per pod. This does not count as a restart."
+        " Set launchMode to PerNode to skip this step."
+    )
+    return make_plan(world, status, State.RESTARTING, Reason.LAUNCHER_DETECTED, message, urgent=True)
+
+
+def _suggest_remedy(launcher: str) -> str:
+    if launcher in TOPOLOGY_OPTIONS:
+        return (
+            f"Remove {TOPOLOGY_OPTIONS[launcher]} from the options of {launcher} so that it uses the job's values,"
+            " or change nodes and ranksPerNode."
+        )
+    return "Start $NPROC_PER_NODE workers on each of $NNODES nodes, or set launchMode to PerRank if the command has no launcher."
+
+
+def _fail(world: World, slot: int, cause: str, remedy: str) -> Plan:
+    fault = Fault(reason=Reason.WORLD_SIZE_MISMATCH, slot=slot, cause=cause, remedy=remedy, fingerprint="world size")
+    return fail_without_retry(world, fault)
+
+
+# Log rules
+
+
+def apply_fatal_log_rules(world: World) -> Plan | None:
+    """Fail the job when a log rule with the action Fail matches.
+
+    Matches are ignored while a pod is lost or evicted, because its peers may then log misleading errors.
+    """
+    finding = next((finding for finding in find_matches(world) if finding.rule.action is LogAction.FAIL), None)
+    if finding is None or _has_another_cause(world):
+        return None
+    return _apply_action(world, finding)
+
+
+def _has_another_cause(world: World) -> bool:
+    return bool(find_lost_pods(world, MISSED_HEARTBEAT_SECONDS)) or any(
+        fault.reason in DISRUPTIONS for fault in find_faults(world)
+    )
+
+
+def apply_log_rules(world: World) -> Plan | None:
+    """Apply the first triggered log rule that restarts or fails the job. Matched lines take precedence over missing ones."""
+    matched = next((finding for finding in find_matches(world) if requires_action(world.job, finding)), None)
+    if matched is not None and not _has_another_cause(world):
+        return _apply_action(world, matched)
+    missing = next((finding for finding in find_missing_lines(world) if requires_action(world.job, finding)), None)
+    return _apply_action(world, missing) if missing is not None else None
+
+
+def _apply_action(world: World, finding: Finding) -> Plan:
+    status, uri, known_seconds = world.job.status, None, 0.0
+    if finding.rule.expects_line or finding.rule in BUILTIN_RULES:
+        status, diagnostics = collect_diagnostics(world)
+        if diagnostics is None:
+            return wait_for_diagnostics(world, status, finding.message)
+        uri, known_seconds = (
+            select_diagnostics_uri(diagnostics, finding.slot),
+            seconds_since(status.diagnostics_request_time, world.now),
+        )
+    pod = world.current_pods.get(finding.slot) if finding.slot is not None else None
+    fault = Fault(
+        reason=Reason.LOG_RULE_TRIGGERED,
+        slot=finding.slot,
+        rank=finding.rank,
+        node=pod.node if pod is not None else None,
+        cause=finding.message,
+        fingerprint=f"{Reason.LOG_RULE_TRIGGERED}/{finding.rule.name}",
+        kind=finding.kind,
+        seconds_ago=finding.seconds_ago,
+        reported_seconds_ago=known_seconds,
+        diagnostics_uri=uri,
+    )
+    if finding.rule.action is LogAction.FAIL:
+        note = "The job is not restarted because the rule's action is Fail."
+        return fail_without_retry(world.with_status(status), fault, note)
+    return restart_or_fail(world, status, fault)
+
+
+# Divergence
+
+
+def handle_divergence(world: World) -> Plan | None:
+    """Roll back when the trainer reports divergence, or fail the job if a rollback is impossible or has not helped."""
+    status = world.job.status
+    request = find_rollback_request(world)
+    if request is None:
+        return None
+    if request.to_step is None:
+        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request))
+    if _is_rollback_limit_reached(world):
+        note = f"Rolling back {ROLLBACKS_ALLOWED} times did not help."
+        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request), note)
+    plan = restart_or_fail(world, status, _make_fault(Reason.ROLLED_BACK, request))
+    if plan.status.attempt == status.attempt:
+        return plan  # The job has failed or is in backoff.
+    return replace(plan, status=record_rollback(plan.status, request))
+
+
+def find_rollback_request(world: World) -> Rollback | None:
+    return next((report.rollback for report in world.attempt_reports if report.rollback is not None), None)
+
+
+def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
+    """Record the rollback target and the samples that the next attempt must skip."""
+    if request.to_step is None:
+        return status
+    pending = PendingRollback(
+        to_step=request.to_step, skip=to_skipped_samples(request.skip) if request.skip is not None else None
+    )
+    return update_status(status, rollback=pending, rollbacks=status.rollbacks + 1)
+
+
+def _make_fault(reason: Reason, request: Rollback) -> Fault:
+    return Fault(reason=reason, slot=None, cause=request.message, fingerprint=str(reason))
+
+
+def _is_rollback_limit_reached(world: World) -> bool:
+    """Return whether the job has used up its rollbacks. Resuming resets the count, because the spec may have been fixed."""
+    status = world.job.status
+    history = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
+    rollback_steps = [entry.step for entry in history if entry.reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:]
+    return len(rollback_steps) == ROLLBACKS_ALLOWED and world.current_step - rollback_steps[0] < PROGRESS_STEPS
