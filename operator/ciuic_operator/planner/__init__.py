@@ -1,7 +1,34 @@
 """Decides what to do with a job: a pure function from a World to a Plan.
 
-A pass records the agents' reports in the status, determines the job's phase, and tries the rules of that phase in order. The
-first rule that returns a plan wins. Post-processing then adds what every plan needs.
+A pass
+------
+1. The agents' reports are recorded in the status, so that all rules see the same steps and checkpoints.
+2. The job's phase is derived, and the rules of that phase are tried in order. The first that returns a plan wins. Order is
+   priority: a specific cause comes before its symptoms, and a planned restart comes after any failure.
+3. The steps that every plan needs follow: deadlines of waits, spares, quota, warnings and accounting.
+4. The agents' directives are derived from the resulting status.
+
+The life of an attempt
+----------------------
+An attempt gets its number, waits for its pods and for quiescence, selects a checkpoint and starts its ranks (PREPARING). It
+then trains (ACTIVE) until the job finishes, a failure ends it (`recovery`), or it is stopped on purpose (`stop`). The last
+two lead to a new attempt. Ranks are never started twice under one number, so old and new ranks cannot be confused.
+
+Invariants
+----------
+- A pass reads only its World, including the time. The simulation and the table of test cases rely on that.
+- Rules are level-triggered. What must outlive a pass is in the status, so a new operator continues where the old one stopped,
+  and a plan that was only partly carried out is planned again.
+- The status is persisted before actions run and directives are sent. Attempt and pod numbers are therefore never reused.
+- Missing reports alone never restart or fail a job. Right after the operator starts, they mean nothing at all.
+- Pods that hold the only copy of a checkpoint are given up only through the stop protocol, or when they are lost.
+- A job that is not training says what it waits for, and alerts when that takes too long (`waits`).
+
+Where things are
+----------------
+`lifecycle` has the rules that start, resize, suspend and finish a job, and `recovery` those that react to faults. `placement`
+decides which pods exist and where, `preflight` whether they may train, and `checkpoints` what can be restored. `reporting`
+only describes the job. Finding a fault is the task of `ciuic_operator.diagnosis`; the planner decides what to do about it.
 """
 
 import enum
@@ -80,7 +107,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         startup.start_ranks,
     ),
     JobPhase.ACTIVE: (
-        # These come first because the rules below can wait indefinitely.
+        # These come first because a wait below does not end when it is overdue.
         completion.enforce_deadlines,
         pods.delete_duplicate_pods,
         # An edit may be the fix for a failure, so it does not wait for a backoff.

@@ -329,17 +329,24 @@ def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts)
     if world.other_operator_pods:  # They get no directives. SIGTERM makes them save instead.
         message = "The pods are bound to another installation of the operator."
         return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
-    running = [pod for pod in pods if may_have_ranks(world, pod)]
-    silent = [pod for pod in running if pod.uid not in world.agents or not world.agents[pod.uid].fresh]
-    # Without a report, ranks are assumed to be gone when their agent would have killed them. Ranks that stop together
-    # need no such margin in a pod that has left: they exited no later than those of the other pods.
-    is_late = seconds_since(stop.since, world.now) > timeouts.ranks
-    is_awaited = [pod for pod in silent if not is_late and (pod.active or not job.capabilities.stops_together)]
-    if len(running) == len(silent) and not is_awaited:
+    # Without a report, ranks are assumed to be gone by the time at which their agent would have killed them.
+    is_in_time = seconds_since(stop.since, world.now) <= timeouts.ranks
+    if not any(_should_wait_for_ranks(world, pod, is_in_time) for pod in pods):
         return None
     if job.capabilities.saves_on_request:
         return Assessment(stop, Outcome.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
     return Assessment(stop, Outcome.PENDING, f"All ranks get SIGTERM and {timeouts.ranks} s to exit.")
+
+
+def _should_wait_for_ranks(world: World, pod: Pod, is_in_time: bool) -> bool:
+    if not may_have_ranks(world, pod):
+        return False
+    agent = world.agents.get(pod.uid)
+    if agent is not None and agent.fresh:
+        return True
+    if not pod.active and world.job.capabilities.stops_together:
+        return False  # The pod has left. Its ranks exited no later than those of the other pods.
+    return is_in_time
 
 
 def may_have_ranks(world: World, pod: Pod) -> bool:
