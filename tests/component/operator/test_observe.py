@@ -194,11 +194,15 @@ async def test_pod_with_a_forged_owner_is_ignored(namespace: str, incarnation: i
     assert (world.pods, world.agents, world.foreign_pods) == ((genuine.pod,), {}, ())
 
 
-async def test_conflicting_pod_on_a_lost_node_does_not_block_the_job() -> None:
+async def test_conflicting_pod_that_cannot_terminate_does_not_block_the_job() -> None:
     """No kubelet can finish deleting the pod, and the next incarnation has a different name."""
     sources = Sources()
-    ending = {"deletionTimestamp": "2026-11-30T11:00:00Z"}
-    for node, unreachable in (("lost", True), ("well", False)):
+    for node, unreachable, grace_ends in (
+        ("lost", True, NOW),
+        ("well", False, NOW),
+        ("stuck", False, NOW - timedelta(minutes=2)),
+    ):
+        ending = {"deletionTimestamp": timestamp(grace_ends)}
         sources.nodes.update_from_watch(
             NodeRecord(uid=node, version=1, node=Node(name=node, ready=True, unreachable=unreachable))
         )
