@@ -145,6 +145,8 @@ def _render_problem(problem: Problem) -> Table:
 
 def _render_details(job: JobSummary, now: datetime) -> Table:
     table = _make_grid()
+    if job.wait is not None:
+        table.add_row("waiting", f"{_format_age(job.wait.since, now)} for {job.wait.kind.subject}")
     if job.total_steps:
         table.add_row("step", _render_progress(job, job.total_steps))
     elif job.step:

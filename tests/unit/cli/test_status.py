@@ -59,6 +59,11 @@ def test_restarting_job_suggests_diagnostics() -> None:
     assert "next         kubectl deepseek diagnostics tiny -n cli-rec" in text
 
 
+def test_waiting_job_says_for_what_and_how_long() -> None:
+    wait = {"kind": "Queue", "since": (NOW - timedelta(seconds=90)).isoformat()}
+    assert "waiting      1m 30s for its turn in a queue" in render(load_summary("restarting", wait=wait))
+
+
 def test_failed_job_suggests_logs() -> None:
     text = render(load_summary("crash-loop"))
     assert "crashing  Failed  CrashLoop  took 20s" in text
