@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.reasons import Reason
+from ciuic_api.status.problems import JobWarning
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.diagnosis.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.benchmarks.fault_matrix.environments import (
@@ -98,8 +99,8 @@ class Case:
 
 
 def get_warnings(status: dict[str, Any]) -> dict[str, str]:
-    """Return the causes of all warnings, by reason."""
-    return {item["reason"]: item["cause"] for item in status.get("warnings", ())}
+    """Return the cause, location and remedy of each warning, by reason."""
+    return {item["reason"]: JobWarning.model_validate(item).describe() for item in status.get("warnings", ())}
 
 
 def make_injector(action: Chaos, slot: int | None = RANK) -> Callable[[jobs.TrainingJob], InjectedFault]:

@@ -37,7 +37,7 @@ export const TEXTS = {
   "state.Pending": ["Pending", "等待中"],
   "state.Starting": ["Starting", "启动中"],
   "state.Running": ["Running", "运行中"],
-  "state.Stalled": ["NoProgress", "已停滞"],
+  "state.Stalled": ["Stalled", "已停滞"],
   "state.Restarting": ["Restarting", "重启中"],
   "state.Suspending": ["Suspending", "暂停中"],
   "state.Suspended": ["Suspended", "已暂停"],
