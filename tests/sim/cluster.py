@@ -54,7 +54,6 @@ END_SECONDS = (0.2, 5.0)
 """The range of delays between a pod's deletion and its removal."""
 WAIT_CHECK_SECONDS = 5.0
 LONG_WAIT_SECONDS = 30.0
-"""The operator reconciles less often once a job has waited for this long, which makes long waits cheap to simulate."""
 
 
 @dataclass
@@ -289,9 +288,16 @@ class Cluster:
     def _tick(self, operator: Operator) -> None:
         if self.operator is operator:
             self.reconcile(operator)
-            wait = self.status.wait
-            is_long_wait = wait is not None and seconds_since(wait.since, self.clock.datetime) > LONG_WAIT_SECONDS
-            self.clock.after(1.0 if is_long_wait else 0.25, lambda: self._tick(operator))
+            self.clock.after(self._get_tick_seconds(), lambda: self._tick(operator))
+
+    def _get_tick_seconds(self) -> float:
+        """Reconcile less often while a job is finished or has waited for long, which makes that cheap to simulate."""
+        wait = self.status.wait
+        since = wait.since if wait is not None else self.status.completion_time
+        if seconds_since(since, self.clock.datetime) <= LONG_WAIT_SECONDS:
+            return 0.25
+        has_timer = self.status.backoff is not None or self.status.capacity_wait is not None
+        return 1.0 if has_timer else 3.0
 
     def world(self, operator: Operator) -> World:
         agents = {
@@ -324,14 +330,18 @@ class Cluster:
         return replace(world, free_nodes={name: nodes[name] for name in free})
 
     def job(self) -> Job:
-        run_policy = self.spec.run_policy.model_copy(update={"suspend": self.suspended})
+        spec = self.spec  # The operator caches what it derives from a spec for as long as the object stays the same.
+        if spec.run_policy.suspend != self.suspended:
+            spec = spec.model_copy(
+                update={"run_policy": spec.run_policy.model_copy(update={"suspend": self.suspended})}
+            )
         return Job(
             namespace="team",
             name="tiny",
             uid=builders.UID,
             generation=1,
             created_at=EPOCH + timedelta(seconds=self.created_seconds),
-            spec=self.spec.model_copy(update={"run_policy": run_policy}),
+            spec=spec,
             status=self.status,
             revision=self.revision,
             problems=((Reason.INVALID_SPEC, self.spec_error),) if self.spec_error else (),

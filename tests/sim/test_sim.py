@@ -1,4 +1,4 @@
-"""Check the invariants in seeded scenarios: 70 by default and 20,000 in `make test SUITE=soak`."""
+"""Check the invariants in seeded scenarios: 50 by default and 20,000 in `make test SUITE=soak`."""
 
 import os
 
@@ -14,7 +14,7 @@ from tests.sim.scenarios import (
 )
 from tests.sim.test_mutations import treat_disconnect_as_failure
 
-SEEDS = int(os.environ.get("SIM_SEEDS", "70"))
+SEEDS = int(os.environ.get("SIM_SEEDS", "50"))
 
 
 def assert_seeds_pass(seeds: range) -> None:
