@@ -9,12 +9,12 @@ import pytest
 from ciuic_agent.data.cache import ShardCache
 from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.data.dataset import Split, read_manifest
-from tests.component.train.jobs import training
+from tests.component.train.jobs import SHORT_RUN, STEPS, training
 from tests.support.processes.ranks import job
 from tests.support.processes.s3_server import S3Server
 
-STEPS = 12
+CACHE_BYTES = 300_000
+"""This holds about half of the shards."""
 
 
 @pytest.fixture
@@ -30,9 +30,12 @@ def test_s3_and_local_data_give_the_same_losses(
 ) -> None:
     tokens = tmp_path / "tokens"
     tokenize([data.parent / "manual.txt"], tokens, Options(held_out_every=10, shard_tokens=500))
-    shards = [shard.tokens for shard in read_manifest(tokens).shards if shard.split is Split.TRAIN]
     shutil.copytree(tokens, s3.bucket_path / "tokens")
-    disk = ShardCache(tmp_path / "disk", limit_bytes=4 * sum(shards) // 2, min_free_fraction=0.0)
+    disk = ShardCache(
+        tmp_path / "disk",
+        limit_bytes=CACHE_BYTES,
+        min_free_fraction=0.0,
+    )
     losses: list[dict[int, float]] = []
     s3.start()
     try:
@@ -40,7 +43,9 @@ def test_s3_and_local_data_give_the_same_losses(
             directory = tmp_path / str(len(losses))
             (directory / "data").mkdir(parents=True)
             DataRequestServer(s3.config(), disk).serve_directory(directory / "data")
-            fields = training(data, steps=STEPS, microBatchSize=16) | {"data": {"path": path}}
+            fields = training(data, **SHORT_RUN | {"eval": {"everySteps": STEPS, "batches": 1}}) | {
+                "data": {"path": path}
+            }
             with job(context, directory, fields) as running:
                 attempt = running.start(1, data_dir=directory / "data")
                 assert attempt.wait() == (0, 0), attempt.outputs()

@@ -319,6 +319,7 @@ def test_a_changed_precision_has_its_own_loss_scale(context: ForkServerContext) 
     assert call(context, scales_after_a_change) == [2.0**7, 1.0, 16.0, *others, *others]
 
 
+@pytest.mark.suite("trainer")
 def test_overflow_lowers_the_scale_without_triggering_the_guards(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

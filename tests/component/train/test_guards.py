@@ -77,16 +77,17 @@ def guard_records(attempt: Attempt) -> list[dict[str, Any]]:
 
 @pytest.fixture(scope="module")
 def poisoned(
-    context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt, list[int], list[messages.RankMessage]]]:
+    """Train with one poisoned sample for the number of epochs in the parameter."""
     order = build_sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
     per_step = MICRO_BATCH * ACCUMULATION * WORLD_SIZE
     first = (BAD_STEP - 1) * per_step + (BAD_MICRO_STEP * WORLD_SIZE + BAD_RANK) * MICRO_BATCH
     samples = [order.sample(first + number) for number in range(MICRO_BATCH)]
-    steps = int(EPOCHS * order.size / per_step)
-    assert 30 < steps < 90, "two epochs and a half, and checkpoints after the first"
+    steps = int(request.param * order.size / per_step)
+    assert BAD_STEP < steps < 90
     directory = tmp_path_factory.mktemp("p")
-    with job(context, directory, training(data, steps=steps), memory_every=steps - 8) as running:
+    with job(context, directory, training(data, steps=steps), memory_every=max(steps - 8, 0)) as running:
         running.patch = partial(poison_sample, data, samples[2])
         attempt = running.start(1)
         receiver = messages.bind(attempt.directory / "messages")
@@ -94,6 +95,7 @@ def poisoned(
         yield running, attempt, samples, receive_all(receiver)
 
 
+@pytest.mark.parametrize("poisoned", [0.3, pytest.param(EPOCHS, marks=pytest.mark.suite("trainer"))], indirect=True)
 def test_poisoned_sample_is_skipped_once_and_reported(poisoned: Any) -> None:
     _, attempt, samples, received = poisoned
     (record,) = guard_records(attempt)
@@ -112,6 +114,7 @@ def test_poisoned_sample_is_skipped_once_and_reported(poisoned: Any) -> None:
 
 
 @pytest.mark.suite("trainer")
+@pytest.mark.parametrize("poisoned", [EPOCHS], indirect=True)
 def test_a_resumed_run_remembers_the_sample(poisoned: Any) -> None:
     """The run resumes after the first epoch, and would draw the sample again if the exclusion were lost."""
     running, attempt, _, _ = poisoned

@@ -109,7 +109,13 @@ def run_training(
     return attempt
 
 
-@pytest.mark.parametrize("steps", [SHORT_STEPS, pytest.param(LONG_STEPS, marks=pytest.mark.suite("soak"))])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pytest.param(SHORT_STEPS, marks=pytest.mark.suite("trainer")),
+        pytest.param(LONG_STEPS, marks=pytest.mark.suite("soak")),
+    ],
+)
 def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path, steps: int) -> None:
     fields = training(data, **SHORT_RUN | {"steps": steps})
     plain = run_training(context, tmp_path / "bf16", fields | {"precision": "bf16"}).losses()
