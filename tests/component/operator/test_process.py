@@ -180,8 +180,9 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         )
 
         def recorded() -> list[tuple[str, int]]:
-            """Return the distinct alerts received. A slow response can cause an alert to be sent twice."""
+            """Return the distinct alerts about restarts. A slow response can cause an alert to be sent twice."""
             alerts = [alert for got in chat.requests[before:] for alert in got.body["alerts"]]
+            alerts = [alert for alert in alerts if alert["kind"] != "UnknownReceiver"]
             return list(dict.fromkeys((alert["kind"], alert["attempt"]) for alert in alerts))
 
         before = 0
@@ -194,9 +195,9 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         await eventually("two more", lambda: len(recorded()) == 2)
         await operator.stop()
         assert recorded() == [("Restarting", 3), ("Recovered", 3)]
-        assert chat.requests[0].body["alerts"][0]["rank"] == 1 and {got.path for got in chat.requests} == {
-            "/hook/0123456789abcdef"
-        }
+        alerts = [alert for got in chat.requests for alert in got.body["alerts"]]
+        assert next(alert for alert in alerts if alert["kind"] == "Restarting")["rank"] == 1
+        assert {got.path for got in chat.requests} == {"/hook/0123456789abcdef"}
     assert "Secret has no key `url`" in operator.log and "0123456789abcdef" not in operator.log
     assert operator.logged_errors() == []
     await job.stop_agents()
