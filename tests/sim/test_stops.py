@@ -54,7 +54,7 @@ def test_stop_loses_no_steps_although_the_operator_crashes(interruption: str, wo
     assert (status.stop, status.wait, status.budget, cluster.has_wait_alert) == (None, None, None, False)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(12), pytest.param(63, id="stalled job without pods is suspended")])
 def test_seeded_script(seed: int) -> None:
     assert (violation := describe_minimal_failure(seed, generate_script_scenario)) is None, violation
 

@@ -12,7 +12,7 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import ChangeGroup, DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import keep_state, make_blocked_plan, make_wait_plan
+from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_blocked_plan, make_wait_plan
 from ciuic_operator.core.status import seconds_since, update_status
 from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, is_outdated, list_quota_holders
@@ -74,7 +74,8 @@ def wait_for_admission(world: World) -> Plan:
     # The watch reports every change of a queued group.
     recheck_seconds = 60.0 if reason is Reason.QUEUED else RECHECK_SECONDS
     kind = ADMISSION_WAITS.get(reason, WaitKind.INTERVENTION)
-    plan = make_wait_plan(world, kind, reason, message, state=state, recheck_after=recheck_seconds)
+    status = clear_stall(world, status)
+    plan = make_wait_plan(world, kind, reason, message, status=status, state=state, recheck_after=recheck_seconds)
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start at the admission.
 
 

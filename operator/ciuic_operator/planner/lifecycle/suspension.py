@@ -31,8 +31,15 @@ def suspend_job(world: World) -> Plan:
     if (plan := release_pods(world, StopCause.SUSPENSION, "Suspending the job.")) is not None:
         return plan
     message = "The job is suspended. Set runPolicy.suspend to false to resume it."
+    status = clear_stall(world, world.job.status)  # The pods may have been gone before the suspension.
     return make_wait_plan(
-        world, WaitKind.RESUMPTION, Reason.SUSPENDED, message, state=State.SUSPENDED, recheck_after=3600.0
+        world,
+        WaitKind.RESUMPTION,
+        Reason.SUSPENDED,
+        message,
+        status=status,
+        state=State.SUSPENDED,
+        recheck_after=3600.0,
     )
 
 
