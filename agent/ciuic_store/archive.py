@@ -84,6 +84,9 @@ class ArchiveReader(RangeReader):
                 data = file.read(length)
         except FileNotFoundError:
             raise FileChangedError(segment) from None
+        except OSError as error:
+            error.filename = error.filename or str(path)  # Only `open` names the file.
+            raise
         if len(data) != length or read_version(path) != self._part.files[segment]:
             raise FileChangedError(segment)
         return data

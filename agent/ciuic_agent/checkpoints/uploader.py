@@ -237,6 +237,9 @@ class Uploader:
             except (StoreError, DamagedCheckpointError) as error:
                 failures += 1
                 self._record_failure(str(error))
+            except OSError as error:
+                failures += 1
+                self._record_failure(f"the pod cannot read its own files: {error}; check the volume that holds them")
             except Exception as error:
                 logger.exception("checkpoint upload failed with an unexpected error")
                 failures += 1

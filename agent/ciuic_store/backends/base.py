@@ -98,6 +98,25 @@ def call_with_retries(call: Callable[[], Result], is_needed: Callable[[], bool] 
         attempts += 1
 
 
+class _SourceReadError(Exception):
+    """Carries an OSError of an upload's source past a backend, which would take it for a failure of the store."""
+
+    def __init__(self, error: OSError) -> None:
+        self.error = error
+
+
+class _UploadSource(RangeReader):
+    def __init__(self, source: RangeReader) -> None:
+        super().__init__(source.size_bytes, source.is_needed)
+        self._source = source
+
+    def read_range(self, part: range) -> memoryview:
+        try:
+            return self._source.read_range(part)
+        except OSError as error:
+            raise _SourceReadError(error) from error
+
+
 class Store(ABC):
     """A flat set of objects that become visible atomically. All methods block, are thread-safe and raise StoreError."""
 
@@ -166,8 +185,15 @@ class Store(ABC):
     # --- Large objects ---
 
     def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
-        """Upload a whole seekable file. If reading it raises an exception, an existing object is left unchanged."""
-        self._upload(key, as_range_reader(body))
+        """Upload a whole seekable file.
+
+        If reading it raises an exception, an existing object is left unchanged. That exception is passed on as it is, so
+        an OSError always concerns the file and never the store.
+        """
+        try:
+            self._upload(key, _UploadSource(as_range_reader(body)))
+        except _SourceReadError as failure:
+            raise failure.error from None
 
     @abstractmethod
     def _upload(self, key: str, body: RangeReader) -> None:

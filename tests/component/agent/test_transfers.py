@@ -1,5 +1,6 @@
 """Tests of parallel transfers and of checkpoints in a directory."""
 
+import errno
 import os
 import random
 import threading
@@ -14,7 +15,7 @@ from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint, 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
-from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError, TransferPool
+from ciuic_store.backends.transfers import MemoryReader, RangeReader, TransferCanceledError, TransferPool
 from ciuic_store.manifest import compute_checksums
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
@@ -68,6 +69,21 @@ def test_corrupt_or_canceled_upload_keeps_the_stored_object(
         store.upload("run/shard", MemoryReader(data[1:], lambda: next(answers, False)))
     assert zlib.crc32(store.get("run/shard")[0]) == zlib.crc32(data)
     assert backend == "s3" or not store.list_incomplete_uploads("run/")
+
+
+@pytest.mark.parametrize("backend", ["s3", "directory"])
+@pytest.mark.parametrize("size_bytes", [10, PART_BYTES + 1], ids=["one part", "two parts"])
+def test_read_error_of_the_source_is_not_blamed_on_the_store(
+    backend: str, size_bytes: int, s3: S3Server, credentials: None, tmp_path: Path
+) -> None:
+    class StaleFile(RangeReader):
+        def read_range(self, part: range) -> memoryview:
+            raise OSError(errno.ESTALE, "Stale file handle")
+
+    store = open_store(s3.config()) if backend == "s3" else open_directory(tmp_path)
+    with pytest.raises(OSError, match="Stale file handle"):
+        store.upload("run/shard", StaleFile(size_bytes))
+    assert not store.list("run/")
 
 
 async def test_shards_move_concurrently_even_if_one_rank_is_late(
