@@ -10,6 +10,7 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass
 
+from ciuic_agent.threads import Worker
 from ciuic_store.redaction import redact_bytes
 
 MAX_QUEUED_LINES = 1000
@@ -36,7 +37,7 @@ class _LogWriter:
         line = redact_bytes(line)
         with self._changed:
             if self._writer is None:
-                self._writer = threading.Thread(target=self._write_forever, name="log", daemon=True)
+                self._writer = Worker("log", self._write_forever)
                 self._writer.start()
             if block and not self._has_space():
                 self._is_blocked = self._is_blocked or not self._changed.wait_for(

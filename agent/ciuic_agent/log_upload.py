@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import IO
 
 from ciuic_agent.threads import Worker
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_store.backends.base import Store
 
 logger = logging.getLogger(__name__)
@@ -45,8 +46,7 @@ class LogUploader:
         self._directory = directory
         self._uploaded: dict[Path, tuple[int, int, float]] = {}
         """Each file's size in bytes and modification time at its last upload, and the monotonic time of that upload."""
-        self._unreadable: set[Path] = set()
-        """The files whose read error has already been logged."""
+        self._read_errors = OnceLogger(logger)
         self._writing = True
         self._requested_flushes = 0
         """The number of log flushes requested. One is requested each time the ranks exit."""
@@ -77,9 +77,7 @@ class LogUploader:
                         with _open_for_upload(file, self._directory.parent) as stream:
                             self._store.upload(f"{self._prefix}/{file.relative_to(self._directory)}", stream)
                     except (OSError, sqlite3.Error) as error:  # affects only this file; S3 errors have other types
-                        if file not in self._unreadable:
-                            logger.warning("cannot upload %s to the store: %s", file.name, error)
-                        self._unreadable.add(file)
+                        self._read_errors.log(f"cannot upload {file.name} to the store: {error}", key=file)
                         self._uploaded[file] = 0, 0, time.monotonic()
                         continue
                     self._uploaded[file] = status.st_size, status.st_mtime_ns, time.monotonic()

@@ -15,6 +15,9 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
+from ciuic_api.backoff import backoff_seconds
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import race
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import (
     HEADER_JOB,
@@ -77,7 +80,7 @@ class OperatorClient:
         self._started_count = self._sent_count = 0
         self._sent_at = self._response_seconds = 0.0
         self._routine_interval_seconds = REPORT_INTERVAL_SECONDS
-        self._last_warning = ""
+        self._warnings = OnceLogger(logger)
 
     def request_report(self) -> None:
         """Request that a report is sent to the operator immediately."""
@@ -102,18 +105,13 @@ class OperatorClient:
             try:
                 await self._run_connection()
             except ConnectionRejectedError as rejection:
-                self._warn_once(f"the operator rejected the connection, retrying: {rejection}")
+                self._warnings.log(f"the operator rejected the connection, retrying: {rejection}")
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                self._warn_once(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
+                self._warnings.log(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
             duration_seconds = asyncio.get_running_loop().time() - started_at
             failures = failures + 1 if duration_seconds < MIN_STABLE_CONNECTION_SECONDS else 0
             low, high = RECONNECT_SECONDS
-            await asyncio.sleep(random.uniform(low, min(high, low * 2 ** min(failures + 1, 6))))
-
-    def _warn_once(self, message: str) -> None:
-        if message != self._last_warning:
-            self._last_warning = message
-            logger.warning(message)
+            await asyncio.sleep(random.uniform(low, backoff_seconds(failures + 2, low, high)))
 
     async def _run_connection(self) -> None:
         async with aiohttp.ClientSession(raise_for_status=_raise_for_rejection) as session:
@@ -127,23 +125,13 @@ class OperatorClient:
                     timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
                     compress=0,
                 )
-            self._last_warning = ""
+            self._warnings.reset()
             logger.info("connected to the operator")
-            tasks = [
-                asyncio.create_task(self._send_reports(socket)),
-                asyncio.create_task(self._receive_directives(socket)),
-            ]
             try:
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                await race(self._send_reports(socket), self._receive_directives(socket))
             finally:
-                for task in tasks:
-                    task.cancel()
-                outcomes = await asyncio.gather(*tasks, return_exceptions=True)
                 await socket.close()
-            for outcome in outcomes:
-                if isinstance(outcome, Exception):
-                    raise outcome
-            self._warn_once(f"the operator closed the connection (code {socket.close_code})")
+            self._warnings.log(f"the operator closed the connection (code {socket.close_code})")
 
     def _build_headers(self) -> dict[str, str]:
         token = self._token_path.read_text().strip() if self._token_path.exists() else ""
@@ -194,7 +182,7 @@ class OperatorClient:
                 self._routine_interval_seconds = directive.routine_interval_seconds
                 self._on_directive(directive)
             except msgspec.DecodeError as error:
-                self._warn_once(f"cannot decode a message from the operator: {error}")
+                self._warnings.log(f"cannot decode a message from the operator: {error}")
 
 
 async def _raise_for_rejection(response: aiohttp.ClientResponse) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from ciuic_agent.threads import run_in_thread
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 
 logger = logging.getLogger(__name__)
@@ -27,7 +28,7 @@ class Readiness:
         self.verified_snapshots = None
         if self._task is not None:
             self._task.cancel()
-        self._task = asyncio.create_task(self._check(verify))
+        self._task = spawn(self._check(verify), name="verification")
 
     async def _check(self, verify: Callable[[], tuple[CheckpointId, ...]]) -> None:
         verified = await run_in_thread(self._threads, verify)

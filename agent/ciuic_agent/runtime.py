@@ -21,8 +21,9 @@ from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState
 from ciuic_agent.ranks.reporting import StartupStage, decode_rank_message
 from ciuic_agent.reporter import Reporter
-from ciuic_agent.threads import Wakeup
+from ciuic_agent.threads import Wakeup, keep_running
 from ciuic_api.names import SPARE
+from ciuic_api.runtime.tasks import describe_failure
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive
 from ciuic_store.redaction import redact_bytes
@@ -70,9 +71,11 @@ class Runtime:
         await self._checkpoints.peers.start()
         if self._pod.config.accelerator == "nvidia":
             self._runner.gpus.start()
-        scan_task = asyncio.create_task(self._checkpoints.scan_forever())
+        scan_task = keep_running("store scan", self._checkpoints.scan_forever)
         try:
             while True:
+                if (failure := describe_failure()) is not None:
+                    raise RuntimeError(failure)
                 exit_code = self._reconcile(time.monotonic())
                 if exit_code is not None:
                     return exit_code
@@ -152,34 +155,19 @@ def _is_stale(directive: Directive, current: Directive) -> bool:
 
 
 FLUSH_TIMEOUT_SECONDS = 1.0
-RETRY_SECONDS = 5.0
 
 
 async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int]) -> int:
     """Run the agent until it must exit, send a final report and return the exit code."""
     runtime = Runtime(setup)
     client = OperatorClient(setup.config, token_path, runtime.reporter.build_report, runtime.handle_directive)
-    connection = asyncio.create_task(maintain_connection(client))
+    connection = keep_running("operator connection", client.run)
     try:
         code = await runtime.run(client.request_report, early_signals)
         await client.send_final_report(FLUSH_TIMEOUT_SECONDS)
         return code
     finally:
         connection.cancel()
-
-
-async def maintain_connection(client: OperatorClient) -> None:
-    """Restart the operator client after an unexpected error, so that a bug cannot disconnect the pod permanently."""
-    while True:
-        task = asyncio.create_task(client.run())
-        try:
-            await asyncio.wait({task})
-        finally:
-            task.cancel()
-        error = task.exception()
-        if error is not None:
-            logger.error("the connection to the operator failed with an unexpected error", exc_info=error)
-        await asyncio.sleep(RETRY_SECONDS)
 
 
 def redact_termination_message(path: Path) -> None:

@@ -1,15 +1,30 @@
-"""Helpers that connect worker threads to the agent's event loop."""
+"""The ways to run background work in the agent, each of which makes a failure visible.
+
+A bug must not silently end a loop, because the pod would look healthy without doing that work. Nor should it end the agent,
+which would kill healthy ranks. Endless loops are therefore logged and restarted: use `Worker` in a thread, and
+`keep_running` on the event loop. Other tasks use `ciuic_api.runtime.tasks.spawn`, and the agent exits if a critical one fails.
+"""
 
 import asyncio
+import itertools
+import logging
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from typing import TypeVar
 
+from ciuic_api.backoff import backoff_seconds
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import spawn
+
+logger = logging.getLogger(__name__)
+
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 MAX_THREADS = 16
+RESTART_SECONDS = (0.1, 5.0)
+"""The initial and the maximum delay before a failed loop is restarted."""
 
 
 def run_concurrently(function: Callable[[Item], Result], items: Collection[Item]) -> list[Result]:
@@ -21,25 +36,49 @@ def run_concurrently(function: Callable[[Item], Result], items: Collection[Item]
 async def run_in_thread(threads: Executor, function: Callable[[], Result]) -> Result | Exception:
     """Run a function in a worker thread and return its result or its exception.
 
-    The exception is returned instead of raised, because it would go unnoticed in a task that is never awaited.
+    If the caller is canceled, a call that has not begun is dropped. One that has begun cannot be interrupted.
     """
-    future = asyncio.get_running_loop().run_in_executor(threads, function)
-    await asyncio.wait({future})
-    error = future.exception()
-    if error is None:
-        return future.result()
-    if not isinstance(error, Exception):
-        raise error
-    return error
+    try:
+        return await asyncio.get_running_loop().run_in_executor(threads, function)
+    except Exception as error:  # noqa: BLE001 - the caller classifies it
+        return error
+
+
+def keep_running(name: str, loop: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+    """Start a task that runs `loop` until it returns or is canceled, and restarts it after an unexpected error."""
+
+    async def supervise() -> None:
+        errors = OnceLogger(logger)
+        for failures in itertools.count(1):
+            try:
+                return await loop()
+            except Exception as error:  # noqa: BLE001 - it is logged with its traceback
+                errors.log(f"task {name} failed and is restarted", key=type(error), bug=error)
+            await asyncio.sleep(backoff_seconds(failures, *RESTART_SECONDS))
+
+    return spawn(supervise(), name=name)
 
 
 class Worker(threading.Thread):
-    """A daemon thread that runs a polling loop. The loop must use `sleep`, and return once `stopping` is set."""
+    """A daemon thread that runs `loop` until it returns, and restarts it after an unexpected error.
+
+    A loop that can be woken or stopped must use `sleep`, and return once `stopping` is set.
+    """
 
     def __init__(self, name: str, loop: Callable[[], None]) -> None:
-        super().__init__(target=loop, name=name, daemon=True)
+        super().__init__(name=name, daemon=True)
         self.stopping = False
+        self._loop = loop
         self._wakeup = threading.Event()
+
+    def run(self) -> None:
+        errors = OnceLogger(logger)
+        for failures in itertools.count(1):
+            try:
+                return self._loop()
+            except Exception as error:  # noqa: BLE001 - it is logged with its traceback
+                errors.log(f"thread {self.name} failed and is restarted", key=type(error), bug=error)
+            self.sleep(backoff_seconds(failures, *RESTART_SECONDS))
 
     def sleep(self, seconds: float) -> None:
         """Wait until the timeout expires or another thread calls `wake` or `stop`."""

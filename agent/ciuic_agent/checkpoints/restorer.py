@@ -11,6 +11,7 @@ from concurrent.futures import Executor
 from ciuic.snapshots.memory_tier import MemoryTierError
 from ciuic_agent.checkpoints.source import InsufficientMemoryError, RestoreDelayedError
 from ciuic_agent.threads import run_in_thread
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
@@ -68,7 +69,7 @@ class Restorer:
         """
         if self._task is None or self._task.done():
             self._started_at = min(self._started_at, time.monotonic())
-            self._task = asyncio.create_task(self._restore(checkpoint, fetch, is_needed))
+            self._task = spawn(self._restore(checkpoint, fetch, is_needed), name="restore")
 
     async def _restore(
         self, checkpoint: CheckpointId | None, fetch: Callable[[], object], is_needed: Callable[[], bool]

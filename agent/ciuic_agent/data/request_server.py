@@ -63,12 +63,7 @@ class DataRequestServer:
 
     def _fetch_until_stopped(self) -> None:
         while not self._worker.stopping:
-            try:
-                made_progress = self._fetch_next()
-            except Exception:
-                logger.exception("serving a data request failed with an unexpected error")
-                made_progress = False
-            if not made_progress:
+            if not self._fetch_next():
                 self._worker.sleep(RETRY_SECONDS if self._problems else POLL_SECONDS)
 
     def _fetch_next(self) -> bool:

@@ -6,7 +6,7 @@ Collection and upload run in worker threads. Only the agent's shutdown waits for
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from ciuic_agent.diagnostics import collect
 from ciuic_agent.ranks.group import RankInfo
 from ciuic_agent.rdma.ports import describe_ports
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_store.backends.base import StoreError
 from ciuic_store.redaction import redact_document
@@ -81,7 +82,7 @@ class DiagnosticsRecorder:
     def upload_profile(self, file: Path) -> None:
         """Start uploading a rank's profiler trace, if the job has a checkpoint store."""
         if self.store is not None:
-            self._track_task(asyncio.create_task(self._upload_profile(self.store, file)))
+            self._start_task(self._upload_profile(self.store, file))
 
     async def _upload_profile(self, store: CheckpointRepository, file: Path) -> None:
         def upload() -> str:
@@ -101,9 +102,10 @@ class DiagnosticsRecorder:
         return is_new
 
     def _start_recording(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
-        self._track_task(asyncio.create_task(self._record(summary, slot, collector)))
+        self._start_task(self._record(summary, slot, collector))
 
-    def _track_task(self, task: asyncio.Task[None]) -> None:
+    def _start_task(self, work: Coroutine[None, None, None]) -> None:
+        task = spawn(work, name="diagnostics", critical=False)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -3,12 +3,12 @@
 Announcements pass through S3, so that uploads continue while the operator is down.
 """
 
-import threading
 import time
 from contextlib import suppress
 
 import msgspec
 
+from ciuic_agent.threads import Worker
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import Part
 from ciuic_store.backends.base import StoreError
@@ -38,7 +38,7 @@ class Announcer:
         self.followed_attempt = 0
 
     def start(self) -> None:
-        threading.Thread(target=self._exchange_forever, name="announcements", daemon=True).start()
+        Worker("announcements", self._exchange_forever).start()
 
     def receive(self, attempt: int) -> None:
         """Update `incoming` if S3 has an announcement for the attempt and is reachable."""

@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -37,6 +38,7 @@ from ciuic.ipc.checkpoint_directory import ACKNOWLEDGMENT_FILE, SAVES_LAST_FILE,
 from ciuic_agent.directories.announcements import Announcement, Announcer
 from ciuic_agent.directories.restore import is_allowed_root, prepare_directory
 from ciuic_agent.directories.volume import Baseline, Volume
+from ciuic_agent.threads import Worker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
@@ -110,7 +112,7 @@ class DirectoryWatcher:
     def start(self, on_work: Callable[[], None]) -> None:
         """Start polling. `on_work` is called from another thread when there is something new to upload."""
         self._announcer.start()
-        threading.Thread(target=self._poll_forever, args=(on_work,), name="directory", daemon=True).start()
+        Worker("directory", partial(self._poll_forever, on_work)).start()
 
     @property
     def problem(self) -> str:

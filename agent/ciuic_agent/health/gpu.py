@@ -2,7 +2,6 @@
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -11,6 +10,7 @@ from msgspec.structs import asdict, replace
 from pynvml import NVMLError
 
 from ciuic_agent.health.nvml import LOST_XID, GpuState, Nvml, Xid
+from ciuic_agent.threads import Worker
 from ciuic_api.wire.messages import MAX_GPUS, GpuFault, GpuUsage
 
 logger = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class GpuMonitor:
         }
 
     def start(self) -> None:
-        threading.Thread(target=self._poll_forever, name="gpus", daemon=True).start()
+        Worker("gpus", self._poll_forever).start()
 
     def begin_attempt(self) -> None:
         """Clear the XID errors of the previous attempt. Recovery actions that the driver requires are still reported."""

@@ -4,7 +4,6 @@ A warning keeps its original text until it clears, so that fluctuating values do
 """
 
 import os
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -15,6 +14,7 @@ from stat import S_ISDIR
 from ciuic.protocol.units import format_bytes
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
+from ciuic_agent.threads import Worker
 
 POLL_SECONDS = 5.0
 MIN_FREE_FRACTION = 0.05
@@ -143,7 +143,7 @@ class ResourceMonitor:
         self._warnings: Mapping[str, str] = {}
 
     def start(self) -> None:
-        threading.Thread(target=self._poll_forever, name="resources", daemon=True).start()
+        Worker("resources", self._poll_forever).start()
 
     @property
     def warnings(self) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.names import SPARE
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff
 
@@ -42,7 +43,7 @@ class HandoffReceiver:
         self._directive = directive
         is_involved = directive.handoff is not None or self.slot is not None
         if is_involved and (self._task is None or self._task.done()):
-            self._task = asyncio.create_task(self._reconcile())
+            self._task = spawn(self._reconcile(), name="handoff", critical=False)
 
     def wait_until_idle(self) -> None:
         """Block until a canceled copy has stopped writing to the memory tier."""

@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -21,6 +22,7 @@ from aiohttp import web
 
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.peers.transfer import PATH, ShardServer
+from ciuic_agent.threads import keep_running
 from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
 KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
@@ -121,7 +123,7 @@ class PeerMonitor:
                 del self._monitored[slot]
         for slot, peer in new_peers.items():
             if peer.listener is not None and self._session is not None:
-                ping_task = asyncio.create_task(self._ping_forever(slot, peer.listener))
+                ping_task = keep_running(f"heartbeats to slot {slot}", partial(self._ping_forever, slot, peer.listener))
                 self._monitored[slot] = _MonitoredPeer(peer, ping_task)
 
     def ping_now(self) -> None:

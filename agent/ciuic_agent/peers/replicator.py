@@ -10,7 +10,6 @@ import hmac
 import logging
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -23,6 +22,8 @@ from ciuic_agent.peers.transfer import AUTH_SCHEME, read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.threads import run_concurrently, run_in_thread
 from ciuic_api.names import SPARE
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
@@ -39,7 +40,7 @@ class Replicator:
     def __init__(self, config: AgentConfig, launcher: Launcher) -> None:
         self._enabled = config.memory_peers > 0
         self._launcher = launcher
-        self._last_error = ""
+        self._errors = OnceLogger(logger)
         self._failing_since: float | None = None
         """The monotonic time of the first failed transfer since the last complete replica."""
         self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="replication")
@@ -121,7 +122,9 @@ class Replicator:
             return
         for checkpoint in msgspec.json.decode(offer, type=tuple[CheckpointId, ...]):
             if checkpoint not in self.list_replicas() and is_on_lineage(checkpoint, attempt.attempt, attempt.lineage):
-                self._transfer = asyncio.create_task(self._replicate(attempt, listener, checkpoint))
+                self._transfer = spawn(
+                    self._replicate(attempt, listener, checkpoint), name="replication", critical=False
+                )
 
     async def _replicate(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         outcome = await run_in_thread(self._threads, lambda: self._store_replica(attempt, listener, checkpoint))
@@ -131,10 +134,8 @@ class Replicator:
         if self._failing_since is None and self._attempt is attempt:
             self._failing_since = time.monotonic()
         is_expected = isinstance(outcome, (DamagedCheckpointError, StoreUnreachableError, MemoryTierError, OSError))
-        message = str(outcome) if is_expected else "".join(traceback.format_exception(outcome))
-        if message != self._last_error:
-            self._last_error = message
-            logger.warning("cannot replicate the peer's checkpoint %s: %s", checkpoint, message)
+        message = f"cannot replicate the peer's checkpoint {checkpoint}: {outcome}"
+        self._errors.log(message, key=str(outcome), bug=None if is_expected else outcome)
 
     def _store_replica(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         def is_needed() -> bool:

@@ -1,16 +1,17 @@
 """Discovers the pod's network interfaces, checks `network.interface` against them and measures their throughput."""
 
 import socket
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import psutil
 
 from ciuic.protocol.accelerators import parse_vendor
 from ciuic_agent.ranks.launch import find_interface_name, get_pod_address
+from ciuic_agent.threads import Worker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, get_subnet, match_interfaces
 from ciuic_api.wire.preflight import Finding, Interface, Preflight, Probe, ProbeTarget, Severity
@@ -162,7 +163,7 @@ def start_probe_server(boot: str) -> int:
     listener = socket.create_server(
         ("", 0), family=socket.AF_INET6 if dualstack else socket.AF_INET, dualstack_ipv6=dualstack
     )
-    threading.Thread(target=_serve, args=(listener, boot.encode()), name="probe-server", daemon=True).start()
+    Worker("probe server", partial(_serve, listener, boot.encode())).start()
     return int(listener.getsockname()[1])
 
 

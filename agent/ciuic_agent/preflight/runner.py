@@ -15,6 +15,7 @@ from ciuic_agent.preflight.software import check_software
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.rdma.selection import check_rdma
 from ciuic_agent.threads import run_in_thread
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, find_counterpart
 from ciuic_api.wire.messages import Directive
@@ -135,7 +136,7 @@ class PreflightRunner:
             self._checked = None
         if self._check_task is not None:
             self._check_task.cancel()
-        self._check_task = asyncio.create_task(self._check_until_passed(is_waiting))
+        self._check_task = spawn(self._check_until_passed(is_waiting), name="preflight checks")
 
     def apply_directive(self, directive: Directive) -> None:
         """Apply the mode and the selected interface, and start any requested measurement. This is idempotent."""
@@ -154,7 +155,7 @@ class PreflightRunner:
             self._cancel_measurement()
             self._request = request
             work = self._probe(request) if isinstance(request, tuple) else self._benchmark(request, directive.attempt)
-            self._measurement_task = asyncio.create_task(work)
+            self._measurement_task = spawn(work, name="preflight measurement", critical=False)
 
     def _cancel_measurement(self) -> None:
         if self._measurement_task is not None:

@@ -9,17 +9,18 @@ import logging
 import os
 import signal
 import subprocess
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from ciuic.ipc import rank_env
 from ciuic_agent.log import write_line
 from ciuic_agent.prefork.fork_client import CannotForkError, ForkServer
 from ciuic_agent.ranks.output import RankOutput, render_line
+from ciuic_agent.threads import Worker
 from ciuic_api.launchers import SHELLS
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_store.redaction import redact
@@ -131,8 +132,9 @@ def start_rank(
 def start_forwarding(process: RankProcess, reader: int, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
     """Start a thread that copies a rank's output from the pipe `reader` to the pod's log."""
     process.output = RankOutput(reader)
-    arguments = (process.output, process, on_line, on_eof)
-    threading.Thread(target=_forward_output, args=arguments, name=f"rank {process.rank}", daemon=True).start()
+    # The iterator outlives an error in the thread, because closing the pipe would kill the rank with SIGPIPE.
+    lines = process.output.read_lines(lambda text: on_line(process.rank, render_line(text), b"\r" in text))
+    Worker(f"rank {process.rank}", partial(_forward_output, lines, process, on_line, on_eof)).start()
 
 
 def _fork_or_exec(
@@ -162,9 +164,11 @@ def _fork_or_exec(
     return process.pid
 
 
-def _forward_output(output: RankOutput, rank: RankProcess, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
+def _forward_output(
+    lines: Iterator[bytes], rank: RankProcess, on_line: LineCallback, on_eof: Callable[[], None]
+) -> None:
     prefix = f"[rank {rank.rank}] ".encode()
-    for line in output.read_lines(lambda text: on_line(rank.rank, render_line(text), b"\r" in text)):
+    for line in lines:
         text = render_line(line)
         # NCCL logs many lines while it shuts down, which would displace the error that caused the exit.
         if not JSON_RECORD_PREFIX.match(text) and " NCCL INFO " not in text:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import IO, TypeVar
 
+from ciuic_api.backoff import backoff_seconds
 from ciuic_store.backends.transfers import (
     RangeReader,
     RequestBody,
@@ -76,8 +77,7 @@ class IncompleteUpload:
 
 def compute_backoff_seconds(attempts: int) -> float | None:
     """Return the jittered backoff in seconds after `attempts` failed attempts, or None if no attempts remain."""
-    first, longest = PART_BACKOFF_SECONDS
-    delay = random.uniform(0.5, 1.0) * min(longest, first * 2 ** (attempts - 1))
+    delay = random.uniform(0.5, 1.0) * backoff_seconds(attempts, *PART_BACKOFF_SECONDS)
     return delay if attempts < PART_ATTEMPTS else None
 
 
