@@ -18,7 +18,7 @@ from ciuic import progress
 from ciuic.ipc import fault_injection, flight_recorder, workers
 from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.ipc.workers import Stage, Worker
-from ciuic.system import ptrace
+from ciuic.system import procfs, ptrace
 
 from .activity import ActivitySampler
 from .launcher_support import redirect_output
@@ -66,13 +66,13 @@ class Registration:
         training = {
             worker.pid for worker in workers.read_workers(self._directory).values() if worker.stage is Stage.TRAINING
         }
-        return bool(training) and not training.isdisjoint(workers.list_ancestors(self._pid))
+        return bool(training) and not training.isdisjoint(procfs.list_ancestors(self._pid))
 
     def register_launcher(self, name: str) -> None:
         """Record that this process is a launcher, so neither it nor the front ends above it are workers."""
         if self._stage == Stage.TRAINING or self.has_training_ancestor():
             return
-        pids = {self._pid, *workers.list_ancestors(self._pid)}
+        pids = {self._pid, *procfs.list_ancestors(self._pid)}
         with self._lock_workers() as registered:
             self._worker = None
             if workers.read_launcher(self._directory) is None:
@@ -105,7 +105,7 @@ class Registration:
         worker = Worker(self._pid, local_rank, rank, world_size, Stage(self._stage))
         with self._lock_workers() as registered:
             holder = registered.get(local_rank, worker)
-            if holder.pid != self._pid and holder.stage >= worker.stage and workers.is_running(holder.pid):
+            if holder.pid != self._pid and holder.stage >= worker.stage and procfs.is_running(holder.pid):
                 self._worker = None
                 return
             workers.write_worker(self._directory, worker)

@@ -85,28 +85,6 @@ def read_rank_environs(directory: Path) -> list[dict[str, str]]:
     return _read_json(directory / _ENVIRONS_FILE) or []
 
 
-def is_running(pid: int) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    fields = _read_stat(pid)
-    return bool(fields) and fields[0] not in (b"Z", b"X")
-
-
-def list_ancestors(pid: int) -> list[int]:
-    """Return the PIDs of a process's ancestors, starting with its parent."""
-    ancestors = []
-    while fields := _read_stat(pid):
-        pid = int(fields[1])
-        ancestors.append(pid)
-    return ancestors
-
-
-def _read_stat(pid: int) -> list[bytes]:
-    try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return []
-
-
 def _get_worker_file(directory: Path, worker: Worker) -> Path:
     return directory / f"worker-{worker.local_rank:05d}.json"
 

@@ -5,7 +5,6 @@ or holds the GIL in native code. Only the flight recorder dump needs the rank's 
 for it.
 """
 
-import os
 import subprocess
 import sys
 import time
@@ -18,9 +17,9 @@ import msgspec
 from msgspec.structs import asdict
 
 from ciuic.ipc import flight_recorder
-from ciuic.system import cgroup_memory
+from ciuic.system import cgroup_memory, procfs
+from ciuic.system.procfs import list_descendants
 from ciuic_agent.ranks.group import RankInfo
-from ciuic_agent.ranks.processes import list_descendants
 from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS, MAX_OUTPUT_LINES, Collective, RankOutput, Stack
 
 SAMPLE_INTERVAL_SECONDS = 1.0
@@ -34,7 +33,6 @@ MAX_COLLECTIVES = 100
 MAX_OUTPUT_CHARACTERS = 8 * 1024
 """The ranks of a pod share this much output in a report."""
 MAX_FILE_CHARACTERS = 64 * 1024
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 POD_FILES = (
     "/sys/fs/cgroup/memory.events",
     "/sys/fs/cgroup/memory.pressure",
@@ -145,19 +143,13 @@ def _inspect_children(pids: list[int], deadline: float) -> dict[str, Any]:
 
 
 def _read_process_state(pid: int) -> str:
-    fields = _read_stat(pid)
-    return fields[0] if fields else ""
+    stat = procfs.read_stat(pid)
+    return stat.state if stat is not None else ""
 
 
 def _read_cpu_seconds(pid: int) -> float:
-    """Return the user and system CPU time of all threads of a process, in seconds."""
-    fields = _read_stat(pid)
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND if fields else 0.0
-
-
-def _read_stat(pid: int) -> list[str]:
-    """Return the fields of /proc/PID/stat that follow the process name."""
-    return _read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    stat = procfs.read_stat(pid)
+    return stat.cpu_seconds if stat is not None else 0.0
 
 
 def _read_file(path: str) -> str:

@@ -9,13 +9,12 @@ import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from ciuic.ipc.progress import Activity
-from ciuic_agent.ranks.processes import list_descendants
+from ciuic.system import procfs
 from ciuic_api.wire.messages import RankState
 
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, _INET_DIAG_INFO = 4, 20, 0x301, 2
@@ -52,12 +51,9 @@ def read_traffic(pids: Iterable[int]) -> dict[int, Traffic]:
 
 
 def _list_socket_inodes(pid: int) -> Iterator[int]:
-    with suppress(OSError):
-        for descriptor in Path("/proc", str(pid), "fd").iterdir():
-            with suppress(OSError):
-                target = str(descriptor.readlink())
-                if target.startswith("socket:["):
-                    yield int(target.removeprefix("socket:[").removesuffix("]"))
+    for target in procfs.list_open_files(pid) or ():
+        if target.startswith("socket:["):
+            yield int(target.removeprefix("socket:[").removesuffix("]"))
 
 
 def _dump_connections(family: int) -> Iterator[bytes]:
@@ -162,17 +158,9 @@ class ActivityTracker:
 def sample_process(pid: int) -> ProcessSample:
     """Read a process tree from /proc. Processes that have exited or cannot be read are left out."""
     io_bytes, stopped = 0, False
-    members = (pid, *list_descendants(pid))
+    members = (pid, *procfs.list_descendants(pid))
     for member in members:
-        counters = _read_fields(member, "io")
+        counters = procfs.read_fields(member, "io")
         io_bytes += sum(int(counters.get(name, 0)) for name in IO_COUNTERS)
-        stopped = stopped or _read_fields(member, "status").get("State", "").startswith("T")
+        stopped = stopped or procfs.read_fields(member, "status").get("State", "").startswith("T")
     return ProcessSample(io_bytes, stopped, read_traffic(members))
-
-
-def _read_fields(pid: int, name: str) -> dict[str, str]:
-    try:
-        lines = Path("/proc", str(pid), name).read_text(errors="replace").splitlines()
-    except OSError:
-        return {}
-    return {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from ciuic.system import procfs
+
 SHM_DIR = Path("/dev/shm")
 SEGMENT_PATTERNS = ("psm_*", "torch_*", "nccl-*", "deepspeed_allreduce_buffer*")
 """The file name patterns of shared memory segments created by Python, PyTorch, NCCL and DeepSpeed."""
@@ -23,12 +25,8 @@ def remove_unused_segments() -> None:
 
 
 def _list_paths_in_use() -> Iterator[str]:
-    for process in Path("/proc").iterdir():
-        if process.name.isdecimal():
-            with suppress(OSError):  # the process has exited or belongs to another user
-                for line in (process / "maps").read_text(errors="replace").splitlines():
-                    if f"{SHM_DIR}/" in line:
-                        yield line[line.index(f"{SHM_DIR}/") :]
-                for descriptor in (process / "fd").iterdir():
-                    with suppress(OSError):
-                        yield str(descriptor.readlink())
+    for pid in procfs.scan_processes():
+        for line in procfs.read_file(pid, "maps").decode(errors="replace").splitlines():
+            if f"{SHM_DIR}/" in line:
+                yield line[line.index(f"{SHM_DIR}/") :]
+        yield from procfs.list_open_files(pid) or ()

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from ciuic.ipc import fault_injection, messages, workers
 from ciuic.ipc.progress import Activity, Progress, ProgressReader
-from ciuic.system import cgroup_memory
+from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.prefork import fork_client
 from ciuic_agent.prefork.fork_client import ForkServer
 from ciuic_agent.ranks.activity import ActivityTracker
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
-from ciuic_agent.ranks.processes import RankProcess, RankProcesses, list_descendants
+from ciuic_agent.ranks.processes import RankProcess, RankProcesses
 from ciuic_agent.ranks.reporting import (
     MetricsTracker,
     StartupStage,
@@ -205,7 +205,7 @@ class RankGroup:
         return tuple(self._observe_script(state, running.get(state.rank), now) for state in states)
 
     def _read_running_workers(self) -> dict[int, workers.Worker]:
-        return {rank: worker for rank, worker in self._read_workers().items() if workers.is_running(worker.pid)}
+        return {rank: worker for rank, worker in self._read_workers().items() if procfs.is_running(worker.pid)}
 
     def _read_workers(self) -> dict[int, workers.Worker]:
         """Return the latest processes that the startup hook has registered, keyed by global rank."""
@@ -286,4 +286,4 @@ class RankGroup:
 
 
 def _uses_rdma_device() -> bool | None:
-    return has_open_device(list_descendants(os.getpid()))
+    return has_open_device(procfs.list_descendants(os.getpid()))

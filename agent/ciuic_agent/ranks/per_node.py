@@ -18,19 +18,14 @@ import psutil
 
 from ciuic.ipc import launchers, workers
 from ciuic.ipc.workers import Stage, Worker
+from ciuic.system import procfs
 from ciuic_agent.prefork.fork_client import ForkServer
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.processes import (
-    PARENT,
-    STATE,
-    THREADS,
     LineCallback,
     RankProcess,
     RankProcesses,
     find_sigterm_targets,
-    list_descendants,
-    read_executable_name,
-    read_proc_file,
     send_signal,
     start_forwarding,
     start_rank,
@@ -61,7 +56,7 @@ class WorkerDiscovery:
     def find_workers(self, now: float) -> dict[int, Worker]:
         """Return the latest worker of each local rank. It may have exited."""
         registered = workers.read_workers(self.attempt_dir)
-        if now >= self._next_scan_at and not any(workers.is_running(worker.pid) for worker in registered.values()):
+        if now >= self._next_scan_at and not any(procfs.is_running(worker.pid) for worker in registered.values()):
             self._next_scan_at = now + min(MAX_SCAN_SECONDS, max(MIN_SCAN_SECONDS, (now - self._started_at) / 10))
             self._scan_processes()
         if registered or (self._launcher and not self._per_node):  # A launcher does not register as a worker.
@@ -84,13 +79,13 @@ class WorkerDiscovery:
         return None
 
     def _scan_processes(self) -> None:
-        for pid in list_descendants(os.getpid()):
+        for pid in procfs.list_descendants(os.getpid()):
             with suppress(psutil.Error, KeyError, ValueError):
                 process = psutil.Process(pid)
                 if not self._launcher and (name := find_launcher(process.cmdline())) and not _has_python_ancestor(pid):
                     self._launcher = name
                 if not self.is_hook_missing and "LOCAL_RANK" in process.environ():
-                    self.is_hook_missing = b"libtorch_python" in read_proc_file(pid, "maps")
+                    self.is_hook_missing = b"libtorch_python" in procfs.read_file(pid, "maps")
                 parent = process.ppid()
                 if self._per_node and parent != os.getpid() and "LOCAL_RANK" not in psutil.Process(parent).environ():
                     environ = process.environ()
@@ -100,14 +95,11 @@ class WorkerDiscovery:
 
 def _has_python_ancestor(pid: int) -> bool:
     """Return whether a Python program has started this process. It may be a training rank that launches an evaluation."""
-    ancestors = takewhile(lambda ancestor: ancestor != os.getpid(), workers.list_ancestors(pid))
-    return any(read_executable_name(ancestor).startswith("python") for ancestor in ancestors)
+    ancestors = takewhile(lambda ancestor: ancestor != os.getpid(), procfs.list_ancestors(pid))
+    return any(procfs.read_executable_name(ancestor).startswith("python") for ancestor in ancestors)
 
 
 logger = logging.getLogger(__name__)
-
-WAIT_STATUS = 49
-"""The index of a zombie's wait status in the fields that follow the process name in /proc/PID/stat."""
 
 
 class LauncherProcesses(RankProcesses):
@@ -171,7 +163,7 @@ class LauncherProcesses(RankProcesses):
         for pid, rank in running.items():
             if not rank.terminated:
                 rank.terminated = True
-                for target in find_sigterm_targets(pid) if read_executable_name(pid) in SHELLS else [pid]:
+                for target in find_sigterm_targets(pid) if procfs.read_executable_name(pid) in SHELLS else [pid]:
                     send_signal(target, signal.SIGTERM)
         if not running:
             super().terminate()
@@ -202,15 +194,15 @@ class LauncherProcesses(RankProcesses):
         """Take a worker's exit code from its zombie or from the launcher's record. Without either, the command's applies."""
         if rank.reaped_code is not None:
             return
-        stat = read_proc_file(pid, "stat").rpartition(b")")[2].split() if rank.pid is not None else []
-        if stat and (stat[STATE] != b"Z" or int(stat[THREADS]) > 1):
+        stat = procfs.read_stat(pid) if rank.pid is not None else None
+        if stat is not None and stat.is_alive:
             return
         rank.pid, rank.exited_at = None, rank.exited_at or now
         if record := launchers.read_exit(self._discovery.attempt_dir, pid):
             exit_code, seen_at = record
             rank.record_exit(exit_code, min(seen_at, rank.exited_at))
-        elif stat and read_executable_name(int(stat[PARENT])) not in SHELLS:  # A shell script may handle the failure.
-            rank.record_exit(os.waitstatus_to_exitcode(int(stat[WAIT_STATUS])), rank.exited_at)
+        elif stat and procfs.read_executable_name(stat.parent) not in SHELLS:  # A shell script may handle the failure.
+            rank.record_exit(os.waitstatus_to_exitcode(stat.wait_status), rank.exited_at)
 
     def _apply_launcher_exit(self, launcher: RankProcess, now: float) -> None:
         """Give the command's exit code to ranks without their own, and make sure that a failed command fails a rank."""

@@ -14,9 +14,9 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 
 from ciuic.ipc import rank_env
+from ciuic.system import procfs
 from ciuic_agent.log import write_line
 from ciuic_agent.prefork.fork_client import CannotForkError, ForkServer
 from ciuic_agent.ranks.output import RankOutput, render_line
@@ -34,9 +34,6 @@ EOF_TIMEOUT_SECONDS = 0.3
 """The time to wait for EOF after a rank exits. A child such as `tee` may still forward output, or never close the pipe."""
 NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
 """The shell's conventional exit codes for a command that is not found or cannot be executed."""
-MAX_SCANS = 5
-STATE, PARENT, THREADS = 0, 1, 17
-"""Indexes into the fields that follow the process name in /proc/PID/stat."""
 LineCallback = Callable[[int, str, bool], None]
 """A callback that receives a rank, its output text, and whether that is a complete line or progress bar update."""
 
@@ -248,7 +245,7 @@ class RankProcesses:
         known = {rank.running_pid for rank in self.list_tracked()}
         if self.fork_server is not None:
             known.add(self.fork_server.pid)
-        return [pid for pid in list_descendants(os.getpid()) if pid not in known]
+        return [pid for pid in procfs.list_descendants(os.getpid()) if pid not in known]
 
     def list_pids(self) -> list[int]:
         """Return the PIDs of the running ranks and of all processes that ranks have started."""
@@ -280,10 +277,12 @@ def find_sigterm_targets(leader: int) -> list[int]:
     - Wrapper shells without a SIGTERM trap. They would exit first and lose the program's exit code.
     - Pipe readers such as `tee`, if the program handles SIGTERM and may therefore print more.
     """
-    parents, alive = _scan_processes()
-    group = [pid for pid in alive if _get_process_group(pid) == leader]
+    parents = {
+        pid: stat.parent for pid, stat in procfs.scan_processes().items() if stat.is_alive and stat.group == leader
+    }
+    group = list(parents)
     parent_pids = {parents[pid] for pid in group}
-    shells = {pid for pid in parent_pids & {*group} if read_executable_name(pid) in SHELLS}
+    shells = {pid for pid in parent_pids & {*group} if procfs.read_executable_name(pid) in SHELLS}
     reached: list[int] = []
     frontier = [pid for pid in group if parents[pid] not in group]
     while frontier:
@@ -296,45 +295,18 @@ def find_sigterm_targets(leader: int) -> list[int]:
     return targets + [pid for pid in shells & {*reached} if _has_trap(pid)]
 
 
-def read_executable_name(pid: int) -> str:
-    """Return the file name of a process's executable. For a script this is the interpreter, unlike in /proc/PID/comm."""
-    try:
-        return Path("/proc", str(pid), "exe").readlink().name
-    except OSError:
-        return ""
-
-
 def _has_trap(shell: int) -> bool:
     """Return whether a shell traps SIGTERM. With only an EXIT trap, bash catches all fatal signals, including SIGILL."""
     return _catches_signal(shell, signal.SIGTERM) and not _catches_signal(shell, signal.SIGILL)
 
 
 def _catches_signal(pid: int, number: int) -> bool:
-    caught = next(
-        (line for line in read_proc_file(pid, "status").splitlines() if line.startswith(b"SigCgt:")), b"SigCgt: 0"
-    )
-    return bool(int(caught.split()[1], 16) >> (number - 1) & 1)
+    caught = int(procfs.read_fields(pid, "status").get("SigCgt", "0"), 16)
+    return bool(caught >> (number - 1) & 1)
 
 
 def _reads_pipe(pid: int) -> bool:
-    try:
-        return str(Path("/proc", str(pid), "fd", "0").readlink()).startswith("pipe:")
-    except OSError:
-        return False
-
-
-def _get_process_group(pid: int) -> int:
-    try:
-        return os.getpgid(pid)
-    except ProcessLookupError:
-        return 0
-
-
-def read_proc_file(pid: int, name: str) -> bytes:
-    try:
-        return Path("/proc", str(pid), name).read_bytes()
-    except OSError:
-        return b""
+    return (procfs.read_link(pid, "fd/0") or "").startswith("pipe:")
 
 
 def _signal_group(leader: int, number: int) -> None:
@@ -351,46 +323,3 @@ def _ignore_signal_errors(kill: Callable[[], None]) -> None:
         kill()
     except (ProcessLookupError, PermissionError):
         return
-
-
-def list_descendants(root: int) -> list[int]:
-    """Return the PIDs of the live descendants of `root`. A zombie counts only if it still has running threads."""
-    for _ in range(MAX_SCANS):
-        parents, alive = _scan_processes()
-        pids, is_inconsistent = _select_descendants(root, parents, alive)
-        if not is_inconsistent:
-            break
-    return pids
-
-
-def _scan_processes() -> tuple[dict[int, int], set[int]]:
-    """Return the parent PID of every process, and the set of PIDs that are alive."""
-    parents: dict[int, int] = {}
-    alive: set[int] = set()
-    for name in os.listdir("/proc"):  # noqa: PTH208 - called often
-        if name.isdecimal():
-            try:
-                text = Path("/proc", name, "stat").read_text(errors="replace")
-            except (FileNotFoundError, ProcessLookupError):
-                continue
-            fields = text.rsplit(")", 1)[1].split()
-            parents[int(name)] = int(fields[PARENT])
-            if fields[STATE] not in ("Z", "X") or int(fields[THREADS]) > 1:  # the state covers only the main thread
-                alive.add(int(name))
-    return parents, alive
-
-
-def _select_descendants(root: int, parents: Mapping[int, int], alive: set[int]) -> tuple[list[int], bool]:
-    """Return the descendants of `root` in a scan of /proc, and whether the scan must be repeated.
-
-    If a parent exited during the scan, its children have been reparented, possibly to `root`.
-    """
-    pids, is_inconsistent = [], False
-    for pid in alive:
-        current = pid
-        while current != root and current in parents:
-            current = parents[current]
-        is_inconsistent = is_inconsistent or current not in (root, 0)
-        if current == root and pid != root:
-            pids.append(pid)
-    return sorted(pids), is_inconsistent

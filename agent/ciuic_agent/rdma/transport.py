@@ -2,10 +2,9 @@
 
 import re
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-from pathlib import Path
 
 from ciuic.protocol.accelerators import TRANSPORT_BACKENDS, parse_vendor
+from ciuic.system import procfs
 from ciuic_agent.rdma.ports import DEVICE_DIR
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Transport, TransportUse
@@ -29,15 +28,11 @@ def has_open_device(pids: Iterable[int]) -> bool | None:
     """Return whether any of the processes has an RDMA device open, or None if that cannot be determined."""
     result: bool | None = False
     for pid in pids:
-        try:
-            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-                with suppress(FileNotFoundError):
-                    if str(descriptor.readlink()).startswith(f"{DEVICE_DIR}/uverbs"):
-                        return True
-        except (FileNotFoundError, ProcessLookupError):
-            continue
-        except OSError:
+        targets = procfs.list_open_files(pid)
+        if targets is None:
             result = None
+        elif any(target.startswith(f"{DEVICE_DIR}/uverbs") for target in targets):
+            return True
     return result
 
 

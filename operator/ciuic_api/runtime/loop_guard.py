@@ -19,6 +19,8 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
+from ciuic.system import procfs
+
 REPORT_FILE_ENV = "CIUIC_BLOCKED_LOOP_FILE"
 """If this variable is set, the process appends a report to the named file each time that its event loop is blocked."""
 LIMIT_SECONDS = 1.0
@@ -35,7 +37,7 @@ class LoopGuard:
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._cpu_clock = time.pthread_getcpuclockid(self._thread_id)
-        self._stat_path = Path(f"/proc/self/task/{threading.get_native_id()}/stat")
+        self._native_id = threading.get_native_id()
         self._cpu_seconds_at_tick = time.thread_time()
         self._is_reported = False
         """Whether the current blockage has been reported."""
@@ -61,10 +63,10 @@ class LoopGuard:
         while not self._stopped.wait(self._interval_seconds) and not self._loop.is_closed():
             try:
                 cpu_seconds = time.clock_gettime(self._cpu_clock)
-                state = self._stat_path.read_text().rpartition(")")[2].split()[0]
             except OSError:
                 return  # The loop's thread has ended.
-            is_sleeping = state == "S" and cpu_seconds == previous_cpu_seconds
+            stat = procfs.read_stat(self._native_id)
+            is_sleeping = stat is not None and stat.state == "S" and cpu_seconds == previous_cpu_seconds
             sleeping_samples = sleeping_samples + 1 if is_sleeping else 0
             previous_cpu_seconds = cpu_seconds
             if self._is_reported or not self._loop.is_running():

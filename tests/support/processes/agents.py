@@ -11,7 +11,7 @@ from typing import Any
 
 from ciuic.prefork import fork_server
 from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
-from ciuic_agent.ranks.processes import list_descendants
+from ciuic.system.procfs import list_descendants
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
