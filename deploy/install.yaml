@@ -1896,7 +1896,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 31
+                      maxItems: 32
                       items:
                         type: string
                         enum:
@@ -1914,6 +1914,7 @@ spec:
                         - GpuFault
                         - LogRuleTriggered
                         - ResourcePressure
+                        - VolumeBlocked
                         - CheckpointStale
                         - ReplicationLagging
                         - CheckpointNotDetected
@@ -2719,7 +2720,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 25
+                maxItems: 26
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.

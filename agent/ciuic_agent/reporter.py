@@ -1,5 +1,6 @@
 """Assembly of the reports that the agent sends to the operator."""
 
+import logging
 import os
 import time
 
@@ -8,9 +9,13 @@ from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.rdma.transport import explain_transport, has_detectable_transport
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, RankState, Report, TransportUse
 from ciuic_api.wire.preflight import Preflight
+from ciuic_store.volume_watch import DEADLINE_SECONDS, find_blocked_volume
+
+logger = logging.getLogger(__name__)
 
 
 class Reporter:
@@ -28,6 +33,7 @@ class Reporter:
         self._checkpoints = checkpoints
         self._resource_pressure = resource_pressure
         self._sequence = 0
+        self._volume_warnings = OnceLogger(logger)
         self._urgent_state: tuple[object, ...] = ()
 
     def build_report(self) -> Report:
@@ -70,6 +76,7 @@ class Reporter:
             diagnostics=runner.diagnostics.get_summary(pod.local.started_attempt),
             log=ranks.log.get_states(),
             resource_pressure=self._resource_pressure.warnings,
+            blocked_volume=self._check_volumes(now),
             gpu_faults=runner.gpus.faults,
             gpus=runner.gpus.usage,
             load=round(os.getloadavg()[0] / (os.cpu_count() or 1), 1),
@@ -107,6 +114,21 @@ class Reporter:
             tuple(ranks.warnings.values()),
         )
         return self._urgent_state != previous
+
+    def _check_volumes(self, now: float) -> str | None:
+        """Return the path of a blocked volume.
+
+        The agent keeps waiting for it. Giving up a verification would hide the checkpoints on the volume, and the job
+        would restart from an older one.
+        """
+        path = find_blocked_volume(now)
+        if path is None:
+            self._volume_warnings.reset("all volumes are responding again")
+        else:
+            self._volume_warnings.log(
+                f"the volume of {path} has not responded for {DEADLINE_SECONDS:.0f} s; check its mount"
+            )
+        return path
 
     def _get_preflight(self) -> Preflight | None:
         """Return the preflight result, which also tells the operator that the snapshots have been verified."""

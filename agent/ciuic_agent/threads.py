@@ -17,6 +17,7 @@ from typing import TypeVar
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
+from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +30,7 @@ RESTART_SECONDS = (0.1, 5.0)
 
 def run_concurrently(function: Callable[[Item], Result], items: Collection[Item]) -> list[Result]:
     """Apply a function to each item in threads. The first item's error is raised once no call is running."""
-    with ThreadPoolExecutor(MAX_THREADS, "shards") as pool:
+    with watch_volume(None), ThreadPoolExecutor(MAX_THREADS, "shards") as pool:
         return list(pool.map(function, items))
 
 

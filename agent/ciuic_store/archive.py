@@ -16,6 +16,7 @@ from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.layouts import FileVersion, Layout, read_version
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.shards import ShardReader
+from ciuic_store.volume_watch import watch_volume
 
 INDEX_NAME = ".ciuic-index-v1.json"
 
@@ -70,7 +71,8 @@ class ArchiveReader(RangeReader):
         while position < part.stop:
             number = bisect.bisect_right(self._starts, position) - 1
             length = min(part.stop, self._starts[number + 1]) - position
-            pieces.append(self._read_segment(self._segments[number], position - self._starts[number], length))
+            with watch_volume(self._part.root):
+                pieces.append(self._read_segment(self._segments[number], position - self._starts[number], length))
             position += length
         return memoryview(b"".join(pieces))
 

@@ -34,6 +34,7 @@ REPORT_TEXT_FIELDS = frozenset(
         "problem",
         "refused",
         "resource_pressure",
+        "blocked_volume",
     }
 )
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""

@@ -722,6 +722,18 @@ class Reason(enum.StrEnum):
         command=_DESCRIBE,
         alert=Alerting.UNTIL_RESOLVED,
     )
+    VOLUME_BLOCKED = Entry(
+        "VolumeBlocked",
+        Severity.WARNING,
+        Text("A volume of a pod has not responded for two minutes.", "Pod 的某个存储卷已有两分钟没有响应。"),
+        effect=Text(
+            "Checkpoints on it are neither uploaded nor restored. If it delays a restart, the pod is replaced once.",
+            "该卷上的检查点无法上传或恢复；若因此无法重启，Pod 将被替换一次。",
+        ),
+        remedy=Text("Check the file server and the mount on the node.", "请检查文件服务器以及节点上的挂载。"),
+        command=_NODE,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
     CHECKPOINT_STALE = Entry(
         "CheckpointStale",
         Severity.WARNING,

@@ -40,6 +40,7 @@ from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.redaction import redact
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
 
@@ -335,8 +336,10 @@ class Uploader:
         return 0
 
     def _upload_output(self, name: str, path: Path) -> None:
-        with suppress(FileNotFoundError), path.open("rb") as file:
-            logger.info("uploaded %s to %s", path, self._repository.put_output(self._context.attempt, name, file))
+        with suppress(FileNotFoundError), watch_volume(path), path.open("rb") as file:
+            with watch_volume(None):
+                uri = self._repository.put_output(self._context.attempt, name, file)
+            logger.info("uploaded %s to %s", path, uri)
 
     def _record_throughput(self, size_bytes: int, started_at: float) -> None:
         seconds = self._clock() - started_at

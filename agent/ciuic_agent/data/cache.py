@@ -31,13 +31,13 @@ class ShardCache:
 
     def __init__(self, directory: Path, limit_bytes: int = 0, min_free_fraction: float = MIN_FREE_FRACTION) -> None:
         """Create the cache. If `limit_bytes` is 0, only the free disk space limits its size."""
-        self._directory = directory
+        self.directory = directory
         self._limit_bytes = limit_bytes
         self._min_free_fraction = min_free_fraction
         self._locked_files: dict[Path, BinaryIO] = {}
 
     def get_path(self, file: DataFile) -> Path:
-        return self._directory / hashlib.sha256(f"{file.url} {file.size_bytes} {file.crc32}".encode()).hexdigest()[:32]
+        return self.directory / hashlib.sha256(f"{file.url} {file.size_bytes} {file.crc32}".encode()).hexdigest()[:32]
 
     def acquire(self, file: DataFile) -> bool:
         """Return whether a valid copy of the file is cached, and if so lock it against eviction."""
@@ -80,7 +80,7 @@ class ShardCache:
             raise
 
     def _write(self, file: DataFile, chunks: Iterable[bytes]) -> bool:
-        self._directory.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         path = self.get_path(file)
         part = path.with_suffix(".part")
         with part.open("ab") as stream:
@@ -108,7 +108,7 @@ class ShardCache:
     def _evict(self, size_bytes: int) -> None:
         """Evict unlocked files, least recently used first, until `size_bytes` fit into the cache."""
         entries = []
-        for path in self._directory.iterdir():
+        for path in self.directory.iterdir():
             with suppress(FileNotFoundError):
                 status = path.stat()
                 entries.append((status.st_mtime, path, status.st_size))
@@ -126,7 +126,7 @@ class ShardCache:
                 used_bytes -= size
 
     def _get_available_bytes(self, used_bytes: int) -> int:
-        disk = os.statvfs(self._directory)
+        disk = os.statvfs(self.directory)
         free = disk.f_bavail * disk.f_frsize - int(self._min_free_fraction * disk.f_blocks * disk.f_frsize)
         return min(free, self._limit_bytes - used_bytes) if self._limit_bytes else free
 

@@ -27,6 +27,7 @@ from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.data_requests import RUN_SCHEME, DataFile, DownloadProblem, ObjectSummary, Operation
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +64,9 @@ class DataRequestServer:
 
     def _fetch_until_stopped(self) -> None:
         while not self._worker.stopping:
-            if not self._fetch_next():
+            with watch_volume(self._cache.directory if self._cache is not None else None):
+                made_progress = self._fetch_next()
+            if not made_progress:
                 self._worker.sleep(RETRY_SECONDS if self._problems else POLL_SECONDS)
 
     def _fetch_next(self) -> bool:
@@ -99,7 +102,7 @@ class DataRequestServer:
             if path.exists():
                 return False
             temporary = path.with_name(f".{file.name}")
-            with temporary.open("wb") as stream:
+            with watch_volume(None), temporary.open("wb") as stream:
                 size_bytes = sum(stream.write(piece) for piece in self._run_operation(bucket, key, file))
             if file.pieces and size_bytes != sum(piece.size_bytes for piece in file.pieces):
                 raise DamagedCheckpointError(f"a file in {file.url} is truncated; upload it again")

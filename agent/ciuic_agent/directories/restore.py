@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Set
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,7 +16,8 @@ from ciuic_store import layouts
 from ciuic_store.archive import Part, read_index
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import TransferCanceledError
-from ciuic_store.repository import MAX_CONCURRENCY, CheckpointRepository
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.volume_watch import watch_volume
 
 POLL_SECONDS = 0.1
 
@@ -30,8 +30,7 @@ class _Download:
     ) -> None:
         manifest = repository.get_manifest(checkpoint)
         self._reader = repository.open_reader(manifest, is_needed)
-        with ThreadPoolExecutor(MAX_CONCURRENCY, "indexes") as pool:
-            self._indexes = list(pool.map(partial(read_index, self._reader), range(manifest.world_size)))
+        self._indexes = run_concurrently(partial(read_index, self._reader), range(manifest.world_size))
         self.part = self._indexes[0].part
         self.best = manifest.shards[0].best
 
@@ -53,7 +52,12 @@ class _Download:
                     start = index.offsets[path]
                     chunks = self._reader.read_range(slot, start, start + version.size_bytes)
                     writes.append(partial(volume.write_file, directive.attempt, path, version, chunks))
-        run_concurrently(lambda write: write(), writes)
+
+        def write_watched(write: Callable[[], None]) -> None:
+            with watch_volume(volume.root):
+                write()
+
+        run_concurrently(write_watched, writes)
 
 
 def prepare_directory(

@@ -22,6 +22,7 @@ from ciuic_store.archive import ArchiveReader, FileChangedError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.volume_watch import watch_volume
 
 
 class DirectorySource(CheckpointSource):
@@ -142,7 +143,8 @@ class DirectorySource(CheckpointSource):
 
 def _find_best(checkpoint_dir: Path, context: UploadContext) -> CheckpointId | None:
     """Identify the Trainer's best checkpoint. It was written by the last attempt that started before its step."""
-    step = layouts.read_best_step(checkpoint_dir)
+    with watch_volume(checkpoint_dir):
+        step = layouts.read_best_step(checkpoint_dir)
     if step is None:
         return None
     for link in reversed(trace_lineage(context.attempt, context.lineage)):

@@ -26,8 +26,8 @@ Polling is used instead of inotify, which does not report the writes of other no
 import logging
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,7 @@ from ciuic_api.wire.messages import Directive
 from ciuic_store import layouts
 from ciuic_store.archive import Part
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
 
@@ -137,9 +138,19 @@ class DirectoryWatcher:
 
     # --- Blocking methods for worker threads ---
 
+    @contextmanager
+    def _access_volume(self) -> Iterator[None]:
+        with self._lock, watch_volume(self._describe_root()):
+            yield
+
+    def _describe_root(self) -> str:
+        if self._volume is not None:
+            return str(self._volume.root)
+        return self._config.checkpoint_directory or "the script's checkpoint directory"
+
     def list_restorable(self, directive: Directive) -> tuple[CheckpointId, ...]:
         """Scan the directory after the previous attempt, and return the checkpoints that are complete on this volume."""
-        with self._lock:
+        with self._access_volume():
             if directive.parent is None:
                 return ()
             if self.attempt.number != directive.parent:  # The volume may have outlived the previous pod.
@@ -153,15 +164,16 @@ class DirectoryWatcher:
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
         """Restore the checkpoint and prepare the directory for an attempt. See `prepare_directory` for the errors."""
-        with self._lock:
+        with self._access_volume():
             step = directive.restore.checkpoint.step if directive.restore else -1
             self.attempt = WatchedAttempt(number=directive.attempt, slot=directive.slot, restored_step=step)
             self._open_volume()
             volume, patterns = self._volume, set(self._patterns)
             if directive.restore is not None and directive.restore.checkpoint in self._parts:
                 volume, _ = self._parts[directive.restore.checkpoint]
-        volume, name = prepare_directory(self._config, self._repository, directive, volume, patterns, is_needed)
-        with self._lock:
+        with watch_volume(self._describe_root()):
+            volume, name = prepare_directory(self._config, self._repository, directive, volume, patterns, is_needed)
+        with self._access_volume():
             self._volume, self.restored_path = volume, ""
             if volume is not None and name:
                 self.restored_path = str(volume.root / name)
@@ -171,7 +183,7 @@ class DirectoryWatcher:
 
     def finish_upload(self, checkpoint: CheckpointId, *, uploaded: bool) -> None:
         """Release a part's links. Unless it was uploaded, the part is no longer offered for a restore."""
-        with self._lock:
+        with self._access_volume():
             if checkpoint in self._parts:
                 volume, _ = self._parts[checkpoint]
                 if uploaded:
@@ -187,7 +199,7 @@ class DirectoryWatcher:
             started_at = time.monotonic()
             before = self.complete, self.attempt.outputs
             try:
-                with self._lock:
+                with self._access_volume():
                     self._poll()
                 self._error = ""
             except Exception as error:

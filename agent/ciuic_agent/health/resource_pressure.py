@@ -15,6 +15,7 @@ from ciuic.protocol.units import format_bytes
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.threads import Worker
+from ciuic_store.volume_watch import watch_volume
 
 POLL_SECONDS = 5.0
 MIN_FREE_FRACTION = 0.05
@@ -118,7 +119,8 @@ def list_volumes(mounts: str, memory_dir: Path) -> Iterator[Volume]:
         if "rw" not in options.split(",") or not (kind in FILE_SYSTEMS or kind.startswith("fuse.")):
             continue
         with suppress(OSError):  # the volume may have been unmounted
-            status, usage = Path(path).stat(), os.statvfs(path)
+            with watch_volume(path):
+                status, usage = Path(path).stat(), os.statvfs(path)
             is_node_disk = kind == "overlay" or status.st_dev == node_device
             device = node_device if is_node_disk else status.st_dev
             if device not in seen and usage.f_blocks and S_ISDIR(status.st_mode):

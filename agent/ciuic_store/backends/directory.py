@@ -26,6 +26,7 @@ from ciuic_store.backends.base import (
     WriteConflictError,
 )
 from ciuic_store.backends.transfers import RangeReader, RequestBody
+from ciuic_store.volume_watch import watch_volume
 
 PARTIAL_PREFIX = ".ciuic-partial-"
 HIDDEN_PREFIXES = (PARTIAL_PREFIX, ".nfs", ".fuse_hidden")
@@ -70,7 +71,7 @@ class DirectoryStore(Store):
         with self._translate_errors(key), suppress(FileNotFoundError):
             self._locate(key).unlink()
             _sync_directory(directory)  # After a power failure, a manifest must not reappear without its shards.
-        with suppress(OSError):
+        with suppress(OSError), watch_volume(self._run):
             while self._run in directory.parents:
                 directory.rmdir()
                 directory = directory.parent
@@ -88,9 +89,10 @@ class DirectoryStore(Store):
     def _upload(self, key: str, body: RangeReader) -> None:
         def write(_: int, offset: int, part: RequestBody) -> None:
             data = part.read()
-            while data:
-                written = os.pwrite(file.fileno(), data, offset)
-                data, offset = data[written:], offset + written
+            with watch_volume(self._run):
+                while data:
+                    written = os.pwrite(file.fileno(), data, offset)
+                    data, offset = data[written:], offset + written
 
         with self._create(key) as file:
             self._write_parts(body, write)
@@ -206,7 +208,8 @@ class DirectoryStore(Store):
     @contextmanager
     def _translate_errors(self, key: str) -> Iterator[None]:
         try:
-            yield
+            with watch_volume(self._run):
+                yield
         except OSError as error:
             raise self._translate_error(error, key) from error
 

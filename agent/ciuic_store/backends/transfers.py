@@ -9,6 +9,8 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from typing import IO, Any, TypeVar
 
+from ciuic_store.volume_watch import watch_volume
+
 
 class TransferCanceledError(Exception):
     """The transfer was canceled because its data is no longer needed."""
@@ -78,7 +80,7 @@ class FileReader(RangeReader):
         self._lock = threading.Lock()
 
     def read_range(self, part: range) -> memoryview:
-        with self._lock:
+        with self._lock, watch_volume(getattr(self._file, "name", None)):
             self._file.seek(part.start)
             return memoryview(self._file.read(len(part)))
 
@@ -131,6 +133,8 @@ class TransferPool:
             while remaining or pending:
                 while remaining and self._reserve(len(pending) * weight, weight):
                     pending.append(self._threads.submit(function, remaining.popleft()))
+                with watch_volume(None):
+                    wait([pending[0]])
                 yield pending[0].result()
                 pending.popleft()
                 with self._lock:
@@ -139,7 +143,8 @@ class TransferPool:
             running = [future for future in pending if not future.cancel()]
             if stop is not None:
                 stop.set()
-                wait(running)
+                with watch_volume(None):
+                    wait(running)
             with self._lock:
                 self._transfers -= 1
                 self._used -= len(pending) * weight

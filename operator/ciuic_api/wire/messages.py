@@ -480,6 +480,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The results for log patterns that have matched or whose absence must be reported."""
     resource_pressure: tuple[str, ...] = ()
     """Warnings that the pod is low on memory or disk. Each is worded to follow the pod's name in a sentence."""
+    blocked_volume: str | None = None
+    """A path on a volume that has not answered the agent for two minutes, as happens with a stale network mount."""
     gpu_faults: tuple[GpuFault, ...] = ()
     gpus: Annotated[tuple[GpuUsage, ...], msgspec.Meta(max_length=MAX_GPUS)] = ()
     """The metrics of the pod's GPUs, in index order. They are omitted while the driver does not respond."""

@@ -82,6 +82,7 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         report.uploads_done,
         report.diagnostics,
         report.gpu_faults,
+        report.blocked_volume,
         report.rollback,
         report.terminating,
         # The text of these two contains numbers that can change with every step.

@@ -1,5 +1,6 @@
 """Tests of directory checkpoints with two real agents, on pod-local and shared directories."""
 
+import os
 import shutil
 import sys
 from dataclasses import dataclass, field
@@ -7,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_agent.directories.volume import Volume
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import AgentState, RetentionPolicy
 from tests.component.agent.conftest import NewAgent
@@ -21,7 +24,7 @@ from tests.support.checkpoint_files import (
     write_file,
 )
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import JOB_UID, AgentProcess, attempt_link, start_directive
+from tests.support.processes.agents import JOB_UID, AgentProcess, attempt_link, quiesce_directive, start_directive
 from tests.support.processes.runs import corrupt_file, file
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
@@ -249,3 +252,26 @@ async def test_all_pods_get_the_same_lightning_last_checkpoint(job: Job) -> None
         assert (root / "last.ckpt/latest").exists() and read_tree(root / "last.ckpt") == read_tree(
             root / "step=40.ckpt"
         )
+
+
+@pytest.mark.time_scale(40)
+async def test_blocked_volume_is_reported_and_hides_no_checkpoint(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
+) -> None:
+    """A named pipe stands in for a file on a stale mount."""
+    root, store = tmp_path / "output", StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
+    agent = new_agent(command=(sys.executable, "-c", PLAIN), store=store, checkpoint_directory=str(root))
+    volume = Volume(root, agent.config)  # The pod replaces one that has saved a checkpoint.
+    volume.join(1, 0)
+    volume.write_baseline(1, -1)
+    save_deepspeed(root, 10, 0)
+    (root / "latest").rename(tmp_path / "latest")
+    os.mkfifo(root / "latest")
+    await agent_server.send_directive(0, quiesce_directive(2, parent=1))
+    report = await agent_server.wait_for_report(0, "the blocked volume", lambda r: r.blocked_volume is not None)
+    assert report.blocked_volume == str(root) and report.preflight is None
+    with (root / "latest").open("w") as pipe:
+        (tmp_path / "latest").replace(root / "latest")
+        pipe.write("global_step10")
+    report = await agent_server.wait_for_report(0, "the verification", lambda r: r.preflight is not None)
+    assert (report.local_checkpoints, report.blocked_volume) == ((CheckpointId(10, 1),), None)

@@ -166,6 +166,13 @@ def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
     return Notice(f"A pod {', and '.join(problems)}.{others}", slot)
 
 
+def _check_volumes(world: World, status: JobStatus) -> Notice | None:
+    for slot, report in sorted(world.reports.items()):
+        if report.blocked_volume is not None:
+            return Notice(f"The volume of {report.blocked_volume} is not responding.", slot)
+    return None
+
+
 def _check_gpus(world: World, status: JobStatus) -> Notice | None:
     """Report the most severe GPU fault of each pod, whether or not it causes a restart."""
     faults: dict[str, Notice] = {}
@@ -293,6 +300,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.PREFLIGHT_WARNING: check_preflight,
     Reason.LOG_RULE_TRIGGERED: _check_log_rules,
     Reason.RESOURCE_PRESSURE: _check_resource_pressure,
+    Reason.VOLUME_BLOCKED: _check_volumes,
     Reason.CHECKPOINT_IGNORED: check_checkpoint_ignored,
     Reason.CHECKPOINT_UNUSED: check_checkpoint_unused,
     Reason.CHECKPOINT_NOT_DETECTED: check_checkpoint_not_detected,

@@ -108,3 +108,11 @@ def test_stop_begins_again_if_the_clock_is_set_back() -> None:
     (_, first), (_, second) = run(lambda _: base, range(0, -7201, -7200))
     assert first.status.stop is not None and second.status.stop is not None
     assert (first.status.stop.deadline, second.status.stop.deadline) == ("2026-11-30T12:05:00Z", "2026-11-30T10:05:00Z")
+
+
+def test_blocked_volume_is_named_while_a_restart_waits_for_it() -> None:
+    reports = {0: quiesced_report(0, 2), 1: quiesced_report(1, 2, preflight=None, blocked_volume="/output")}
+    blocked = planner.plan(world(SCRIPT, PODS, reports)).status
+    warning = find_warning(blocked, Reason.VOLUME_BLOCKED)
+    assert warning is not None and "/output" in warning.cause
+    assert find_warning(planner.plan(UNVERIFIED.with_status(blocked)).status, Reason.VOLUME_BLOCKED) is None
