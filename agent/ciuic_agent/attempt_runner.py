@@ -1,8 +1,10 @@
 """The I/O side of the supervisor: it observes the current attempt and executes the supervisor's effects."""
 
+import asyncio
 import logging
 import time
-from concurrent.futures import Executor
+from collections.abc import Awaitable
+from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -19,10 +21,11 @@ from ciuic_agent.pod_state import AttemptMarker, PodState
 from ciuic_agent.preflight.runner import PreflightRunner
 from ciuic_agent.ranks import cleanup
 from ciuic_agent.ranks.group import RankGroup
-from ciuic_agent.readiness import Readiness
 from ciuic_agent.supervisor import Effect, Facts
-from ciuic_agent.threads import Wakeup
+from ciuic_agent.threads import Wakeup, run_in_thread
+from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.agent_config import CACHE_ENV
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
 from ciuic_store.backends.factory import open_store
 
@@ -51,7 +54,11 @@ class AttemptRunner:
         self.rendezvous: str | None = None
         """The `host:port` that the attempt uses for its rendezvous if this pod is slot 0."""
         self.ranks = RankGroup(launcher, setup.fork_server, wakeup.set, wakeup.set_threadsafe)
-        self.readiness = Readiness(threads, wakeup.set)
+        self._adoption_thread = ThreadPoolExecutor(1, "adoption")
+        """A blocked volume can hold this thread forever, so nothing else depends on it."""
+        self._adoption: asyncio.Task[None] | None = None
+        self.verified_checkpoints: tuple[CheckpointId, ...] | None = None
+        """The local checkpoints that the attempt can restore, or None until they have been verified."""
         self.preflight = PreflightRunner(
             config, setup.environ, launcher, boot=pod.boot_id, threads=threads, on_change=wakeup.set
         )
@@ -78,6 +85,7 @@ class AttemptRunner:
         return Facts(
             ranks_alive=processes.count_alive(),
             leftovers=len(processes.list_leftovers()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
+            adopting=self._adoption is not None and self.verified_checkpoints is None,
             restored=restorer.restored,
             prepared=self._checkpoints.is_prepared(),
             restore_failed=restorer.checkpoint_failure is not None or self.setup_failure is not None,
@@ -123,7 +131,12 @@ class AttemptRunner:
     def collect_diagnostics(self) -> None:
         """Start collecting diagnostics if the operator has requested them or a rank has failed."""
         directive, attempt = self._pod.directive, self._pod.local.attempt
-        if directive is None or directive.attempt != attempt or not self.ranks.processes.members:
+        if (
+            directive is None
+            or directive.attempt != attempt
+            or not self.ranks.processes.members
+            or self.ranks.is_starting
+        ):
             return
         if directive.diagnostics_request_id:
             self.diagnostics.record_stall(
@@ -174,29 +187,55 @@ class AttemptRunner:
             return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
 
         self.ranks.begin_attempt()
-        cleanup.remove_unused_segments()
         self.gpus.begin_attempt()
         self._checkpoints.begin_attempt()
         self._start_failure = None
         pod.interrupted_attempt = 0
         self.rendezvous = pod.launcher.open_rendezvous()
         assert pod.directive is not None
-        self.readiness.begin_attempt(partial(self._checkpoints.verify_local, pod.directive))
+        self.verified_checkpoints = None
+        if self._adoption is not None:
+            self._adoption.cancel()
+        self._adoption = spawn(self._adopt(pod.directive), name="adoption")
         self.preflight.begin_attempt(is_waiting_to_start)
+
+    async def _adopt(self, directive: Directive) -> None:
+        """Do the part of the preparation for an attempt that can block."""
+        await self.ranks.ensure_fork_server()
+        verified = await run_in_thread(self._adoption_thread, partial(self._clean_and_verify, directive))
+        if isinstance(verified, Exception):
+            logger.error("verifying the pod's checkpoints failed with an unexpected error", exc_info=verified)
+            verified = ()
+        self.verified_checkpoints = verified
+        self._wakeup.set()
+
+    def _clean_and_verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
+        self._pod.launcher.free_dropped_tiers()
+        cleanup.remove_unused_segments()
+        return self._checkpoints.verify_local(directive)
 
     def _start_ranks(self, directive: Directive) -> None:
         try:
             # The marker comes first, so that a restarted agent never starts the same attempt twice.
             self._marker.write(directive.attempt)
             self._checkpoints.handle_ranks_starting()
-            count = self.ranks.start(directive)
+            spawn(self._finish_start(directive, self.ranks.start(directive)), name="start of the ranks")
+        except OSError as error:
+            self._record_start_failure(error)
+
+    async def _finish_start(self, directive: Directive, start: Awaitable[None]) -> None:
+        origin = f"from {directive.restore.checkpoint}" if directive.restore else "at step 0"
+        logger.info("attempt %s: starting %s ranks %s", directive.attempt, self._pod.config.ranks_per_node, origin)
+        try:
+            await start
             if self._request_server is not None:
                 self._request_server.serve_directory(self._pod.launcher.get_data_dir(directive.attempt))
         except (OSError, RuntimeError) as error:  # RuntimeError means that a thread could not be created
-            message = f"the ranks could not be started: {error}"
-            logger.error(message)
-            fingerprint = f"StartFailed/{getattr(error, 'errno', 'thread')}"
-            self._start_failure = AgentFailure(reason="StartFailed", message=message, fingerprint=fingerprint)
-            return
-        origin = f"from {directive.restore.checkpoint}" if directive.restore else "at step 0"
-        logger.info("attempt %s: starting %s ranks %s", directive.attempt, count, origin)
+            self._record_start_failure(error)
+        self._wakeup.set()
+
+    def _record_start_failure(self, error: Exception) -> None:
+        message = f"the ranks could not be started: {error}"
+        logger.error(message)
+        fingerprint = f"StartFailed/{getattr(error, 'errno', 'thread')}"
+        self._start_failure = AgentFailure(reason="StartFailed", message=message, fingerprint=fingerprint)

@@ -8,7 +8,7 @@ import functools
 import math
 import time
 from collections.abc import Callable
-from concurrent.futures import Executor
+from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
@@ -47,17 +47,18 @@ SCAN_INTERVAL_SECONDS = 2.0
 class CheckpointCoordinator:
     """Keeps this pod's checkpoint workers on the lineage of the current attempt."""
 
-    def __init__(self, pod: PodState, threads: Executor, on_change: Callable[[], None]) -> None:
+    def __init__(self, pod: PodState, on_change: Callable[[], None]) -> None:
         """Create the workers and start the uploader. `on_change` is called on the event loop after a scan or restore."""
         self._pod = pod
-        self._threads = threads
+        # A blocked volume can hold a thread forever, so scans and restores each have their own.
+        self._scan_thread = ThreadPoolExecutor(1, "scan")
         self._on_change = on_change
         self._scan_requested = Wakeup()
         self._lineage_attempt = 0
         """The attempt whose lineage the memory tier and the uploader follow."""
         self.store, store_error = _open_store(pod)
         self.scanner = RunScanner(pod.config, pod.boot_id, self.store, store_error)
-        self.restorer = Restorer(threads, on_change)
+        self.restorer = Restorer(ThreadPoolExecutor(1, "restore"), on_change)
         self.replicator = Replicator(pod.config, pod.launcher)
         self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(pod.launcher, on_change)
@@ -235,7 +236,7 @@ class CheckpointCoordinator:
         """On slot 0, scan the run in S3 whenever an attempt is waiting to start. This runs until it is canceled."""
         while True:
             if self._should_scan():
-                await run_in_thread(self._threads, functools.partial(self.scanner.scan, self._pod.local.attempt))
+                await run_in_thread(self._scan_thread, functools.partial(self.scanner.scan, self._pod.local.attempt))
                 self._on_change()
             await self._scan_requested.wait_and_clear(SCAN_INTERVAL_SECONDS)
 

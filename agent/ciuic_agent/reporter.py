@@ -33,6 +33,7 @@ class Reporter:
         self._checkpoints = checkpoints
         self._resource_pressure = resource_pressure
         self._sequence = 0
+        self._state = pod.local.state
         self._volume_warnings = OnceLogger(logger)
         self._urgent_state: tuple[object, ...] = ()
 
@@ -46,13 +47,13 @@ class Reporter:
         # Otherwise a report could claim that uploads are done and still omit the last checkpoint.
         uploads_done = self._are_uploads_done()
         upload = checkpoints.get_upload_state()
-        states = ranks.read_states(now)
+        states = () if ranks.is_starting else ranks.read_states(now)
         return Report(
             boot=pod.boot_id,
             sequence=self._sequence,
             incarnation=pod.config.incarnation,
             attempt=pod.local.attempt,
-            state=pod.local.state,
+            state=self._poll_state(),
             ranks=states,
             transport=self._detect_transport(states),
             failure=runner.find_failure(now),
@@ -96,6 +97,7 @@ class Reporter:
         previous = self._urgent_state
         self._urgent_state = (
             self._pod.local,
+            self._poll_state(),
             ranks.get_exit_codes(),
             ranks.launch,
             ranks.read_startup_stage(),
@@ -115,6 +117,13 @@ class Reporter:
         )
         return self._urgent_state != previous
 
+    def _poll_state(self) -> AgentState:
+        """Return the state to report, which becomes RUNNING only once the processes of the ranks exist."""
+        state = self._pod.local.state
+        if state is not AgentState.RUNNING or not self._runner.ranks.is_starting:
+            self._state = state
+        return self._state
+
     def _check_volumes(self, now: float) -> str | None:
         """Return the path of a blocked volume.
 
@@ -131,18 +140,18 @@ class Reporter:
         return path
 
     def _get_preflight(self) -> Preflight | None:
-        """Return the preflight result, which also tells the operator that the snapshots have been verified."""
-        if self._runner.readiness.verified_snapshots is None:
+        """Return the preflight result, which also tells the operator that the local checkpoints have been verified."""
+        if self._runner.verified_checkpoints is None:
             return None
-        return self._runner.preflight.get_result(detailed=self._pod.local.state is AgentState.QUIESCED)
+        return self._runner.preflight.get_result(detailed=self._poll_state() is AgentState.QUIESCED)
 
     def _list_local_checkpoints(self) -> tuple[CheckpointId, ...]:
-        """Return the in-memory checkpoints: the verified ones between attempts, otherwise those in the buffer headers."""
-        readiness, received = self._runner.readiness, self._checkpoints.handoff.received
+        """Return the pod's checkpoints: the verified ones between attempts, otherwise all that the source lists."""
+        verified, received = self._runner.verified_checkpoints, self._checkpoints.handoff.received
         if received and not self._pod.local.started_attempt:
             return received  # The pod was still a spare, with no memory tier of its own, when it ran its checks.
-        if self._pod.local.state is AgentState.QUIESCED and readiness.verified_snapshots is not None:
-            return readiness.verified_snapshots
+        if self._poll_state() is AgentState.QUIESCED and verified is not None:
+            return verified
         # An empty list while verification is still running would make the checkpoints look lost.
         return self._checkpoints.list_local()
 

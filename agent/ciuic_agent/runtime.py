@@ -1,4 +1,28 @@
-"""The agent's main loop: observe the pod, step the supervisor and execute its effects."""
+"""The agent's main loop. The agent is the first process of a training pod, and outlives the ranks of every attempt.
+
+Lifecycle. `__main__` and `bootstrap` set up the process, and `main` then runs two tasks until the supervisor decides to exit.
+The operator client sends a complete report at least every few seconds and passes on each directive. The main loop reaps
+exited ranks, gathers `Facts`, lets the pure `supervisor` compare them with the latest directive, and has the
+`AttemptRunner` execute the resulting effects. For each attempt, the pod goes through these steps:
+
+1. Kill the old ranks and everything that they have started.
+2. Adopt the attempt: clean up, verify the local checkpoints and run the preflight checks. Report being quiesced.
+3. Restore the checkpoint that the operator has selected from the reports of all pods.
+4. Start the ranks, and report their progress until they exit or the next directive stops them.
+
+Invariants:
+
+- Nothing reacts to an event directly. Directives, signals and threads only update state and wake the loop, so a lost or
+  repeated message, or an operator restart, changes nothing. Without an operator, the pod keeps training and uploading.
+- Only the event loop changes `PodState`. Threads receive immutable inputs, and publish results by replacing attributes.
+- The event loop never blocks, because it sends the heartbeats, and a silent pod is declared lost. It may use the memory tier,
+  the pod's scratch directory and /proc/PID/stat. Volumes, the store, the memory of other processes, starting programs and
+  freeing large files belong in threads. Component tests fail if the loop is blocked.
+- A thread that accesses a volume does so inside `watch_volume`, so that the report names a volume that blocks it.
+- No background work ends unnoticed; see `threads.py`. Whatever is kept per attempt has a limit; see `ranks/cleanup.py`.
+
+The memory tier survives a container restart, and holds all that a new agent needs: the snapshots and the last started attempt.
+"""
 
 import asyncio
 import logging
@@ -23,6 +47,7 @@ from ciuic_agent.ranks.reporting import StartupStage, decode_rank_message
 from ciuic_agent.reporter import Reporter
 from ciuic_agent.threads import Wakeup, keep_running
 from ciuic_api.names import SPARE
+from ciuic_api.runtime.loop_guard import guard_loop_if_requested
 from ciuic_api.runtime.tasks import describe_failure
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive
@@ -30,6 +55,7 @@ from ciuic_store.redaction import redact_bytes
 
 logger = logging.getLogger(__name__)
 
+FLUSH_TIMEOUT_SECONDS = 1.0
 POLL_SECONDS = 0.5
 FAST_POLL_SECONDS = 0.05
 """The poll interval until the first step completes, and while the last output of an exited rank is being read."""
@@ -47,7 +73,7 @@ class Runtime:
         self._pod = PodState(
             config=setup.config, launcher=setup.launcher, local=state, interrupted_attempt=state.started_attempt
         )
-        self._checkpoints = CheckpointCoordinator(self._pod, threads, self._wakeup.set)
+        self._checkpoints = CheckpointCoordinator(self._pod, self._wakeup.set)
         self._runner = AttemptRunner(
             setup, self._pod, self._checkpoints, marker=marker, threads=threads, wakeup=self._wakeup
         )
@@ -66,7 +92,7 @@ class Runtime:
         if early_signals:
             self._handle_sigterm()
         loop.add_reader(self._rank_socket, self._receive_rank_messages)
-        self._runner.ranks.ensure_fork_server()
+        self._runner.ranks.watch_fork_server()
         self._resource_pressure.start()
         await self._checkpoints.peers.start()
         if self._pod.config.accelerator == "nvidia":
@@ -151,15 +177,10 @@ def _is_stale(directive: Directive, current: Directive) -> bool:
     return directive.attempt < current.attempt or (directive.slot == SPARE and current.slot != SPARE)
 
 
-# --- The agent's lifecycle after bootstrap: run the main loop and the operator connection, then exit ---
-
-
-FLUSH_TIMEOUT_SECONDS = 1.0
-
-
 async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int]) -> int:
     """Run the agent until it must exit, send a final report and return the exit code."""
     runtime = Runtime(setup)
+    guard_loop_if_requested()
     client = OperatorClient(setup.config, token_path, runtime.reporter.build_report, runtime.handle_directive)
     connection = keep_running("operator connection", client.run)
     try:

@@ -27,6 +27,8 @@ class Facts:
     ranks_alive: int = 0
     leftovers: int = 0
     """The number of live processes that ranks have started, including orphans."""
+    adopting: bool = False
+    """Whether the pod is still cleaning up after the previous attempt or verifying its checkpoints."""
     restored: CheckpointId | None = None
     """The requested checkpoint, once it has been loaded into this pod's memory tier and verified."""
     prepared: bool = True
@@ -186,6 +188,8 @@ def _run_attempt(
 ) -> tuple[SupervisorState, tuple[Effect, ...]]:
     if local.started_attempt >= local.attempt:
         return _detect_exit(local, facts, now), ()
+    if facts.adopting:
+        return local, ()
     if facts.restore_failed:
         return _enter_state(local, AgentState.QUIESCED, now), ()
     if not facts.prepared or (directive.restore is not None and facts.restored != directive.restore.checkpoint):

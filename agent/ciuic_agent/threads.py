@@ -10,9 +10,9 @@ import itertools
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Collection
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
@@ -93,6 +93,28 @@ class Worker(threading.Thread):
         """Ask the loop to return after its current iteration, without waiting for it."""
         self.stopping = True
         self.wake()
+
+
+class BackgroundCall(Generic[Result]):
+    """Lets the event loop poll for a measurement that may block. At most one call runs at a time."""
+
+    def __init__(self, thread: Executor | None = None) -> None:
+        self._thread = thread or ThreadPoolExecutor(1, "measurement")
+        self._future: Future[Result] | None = None
+
+    def start(self, function: Callable[[], Result]) -> bool:
+        """Start a call and return True, unless the result of the last one has not been taken yet."""
+        if self._future is not None:
+            return False
+        self._future = self._thread.submit(function)
+        return True
+
+    def take_result(self) -> Result | None:
+        """Return the result of a finished call once, or raise its exception. Returns None if there is none."""
+        if self._future is None or not self._future.done():
+            return None
+        future, self._future = self._future, None
+        return future.result()
 
 
 class Wakeup(asyncio.Event):

@@ -122,6 +122,12 @@ class ForkServer:
             self._event_loop = loop
             loop.add_reader(self._channel, read)
 
+    def unwatch(self) -> None:
+        """Hand the fork server over to a worker thread, whose replies the event loop must not consume."""
+        if self._event_loop is not None and self._channel is not None:
+            self._event_loop.remove_reader(self._channel)
+        self._event_loop = None
+
     def is_importing(self, now: float) -> bool:
         """Return whether the fork server is still importing modules. It is killed if the import timeout has expired."""
         if self.state is State.IMPORTING and now > self._deadline:

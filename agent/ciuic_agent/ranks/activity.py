@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ciuic.ipc.progress import Activity
 from ciuic.system import procfs
+from ciuic_agent.threads import BackgroundCall
 from ciuic_api.wire.messages import RankState
 
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, _INET_DIAG_INFO = 4, 20, 0x301, 2
@@ -118,6 +119,8 @@ class ProcessSample:
 class ActivityTracker:
     """Tracks when one rank was last active. All times are in monotonic seconds."""
 
+    sampler: BackgroundCall[tuple[ProcessSample, float]] = field(default_factory=BackgroundCall)
+    """Reads the rank's processes, and returns the sample with the time of its request."""
     _counters: Activity = field(default_factory=Activity)
     _active_at: float = float("-inf")
     _sample: ProcessSample | None = None
@@ -134,8 +137,12 @@ class ActivityTracker:
             self._counters, self._active_at = counters, now
         if max(state.stalled_seconds, state.no_output_seconds) < SAMPLE_INTERVAL_SECONDS:
             self._sample = None  # Scanning /proc is unnecessary while the rank makes progress.
-        elif now - self._sampled_at >= SAMPLE_INTERVAL_SECONDS:
-            self._record_sample(sample_process(pid), now)
+            self.sampler.take_result()
+        else:
+            self._collect_sample(now)
+            if now - self._sampled_at >= SAMPLE_INTERVAL_SECONDS:
+                self.sampler.start(lambda: (sample_process(pid), now))
+                self._collect_sample(now)
         idle_seconds = now - self._active_at
         stalled_seconds = min(state.stalled_seconds, idle_seconds)
         return replace(
@@ -147,12 +154,16 @@ class ActivityTracker:
             printing=now - last_output_at < min(RECENT_OUTPUT_SECONDS, stalled_seconds - TRAILING_OUTPUT_SECONDS),
         )
 
-    def _record_sample(self, sample: ProcessSample, now: float) -> None:
+    def _collect_sample(self, now: float) -> None:
+        result = self.sampler.take_result()
+        if result is None:
+            return
+        sample, sampled_at = result
         if self._sample is not None and self._sampled_at >= self._ignore_io_until:
-            bytes_per_second = sample.count_bytes_since(self._sample) / (now - self._sampled_at)
+            bytes_per_second = sample.count_bytes_since(self._sample) / (sampled_at - self._sampled_at)
             if bytes_per_second >= MIN_IO_BYTES_PER_SECOND:
                 self._active_at = now
-        self._sample, self._sampled_at = sample, now
+        self._sample, self._sampled_at = sample, sampled_at
 
 
 def sample_process(pid: int) -> ProcessSample:

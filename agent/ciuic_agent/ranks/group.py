@@ -4,8 +4,10 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +19,7 @@ from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.prefork import fork_client
 from ciuic_agent.prefork.fork_client import ForkServer
 from ciuic_agent.ranks.activity import ActivityTracker
-from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.ranks.launch import Launcher, RankSpec
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses
@@ -42,8 +44,12 @@ from ciuic_api.wire.messages import (
     Rollback,
 )
 from ciuic_store.redaction import redact
+from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
+
+COMMAND_LOCATION = "the job's command"
+"""Names the files that are read to start the ranks, if their volume blocks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +103,10 @@ class RankGroup:
         """The latest warning from the ranks for each reason."""
         self.rollback: Rollback | None = None
         self.processes = RankProcesses()
+        self._thread = ThreadPoolExecutor(1, "start")
+        """Processes are started in a thread, because their programs may be on a volume and a fork waits for a reply."""
+        self.is_starting = False
+        """Whether that thread is starting ranks. They count as alive meanwhile, so the attempt cannot end without them."""
 
     def begin_attempt(self) -> None:
         """Reset the rank state for a new attempt. All processes of the previous attempt must have exited."""
@@ -106,22 +116,33 @@ class RankGroup:
         self.warnings, self.rollback = {}, None
         self.transport = TransportDetector(_uses_rdma_device)
         self.log.begin_attempt()
-        self.ensure_fork_server()
+        self.watch_fork_server()
 
-    def ensure_fork_server(self) -> None:
+    async def ensure_fork_server(self) -> None:
         """Start a fork server if one is useful and none is running. One that failed during its imports is not retried."""
-        server = self._fork_server
-        if server is None or (server.state is fork_client.State.ENDED and server.was_ready):
-            server = self._fork_server = self._launcher.start_fork_server()
-        if server is not None:
-            server.watch(asyncio.get_running_loop(), self._on_change)
-        self.processes.fork_server = server
+
+        def start() -> None:
+            server = self._fork_server
+            if server is None or (server.state is fork_client.State.ENDED and server.was_ready):
+                with watch_volume(COMMAND_LOCATION):
+                    self._fork_server = self._launcher.start_fork_server()
+
+        await asyncio.get_running_loop().run_in_executor(self._thread, start)
+        self.watch_fork_server()
+
+    def watch_fork_server(self) -> None:
+        if self._fork_server is not None:
+            self._fork_server.watch(asyncio.get_running_loop(), self._on_change)
+        self.processes.fork_server = self._fork_server
 
     def is_importing(self, now: float) -> bool:
         return self._fork_server is not None and self._fork_server.is_importing(now)
 
-    def start(self, directive: Directive) -> int:
-        """Start the local ranks and return their number. Raises OSError before starting any if their files are unwritable."""
+    def start(self, directive: Directive) -> Coroutine[None, None, None]:
+        """Create the local ranks, and return the work that starts their processes, which the caller must run.
+
+        Raises OSError if their files are unwritable. The work raises OSError, or RuntimeError if it cannot create a thread.
+        """
         specs = self._launcher.prepare_ranks(directive)
         self._attempt = directive.attempt
         if not self._launcher.capabilities.has_phases:
@@ -134,18 +155,40 @@ class RankGroup:
         if self._launcher.command:
             directory = self._launcher.get_attempt_dir(directive.attempt)
             self._discovery = WorkerDiscovery(directory, directive.per_node, time.monotonic())
-            if directive.per_node:
-                self.processes = LauncherProcesses(self._discovery, self._fork_server, self._wake)
-                self.processes.start_launcher(
-                    self._launcher.build_node_spec(specs[0]), [*self._readers], self._match_line
-                )
-                return len(specs)
+        if self._discovery is not None and directive.per_node:
+            self.processes = LauncherProcesses(self._discovery, self._fork_server, self._wake)
+            spec = self._launcher.build_node_spec(specs[0])
+            start = partial(self.processes.start_launcher, spec, [*self._readers], self._match_line)
+        else:
+            start = partial(self._start_each, specs, self._launcher.get_listener_fd(directive.rendezvous))
+        self.processes.members = {rank.number: RankProcess(rank=rank.number, pid=None) for rank in specs}
+        self.is_starting = True
+        return self._start_in_thread(start)
+
+    def _start_each(self, specs: Sequence[RankSpec], listener_fd: int | None) -> None:
         for rank in specs:
-            listener = self._launcher.get_listener_fd(directive.rendezvous) if rank.number == 0 else None
-            self.processes.start(rank.number, rank.command, rank.environ, listener, self._match_line, self._wake)
+            inherited_fd = listener_fd if rank.number == 0 else None
+            self.processes.start(rank.number, rank.command, rank.environ, inherited_fd, self._match_line, self._wake)
             fault_injection.write_pid_file(rank.environ, self.processes.members[rank.number].pid)
-        self._launcher.close_listener()
-        return len(specs)
+
+    async def _start_in_thread(self, start: Callable[[], None]) -> None:
+        def start_watched() -> None:
+            with watch_volume(COMMAND_LOCATION):
+                start()
+
+        placeholders = dict(self.processes.members)
+        if self._fork_server is not None:
+            self._fork_server.unwatch()
+        try:
+            await asyncio.get_running_loop().run_in_executor(self._thread, start_watched)
+        finally:
+            members = self.processes.members
+            self.processes.members = {
+                number: rank for number, rank in members.items() if rank is not placeholders[number]
+            }
+            self.is_starting = False
+            self._launcher.close_listener()
+            self.watch_fork_server()
 
     def _match_line(self, rank: int, line: str, is_complete: bool) -> None:
         self.log.match_line(rank, line, is_complete)
@@ -153,6 +196,8 @@ class RankGroup:
 
     def reap(self, now: float) -> list[RankProcess]:
         """Return the ranks that have just exited. `launch` is updated afterward, so that no exit is reported without it."""
+        if self.is_starting:
+            return []  # The exit status of a child whose PID is not known yet would be lost.
         exited = self.processes.reap(now)
         if self._discovery is not None:
             self.launch = self._discovery.describe_launch(now)

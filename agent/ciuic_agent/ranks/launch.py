@@ -8,7 +8,9 @@ import re
 import shutil
 import socket
 import time
+import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -82,7 +84,7 @@ class Launcher:
         self._listener: socket.socket | None = None
         self._logged_preload: Preload | None = None
         self._nodes_file = memory_dir / "nodes"
-        self.nodes = int(self._nodes_file.read_text()) if self._nodes_file.exists() else config.nodes
+        self.nodes = int(self._nodes_file.readlink().name) if self._nodes_file.is_symlink() else config.nodes
         """The number of pods for which the snapshots in this pod are written. It changes only in an elastic job."""
         scratch_dir.mkdir(parents=True, exist_ok=True)
 
@@ -96,14 +98,25 @@ class Launcher:
         return self.nodes * self._config.ranks_per_node
 
     def resize(self, nodes: int) -> None:
-        """Adopt a new job size, and free the snapshots and replicas, which only fit the old one. No rank may be running."""
-        for directory in (*self._memory_dir.glob("rank-*"), self._memory_dir / "replicas"):
-            shutil.rmtree(directory, ignore_errors=True)
+        """Adopt a new job size, and drop the snapshots and replicas, which only fit the old one. No rank may be running.
+
+        This only renames them, since freeing a large tier takes seconds. Call `free_dropped_tiers` afterward.
+        """
+        for directory in (*self._memory_dir.glob("rank-*"), *self._memory_dir.glob("replicas")):
+            with suppress(FileNotFoundError):
+                directory.rename(self._memory_dir / f"dropped-{uuid.uuid4().hex}")
         # The size must survive a container restart, as the snapshots do.
+        # The volume may be full, and the target of a short symbolic link needs no page.
         partial = self._nodes_file.with_suffix(".partial")
-        partial.write_text(str(nodes))
+        partial.unlink(missing_ok=True)
+        partial.symlink_to(str(nodes))
         partial.replace(self._nodes_file)
         self.nodes = nodes
+
+    def free_dropped_tiers(self) -> None:
+        """Free the memory of the tiers that a resize has dropped, also before a container restart. This blocks."""
+        for directory in self._memory_dir.glob("dropped-*"):
+            shutil.rmtree(directory, ignore_errors=True)
 
     @property
     def _uses_startup_hook(self) -> bool:

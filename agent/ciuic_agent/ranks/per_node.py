@@ -11,6 +11,7 @@ import os
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import takewhile
 from pathlib import Path
 
@@ -30,12 +31,23 @@ from ciuic_agent.ranks.processes import (
     start_forwarding,
     start_rank,
 )
+from ciuic_agent.threads import BackgroundCall
 from ciuic_api.launchers import SHELLS, find_launcher
 from ciuic_api.wire.messages import Launch
 from ciuic_store.redaction import redact
 
 MIN_SCAN_SECONDS, MAX_SCAN_SECONDS = 0.5, 10.0
 """The interval between scans of the pod's processes grows with the age of the attempt, within these limits."""
+
+
+@dataclass
+class _Scan:
+    """What the pod's processes show about a launch."""
+
+    launcher: str = ""
+    has_loaded_torch: bool = False
+    """Whether a worker has loaded PyTorch."""
+    workers: dict[int, Worker] = field(default_factory=dict)
 
 
 class WorkerDiscovery:
@@ -46,6 +58,7 @@ class WorkerDiscovery:
         self._per_node = per_node
         self._started_at = now
         self._next_scan_at = now + MIN_SCAN_SECONDS
+        self._scanner = BackgroundCall[_Scan]()
         self._scanned: dict[int, Worker] = {}
         self._launcher = ""
         self._world_size = 0
@@ -58,7 +71,11 @@ class WorkerDiscovery:
         registered = workers.read_workers(self.attempt_dir)
         if now >= self._next_scan_at and not any(procfs.is_running(worker.pid) for worker in registered.values()):
             self._next_scan_at = now + min(MAX_SCAN_SECONDS, max(MIN_SCAN_SECONDS, (now - self._started_at) / 10))
-            self._scan_processes()
+            self._scanner.start(self._scan_processes)
+        if (scan := self._scanner.take_result()) is not None:
+            self._launcher = self._launcher or scan.launcher
+            self.is_hook_missing = self.is_hook_missing or scan.has_loaded_torch
+            self._scanned |= scan.workers
         if registered or (self._launcher and not self._per_node):  # A launcher does not register as a worker.
             self.is_hook_missing = False
         return self._scanned | registered
@@ -78,19 +95,22 @@ class WorkerDiscovery:
             return Launch(launcher=self._launcher, world_size=self._world_size)
         return None
 
-    def _scan_processes(self) -> None:
+    def _scan_processes(self) -> _Scan:
+        """Inspect the pod's processes. This can block, so it runs in a thread and changes no attribute."""
+        scan = _Scan(self._launcher, self.is_hook_missing)
         for pid in procfs.list_descendants(os.getpid()):
             with suppress(psutil.Error, KeyError, ValueError):
                 process = psutil.Process(pid)
-                if not self._launcher and (name := find_launcher(process.cmdline())) and not _has_python_ancestor(pid):
-                    self._launcher = name
-                if not self.is_hook_missing and "LOCAL_RANK" in process.environ():
-                    self.is_hook_missing = b"libtorch_python" in procfs.read_file(pid, "maps")
+                if not scan.launcher and (name := find_launcher(process.cmdline())) and not _has_python_ancestor(pid):
+                    scan.launcher = name
+                if not scan.has_loaded_torch and "LOCAL_RANK" in process.environ():
+                    scan.has_loaded_torch = b"libtorch_python" in procfs.read_file(pid, "maps")
                 parent = process.ppid()
                 if self._per_node and parent != os.getpid() and "LOCAL_RANK" not in psutil.Process(parent).environ():
                     environ = process.environ()
                     local_rank, rank, size = (int(environ[name]) for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
-                    self._scanned[local_rank] = Worker(pid, local_rank, rank, size, Stage.STARTED)
+                    scan.workers[local_rank] = Worker(pid, local_rank, rank, size, Stage.STARTED)
+        return scan
 
 
 def _has_python_ancestor(pid: int) -> bool:
@@ -117,7 +137,7 @@ class LauncherProcesses(RankProcesses):
         self._is_stopping = False
 
     def start_launcher(self, spec: RankSpec, ranks: Sequence[int], on_line: LineCallback) -> None:
-        """Start the command that is expected to start one worker for each of `ranks`."""
+        """Start the command that is expected to start one worker for each of `ranks`. This can block."""
         members = {number: RankProcess(rank=number, pid=None) for number in ranks}
         for local_rank, rank in enumerate(members.values()):
             path = launchers.get_output_pipe(self._discovery.attempt_dir, local_rank)

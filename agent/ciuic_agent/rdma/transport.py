@@ -2,10 +2,12 @@
 
 import re
 from collections.abc import Callable, Iterable
+from concurrent.futures import Executor
 
 from ciuic.protocol.accelerators import TRANSPORT_BACKENDS, parse_vendor
 from ciuic.system import procfs
 from ciuic_agent.rdma.ports import DEVICE_DIR
+from ciuic_agent.threads import BackgroundCall
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Transport, TransportUse
 from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight
@@ -39,7 +41,8 @@ def has_open_device(pids: Iterable[int]) -> bool | None:
 class TransportDetector:
     """Determines the transport of one attempt from NCCL's log, or else from the files that the ranks have open."""
 
-    def __init__(self, uses_device: Callable[[], bool | None]) -> None:
+    def __init__(self, uses_device: Callable[[], bool | None], thread: Executor | None = None) -> None:
+        self._sampler = BackgroundCall[tuple[int, bool | None]](thread)
         self._uses_device = uses_device
         self._logged: set[Transport] = set()
         self._samples: dict[int, bool | None] = {}
@@ -54,7 +57,10 @@ class TransportDetector:
         if self._logged:
             return Transport.RDMA if Transport.RDMA in self._logged else Transport.SOCKET
         if step > 0 and step not in self._samples and len(self._samples) < REQUIRED_SAMPLES:
-            self._samples[step] = self._uses_device()
+            self._sampler.start(lambda: (step, self._uses_device()))
+        if (result := self._sampler.take_result()) is not None:
+            sampled_step, uses_device = result
+            self._samples[sampled_step] = uses_device
         samples = list(self._samples.values())
         if any(samples):
             return Transport.RDMA

@@ -87,6 +87,8 @@ def new_agent(agent_server: FakeAgentServer, tmp_path: Path, prefork: bool) -> I
     for agent in agents:
         agent.kill()
         print(f"--- agent {agent.incarnation}\n{agent.log[-4000:]}")
+    for agent in agents:
+        assert not agent.blocked_loop_file.exists(), agent.blocked_loop_file.read_text()
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from typing import Any
 from ciuic.prefork import fork_server
 from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from ciuic.system.procfs import list_descendants
+from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
@@ -60,6 +61,10 @@ class AgentProcess:
         return Path(self._scratch.name)
 
     @property
+    def blocked_loop_file(self) -> Path:
+        return self.directory / "blocked-loop.txt"
+
+    @property
     def log(self) -> str:
         path = self.directory / "agent.log"
         return path.read_text(errors="replace") if path.exists() else ""
@@ -79,6 +84,7 @@ class AgentProcess:
             "CIUIC_SCRATCH_PATH": self._scratch.name,
             "CIUIC_TOKEN_PATH": str(token),
             "CIUIC_POD_IP": "127.0.0.1",
+            REPORT_FILE_ENV: str(self.blocked_loop_file),
             **self.environment,
         }
         self.process = launcher.start_python(

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import threading
 
 import pytest
 
@@ -9,7 +10,9 @@ from ciuic.ipc.progress import Activity, Progress, Source
 from ciuic_agent.ranks import activity
 from ciuic_agent.ranks.activity import ActivityTracker, ProcessSample
 from ciuic_agent.ranks.reporting import MetricsTracker, add_step_origin
+from ciuic_agent.threads import BackgroundCall
 from ciuic_api.wire.messages import RankState
+from tests.support.inline_executor import InlineExecutor
 
 
 @pytest.mark.parametrize(
@@ -27,7 +30,7 @@ def test_activity_resets_the_stall_timer(
 ) -> None:
     samples = iter((0, io_bytes, io_bytes))
     monkeypatch.setattr(activity, "sample_process", lambda pid: ProcessSample(next(samples)))
-    tracker = ActivityTracker()
+    tracker = ActivityTracker(BackgroundCall(InlineExecutor()))
     tracker.update(RankState(rank=0, stalled_seconds=100), 1, Activity(), 0, 100)
     if inspected:
         tracker.begin_inspection(101)
@@ -70,3 +73,20 @@ def test_only_bulk_tcp_traffic_counts(message_bytes: int, counts: bool) -> None:
             sample = ProcessSample(connections={1: connections[os.fstat(end.fileno()).st_ino]})
             assert sample.count_bytes_since(ProcessSample()) // message_bytes == (100 if counts else 0)
             assert sample.count_bytes_since(sample) == 0
+
+
+def test_process_that_blocks_its_inspection_does_not_block_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    released, threads = threading.Event(), list[threading.Thread]()
+
+    def block(pid: int) -> ProcessSample:
+        threads.append(threading.current_thread())
+        assert threading.current_thread() is not threading.main_thread()
+        released.wait()
+        return ProcessSample()
+
+    monkeypatch.setattr(activity, "sample_process", block)
+    tracker = ActivityTracker()
+    for now in (10, 20, 30):
+        assert tracker.update(RankState(rank=0, stalled_seconds=now), 1, Activity(), 0, now).stalled_seconds == now
+    released.set()
+    assert len(threads) <= 1

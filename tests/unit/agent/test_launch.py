@@ -113,6 +113,11 @@ def test_resize_frees_old_snapshots_and_survives_a_container_restart(tmp_path: P
     for tier in (*launcher.get_tiers(2).values(), *launcher.get_replica_tiers(1).values()):
         tier.prepare(8, 2)
     launcher.resize(2)
+    assert not any(
+        tier.has_buffers() for tier in (*launcher.get_tiers(2).values(), *launcher.get_replica_tiers(1).values())
+    )
+    assert list(tmp_path.rglob("buffer-*")), "freeing them would block the event loop"
+    launcher.free_dropped_tiers()
     assert not list(tmp_path.rglob("buffer-*"))
     restarted = Launcher(config, {}, tmp_path, tmp_path / "scratch")
     starts = restarted.prepare_ranks(Directive(attempt=3, run=True, slot=1, nodes=2, rendezvous="127.0.0.1:1"))

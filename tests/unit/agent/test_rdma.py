@@ -11,6 +11,7 @@ from ciuic_agent.rdma.ports import Gid, Port
 from ciuic_agent.rdma.selection import Inventory, matches_hca, read_nccl_settings, select_ports
 from ciuic_agent.rdma.transport import TransportDetector
 from ciuic_api.wire.messages import Transport
+from tests.support.inline_executor import InlineExecutor
 
 IB = Port(device="mlx5_1", number=1, state="ACTIVE", link_layer="InfiniBand", gigabits_per_second=400)
 OTHER = replace(IB, device="mlx5_10")
@@ -96,5 +97,5 @@ def test_transport_is_read_from_the_log(network: str, expected: str | None) -> N
 def test_sockets_are_inferred_only_while_training_advances(
     last_sample: bool | None, expected: Transport | None
 ) -> None:
-    detector = TransportDetector(iter([False, False, last_sample]).__next__)
+    detector = TransportDetector(iter([False, False, last_sample]).__next__, InlineExecutor())
     assert [detector.detect(step) for step in (0, 50, 50, 50, 51, 52, 53)] == [*[None] * 5, expected, expected]
