@@ -222,6 +222,7 @@ class AttemptRunner:
             spawn(self._finish_start(directive, self.ranks.start(directive)), name="start of the ranks")
         except OSError as error:
             self._record_start_failure(error)
+            self._adoption_thread.submit(self._remove_old_attempts)  # They may be what has filled the disk.
 
     async def _finish_start(self, directive: Directive, start: Awaitable[None]) -> None:
         origin = f"from {directive.restore.checkpoint}" if directive.restore else "at step 0"
@@ -233,6 +234,12 @@ class AttemptRunner:
         except (OSError, RuntimeError) as error:  # RuntimeError means that a thread could not be created
             self._record_start_failure(error)
         self._wakeup.set()
+        # This comes last, so that it delays no restart, and nothing refers to an older directory anymore.
+        await run_in_thread(self._adoption_thread, self._remove_old_attempts)
+
+    def _remove_old_attempts(self) -> None:
+        cleanup.remove_old_attempts(self._pod.launcher.scratch_dir, cleanup.MAX_ATTEMPT_DIRS)
+        cleanup.remove_old_attempts(self._pod.launcher.log_dir, cleanup.MAX_LOG_DIRS)
 
     def _record_start_failure(self, error: Exception) -> None:
         message = f"the ranks could not be started: {error}"

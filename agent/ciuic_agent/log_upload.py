@@ -92,9 +92,9 @@ class LogUploader:
     def _list_due_files(self, *, flush: bool) -> list[Path]:
         now = time.monotonic()
         due = []
-        for file in sorted(
-            path for path in self._directory.rglob("*") if path.is_file() and path.suffix not in JOURNAL_SUFFIXES
-        ):
+        files = {path for path in self._directory.rglob("*") if path.is_file() and path.suffix not in JOURNAL_SUFFIXES}
+        self._uploaded = {file: upload for file, upload in self._uploaded.items() if file in files}
+        for file in sorted(files):
             status = file.stat()
             size, mtime_ns, uploaded_at = self._uploaded.get(file, (0, 0, float("-inf")))
             # A database is modified in place, so its size alone does not reveal a change.

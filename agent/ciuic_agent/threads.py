@@ -54,7 +54,7 @@ def keep_running(name: str, loop: Callable[[], Awaitable[None]]) -> asyncio.Task
             try:
                 return await loop()
             except Exception as error:  # noqa: BLE001 - it is logged with its traceback
-                errors.log(f"task {name} failed and is restarted", key=type(error), bug=error)
+                errors.log(f"task {name} failed and is restarted", key=type(error).__name__, bug=error)
             await asyncio.sleep(backoff_seconds(failures, *RESTART_SECONDS))
 
     return spawn(supervise(), name=name)
@@ -78,7 +78,7 @@ class Worker(threading.Thread):
             try:
                 return self._loop()
             except Exception as error:  # noqa: BLE001 - it is logged with its traceback
-                errors.log(f"thread {self.name} failed and is restarted", key=type(error), bug=error)
+                errors.log(f"thread {self.name} failed and is restarted", key=type(error).__name__, bug=error)
             self.sleep(backoff_seconds(failures, *RESTART_SECONDS))
 
     def sleep(self, seconds: float) -> None:

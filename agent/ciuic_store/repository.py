@@ -58,11 +58,13 @@ from ciuic_store.manifest import (
     merge_attempts,
     read_manifest,
 )
-from ciuic_store.retention import find_abandoned, find_expired, find_incomplete
+from ciuic_store.retention import MAX_ATTEMPTS_WITH_RECORDS, find_abandoned, find_expired, find_incomplete
 from ciuic_store.shards import ChecksumReader, ShardReader, ShardStream
 
 MAX_CONCURRENCY = 8
 """At most this many requests for per-rank or per-attempt objects run concurrently."""
+MAX_RECORD_DELETIONS = 100
+"""One call deletes the records of at most this many attempts, because uploads wait for it."""
 
 _NAME = re.compile(r"(?:(?P<step>\d{1,18})\.a)?(?P<attempt>\d{1,18})(?:\.(?P<uid>[\w-]+))?")
 
@@ -392,6 +394,21 @@ class CheckpointRepository:
             is_old = all(entry.modified < before for entry in self._list_objects(names[checkpoint]))
             if is_old and self._delete(names[checkpoint], may_delete):
                 yield checkpoint
+
+    def delete_old_records(self, may_delete: Callable[[], bool]) -> None:
+        """Delete the diagnostics and announcements of all but the latest attempts that have any.
+
+        Attempt records and claims stay, because they decide which checkpoints are valid. Outputs are the job's results.
+        """
+        for directory in ("diagnostics", "directories"):
+            prefix = self._key(directory, "")
+            keys: dict[int, list[str]] = {}
+            for entry in self._store.list(prefix):
+                if match := re.match(r"a?(\d{1,18})[./]", entry.key.removeprefix(prefix)):
+                    keys.setdefault(int(match[1]), []).append(entry.key)
+            for attempt in sorted(keys)[:-MAX_ATTEMPTS_WITH_RECORDS][:MAX_RECORD_DELETIONS]:
+                if may_delete():
+                    self._map_concurrently(self._store.delete, keys[attempt])
 
     def highest_attempt(self) -> int:
         """Return the highest attempt number that has uploaded a shard, committed or not, or 0 if none has."""

@@ -10,6 +10,8 @@ from ciuic_api.wire.messages import RetentionPolicy
 
 MIN_RECENT_CHECKPOINTS = 2
 """At least this many are retained, so that a fallback exists if the newest checkpoint is damaged."""
+MAX_ATTEMPTS_WITH_RECORDS = 100
+"""Diagnostics and announcements are retained for this many attempts, which is more than a job's status refers to."""
 
 
 def find_expired(

@@ -447,4 +447,5 @@ class Uploader:
             if self._clock() - self._last_gc_at > GC_INTERVAL_SECONDS:
                 before = datetime.now(UTC) - MIN_ORPHAN_AGE
                 yield from self._repository.delete_abandoned(context.attempt, context.lineage, before, may_delete)
+                self._repository.delete_old_records(may_delete)
                 self._last_gc_at = self._clock()

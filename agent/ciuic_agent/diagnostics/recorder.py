@@ -6,6 +6,7 @@ Collection and upload run in worker threads. Only the agent's shutdown waits for
 import asyncio
 import json
 import logging
+from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
@@ -28,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 MAX_LOCAL_FILES = 8
 """The pod's disk retains only this many of the newest diagnostics files."""
+MAX_REMEMBERED_REQUESTS = 64
 PORTS_TIMEOUT_SECONDS = 5.0
 Collector = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
 
@@ -49,8 +51,8 @@ class DiagnosticsRecorder:
     port_thread: Executor = field(default_factory=lambda: ThreadPoolExecutor(1, "rdma"))
     """RDMA counters are read in their own thread, because a failed adapter can block it for minutes."""
     newest: Diagnostics | None = None
-    _request_order: dict[tuple[int, int], int] = field(default_factory=dict)
-    """The arrival order of each diagnostics request, keyed by attempt and request number."""
+    _requests: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=MAX_REMEMBERED_REQUESTS))
+    """The attempt and request number of the latest diagnostics requests, in order of arrival."""
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     def record_stall(self, attempt: int, number: int, slot: int, list_ranks: Callable[[], Sequence[RankInfo]]) -> None:
@@ -97,8 +99,9 @@ class DiagnosticsRecorder:
         logger.info("uploaded the profiler trace to %s", uri)
 
     def _register_request(self, attempt: int, number: int) -> bool:
-        is_new = (attempt, number) not in self._request_order
-        self._request_order.setdefault((attempt, number), len(self._request_order))
+        is_new = (attempt, number) not in self._requests
+        if is_new:
+            self._requests.append((attempt, number))
         return is_new
 
     def _start_recording(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
@@ -155,4 +158,5 @@ class DiagnosticsRecorder:
         self.on_change()
 
     def _get_order(self, diagnostics: Diagnostics) -> int:
-        return self._request_order[diagnostics.attempt, diagnostics.request_id]
+        request = diagnostics.attempt, diagnostics.request_id
+        return self._requests.index(request) if request in self._requests else -1

@@ -84,6 +84,8 @@ def prepare_directory(
         return None, ""
     attempt, step = directive.attempt, part.checkpoint.step if part else -1
     if volume.join(attempt, directive.slot):
+        with suppress(OSError):  # This comes first, because the previous attempt may have failed on a full volume.
+            volume.remove_old_attempts(step)
         for download in downloads:
             download.fetch(volume, directive, config.nodes, private=False)
         for checkpoint in volume.list_parts():

@@ -11,6 +11,8 @@ parts/<checkpoint>.json       a part that is complete
 parts/<checkpoint>/           hard links to its files, until they are uploaded
 finished/<hash>               the startup hook's record of the Trainer stage that has finished
 moved/<n>/                    what was moved aside before attempt n
+
+`remove_old_attempts` limits what is kept in `attempts` and `moved`.
 """
 
 import logging
@@ -33,6 +35,10 @@ from ciuic_store.archive import Part
 from ciuic_store.layouts import FileVersion
 
 logger = logging.getLogger(__name__)
+
+MAX_ATTEMPT_RECORDS = 8
+MAX_MOVED_ATTEMPTS = 2
+"""A restart keeps what this many earlier restarts have moved aside. Each can be as large as a checkpoint."""
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,6 +109,46 @@ class Volume:
             return msgspec.json.decode((self._get_attempt_dir(attempt) / "baseline.json").read_bytes(), type=Baseline)
         except FileNotFoundError:
             return None
+
+    def remove_old_attempts(self, restored_step: int) -> None:
+        """Delete the records of old attempts, and what was moved aside before them unless it may be irreplaceable."""
+        records = _list_numbered(self._state / "attempts")
+        # One attempt that all pods have joined is the evidence that the volume is shared.
+        shared = [path for path in records if len(self.list_slots(int(path.name))) == self._job.nodes]
+        for path in records[:-MAX_ATTEMPT_RECORDS]:
+            if path not in shared[-1:]:
+                shutil.rmtree(path, ignore_errors=True)
+        for path in self._list_obsolete_moves(restored_step):
+            logger.info("deleting %s, which was moved aside before an earlier attempt", path)
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path, ignore_errors=True)
+            else:
+                path.unlink(missing_ok=True)
+
+    def _list_obsolete_moves(self, restored_step: int) -> list[Path]:
+        """Return the moved entries to delete. Besides the newest ones, two kinds are kept, neither of which can grow.
+
+        - The first copy of each entry that existed before this job, because the job cannot have written it.
+        - All that was moved together with the highest step, while training has yet to reach that step again.
+        """
+        directories = _list_numbered(self._state / "moved")
+        retained = set(directories[-MAX_MOVED_ATTEMPTS:])
+        steps = [(step, int(path.name), path) for path in directories for step, _ in layouts.list_candidates(path)]
+        if steps and max(steps)[0] > restored_step:
+            retained.add(max(steps)[2])
+        try:
+            originals = msgspec.json.decode((self._state / "initial.json").read_bytes(), type=set[str])
+        except (FileNotFoundError, msgspec.DecodeError):
+            return []
+        originals.add(layouts.LIGHTNING_LAST)  # As a directory, it has no step and is therefore never in that list.
+        obsolete = []
+        for directory in directories:
+            entries = list(directory.iterdir())
+            kept = [entry for entry in entries if entry.name in originals]
+            originals -= {entry.name for entry in kept}
+            if directory not in retained:
+                obsolete += [entry for entry in entries if entry not in kept] if kept else [directory]
+        return obsolete
 
     def _get_attempt_dir(self, attempt: int) -> Path:
         return self._state / "attempts" / str(attempt)
@@ -248,6 +294,11 @@ class Volume:
             paths = (Path(parent, name) for name in files)
             outputs += [path for path in paths if is_output(path) and path.is_file() and path.stat().st_ctime >= since]
         return outputs
+
+
+def _list_numbered(directory: Path) -> list[Path]:
+    """Return the entries whose name is a number, in ascending order."""
+    return sorted((path for path in directory.glob("*") if path.name.isdecimal()), key=lambda path: int(path.name))
 
 
 def _read_modified_ns(path: Path) -> int:

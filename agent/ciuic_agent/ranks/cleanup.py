@@ -1,8 +1,10 @@
-"""Removal of the shared memory segments that killed ranks leave in /dev/shm.
+"""Removes what earlier attempts have left in the pod, which would fill its volumes after enough restarts. All calls block.
 
-SIGKILL prevents the normal cleanup, so the volume would fill up after a few in-place restarts.
+The other things that are kept per attempt have their limits where they are written: diagnostics files in
+`diagnostics/recorder.py`, records and moved checkpoints in `directories/volume.py`, and objects in `ciuic_store.retention`.
 """
 
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,10 +14,21 @@ from ciuic.system import procfs
 SHM_DIR = Path("/dev/shm")
 SEGMENT_PATTERNS = ("psm_*", "torch_*", "nccl-*", "deepspeed_allreduce_buffer*")
 """The file name patterns of shared memory segments created by Python, PyTorch, NCCL and DeepSpeed."""
+MAX_ATTEMPT_DIRS = 2
+"""An attempt's scratch directory can hold downloaded weights. The previous one may have a trace that is being uploaded."""
+MAX_LOG_DIRS = 32
+"""Tracker files are small, and the pod has the only copy while the store is unreachable."""
+
+
+def remove_old_attempts(directory: Path, keep: int) -> None:
+    """Delete all but the newest `keep` of the `attempt-<number>` directories in `directory`."""
+    numbers = (path.name.removeprefix("attempt-") for path in directory.glob("attempt-*"))
+    for number in sorted(filter(str.isdecimal, numbers), key=int)[:-keep]:
+        shutil.rmtree(directory / f"attempt-{number}", ignore_errors=True)
 
 
 def remove_unused_segments() -> None:
-    """Delete the ranks' shared memory segments that no process has open or mapped."""
+    """Delete the ranks' shared memory segments that no process has open or mapped. SIGKILL leaves them behind."""
     segments = [path for name in SEGMENT_PATTERNS for path in SHM_DIR.glob(name)]
     used = set(_list_paths_in_use()) if segments else set()
     for path in segments:

@@ -125,7 +125,7 @@ class RankGroup:
             server = self._fork_server
             if server is None or (server.state is fork_client.State.ENDED and server.was_ready):
                 with watch_volume(COMMAND_LOCATION):
-                    self._fork_server = self._launcher.start_fork_server()
+                    self._fork_server = self.processes.fork_server = self._launcher.start_fork_server()
 
         await asyncio.get_running_loop().run_in_executor(self._thread, start)
         self.watch_fork_server()

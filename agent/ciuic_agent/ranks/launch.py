@@ -71,7 +71,7 @@ class Launcher:
         """The user's command, which may start workers of its own. It is empty for the built-in trainer."""
         self._environ = environ
         self._memory_dir = memory_dir
-        self._scratch_dir = scratch_dir
+        self.scratch_dir = scratch_dir
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
         self.diagnostics_dir = scratch_dir / "diagnostics"
@@ -241,7 +241,7 @@ class Launcher:
                 job=f"{self._config.namespace}/{self._config.job}",
                 grace_seconds=self._config.grace_seconds,
                 data_dir=self.get_data_dir(directive.attempt),
-                dataset_dir=self._scratch_dir / "datasets",
+                dataset_dir=self.scratch_dir / "datasets",
                 has_store=self._config.store is not None,
                 log_dir=self.log_dir / f"attempt-{directive.attempt}",
             )
@@ -278,7 +278,7 @@ class Launcher:
         return self.get_attempt_dir(attempt) / "data"
 
     def get_attempt_dir(self, attempt: int) -> Path:
-        return self._scratch_dir / f"attempt-{attempt}"
+        return self.scratch_dir / f"attempt-{attempt}"
 
     def _build_command(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         if self.command:

@@ -434,3 +434,14 @@ async def test_restarted_agent_reports_a_failure_and_does_not_rerun_the_attempt(
     await eventually("two more reports", lambda: len(agent_server.reports[0]) >= before + 2)
     assert agent.ranks() == []
     await start_ranks(agent_server, agent, attempt=2)
+
+
+@pytest.mark.parametrize("prefork", [False])
+async def test_scratch_directories_of_old_attempts_are_removed(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
+    agent = new_agent(command=("sleep", "600"))
+    for attempt in (8, 9, 10):
+        await start_ranks(agent_server, agent, attempt)
+    expected = {"attempt-9", "attempt-10"}
+    await eventually("the cleanup", lambda: {path.name for path in agent.scratch.glob("attempt-*")} == expected)

@@ -235,3 +235,42 @@ def test_lightning_checkpoints_are_recognized_once_complete(tmp_path: Path) -> N
             save_lightning_deepspeed(tmp_path / name, rank)
     save_lightning(tmp_path / "last.ckpt", 70_000)
     assert list_complete_steps(tmp_path) == [70_000, 7]
+
+
+def restart(volume: Volume, attempt: int, restored_step: int) -> None:
+    """Prepare the directory as an agent does, without downloading anything."""
+    assert volume.join(attempt, 0)
+    volume.remove_old_attempts(restored_step)
+    volume.move_incomplete_aside(attempt, restored_step, {"checkpoint-#"})
+    volume.write_baseline(attempt, restored_step)
+
+
+def list_moved(base: Path) -> list[str]:
+    return sorted("/".join(path.parts[-2:]) for path in base.glob(".ciuic*/*/moved/*/*"))
+
+
+def test_crashes_during_a_save_do_not_fill_the_volume(tmp_path: Path) -> None:
+    volume = Volume(tmp_path / "output", make_config())
+    for attempt in range(1, 31):
+        restart(volume, attempt, restored_step=100)
+        write_file(volume.root / "checkpoint-200/model.safetensors")
+        if attempt == 1:
+            volume.join(1, 1)
+    assert list_moved(tmp_path) == [f"{attempt}/checkpoint-200" for attempt in (28, 29, 30)]
+    records = {int(path.name) for path in tmp_path.glob(".ciuic*/*/attempts/*")}
+    assert records == {1, *range(23, 31)}, "attempt 1 shows that the volume is shared"
+
+
+def test_moved_progress_and_files_of_others_are_never_deleted(tmp_path: Path) -> None:
+    volume = Volume(tmp_path / "output", make_config())
+    write_file(volume.root / "checkpoint-5/theirs")
+    restart(volume, 1, restored_step=-1)
+    volume.move_aside(1, "checkpoint-5/theirs")  # A restore has replaced it.
+    for step in (400, 500):
+        save_trainer(volume.root, step, 0)
+    for attempt in range(2, 9):
+        restart(volume, attempt, restored_step=100)
+        write_file(volume.root / "checkpoint-200/model.safetensors")
+    assert list_moved(tmp_path)[:3] == ["1/checkpoint-5", "2/checkpoint-400", "2/checkpoint-500"]
+    restart(volume, 9, restored_step=500)
+    assert list_moved(tmp_path) == ["1/checkpoint-5", "7/checkpoint-200", "8/checkpoint-200"]
