@@ -166,6 +166,14 @@ class Store(ABC):
     def list(self, prefix: str) -> list[ObjectInfo]:
         """Return all objects whose key starts with `prefix`, sorted by key."""
 
+    def list_files(self, prefix: str) -> Sequence[str]:
+        """Return the keys of the objects directly below `prefix`, which must end with a slash."""
+        return [entry.key for entry in self.list(prefix) if "/" not in entry.key.removeprefix(prefix)]
+
+    def get_all(self, keys: Sequence[str]) -> Generator[bytes]:
+        """Download small objects concurrently, with retries, and yield their contents in order."""
+        return self._pool.map(lambda key: call_with_retries(lambda: self.get(key)[0]), keys)
+
     @abstractmethod
     def list_directories(self, prefix: str) -> tuple[str, ...]:
         """Return the names of the nonempty directories directly below `prefix`, which must end with a slash."""

@@ -1,7 +1,7 @@
 """A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -24,7 +24,7 @@ from botocore.exceptions import (
 from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
-from ciuic_api.wire.agent_config import ADDRESSING, STORE_KEYS_ENV, StoreConfig
+from ciuic_api.wire.agent_config import ADDRESSING, STORE_KEYS, STORE_KEYS_ENV, StoreConfig
 from ciuic_store.backends.base import (
     PART_BYTES,
     IncompleteUpload,
@@ -79,13 +79,19 @@ CREDENTIALS_ADVICE = (
 
 
 class S3Store(Store):
-    def __init__(self, config: StoreConfig, field: str = "checkpoint.path") -> None:
-        """Create a client for one bucket. `field` is the job field that names the bucket, for use in error messages."""
+    def __init__(
+        self, config: StoreConfig, field: str = "checkpoint.path", keys: Mapping[str, str] | None = None
+    ) -> None:
+        """Create a client for one bucket.
+
+        `field` is the job field that names the bucket, for use in error messages. `keys` has the content of a Secret
+        with credentials, for a process that has not mounted it.
+        """
         super().__init__(config.concurrency)
         self.bucket = config.bucket
         self._field = field
         self.location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
-        session = create_session()
+        session = create_session(keys)
         # botocore's retries are disabled, because only the caller knows how long retrying is useful.
         self._client = self._create_client(session, config, CONNECT_SECONDS)
         self._client.meta.events.register("before-parameter-build.s3.PutObject", _extract_extra_headers)
@@ -348,10 +354,12 @@ DATA_SYMLINK = "..data"
 """The kubelet switches this symlink to a new directory to update all files of a Secret atomically."""
 
 
-def create_session() -> boto3.session.Session:
-    """Create a boto3 session that uses the mounted Secret, or boto3's default credential chain if there is none."""
+def create_session(keys: Mapping[str, str] | None = None) -> boto3.session.Session:
+    """Create a boto3 session that uses the given keys, the mounted Secret or boto3's default credentials, in that order."""
     core = botocore.session.get_session()
-    if STORE_KEYS_ENV in os.environ:
+    if keys and all(name in keys for name in STORE_KEYS[:2]):
+        core.set_credentials(*(keys.get(name) for name in STORE_KEYS))
+    elif STORE_KEYS_ENV in os.environ:
         core.get_component("credential_provider").insert_before(
             "env", _MountedSecretProvider(Path(os.environ[STORE_KEYS_ENV]))
         )

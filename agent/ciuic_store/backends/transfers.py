@@ -103,9 +103,8 @@ class TransferPool:
     """
 
     def __init__(self, concurrency: int) -> None:
-        with suppress(
-            AttributeError
-        ):  # glibc would give each thread an arena, and each arena would retain freed parts.
+        # glibc would give each thread an arena, and each arena would retain freed parts.
+        with suppress(AttributeError, TypeError):  # The plugin also runs on macOS and Windows.
             ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
         self._concurrency = concurrency
         self._threads = ThreadPoolExecutor(concurrency, "transfer")

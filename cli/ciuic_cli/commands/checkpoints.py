@@ -1,9 +1,8 @@
 """The `checkpoints` subcommands, which list, verify, export and fork the checkpoints of a job's run."""
 
 import enum
-import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
@@ -11,10 +10,9 @@ import typer
 from ciuic.protocol.records import CheckpointId
 from ciuic_api import names
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
-from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 from ciuic_cli.client import kube
 from ciuic_cli.client.kube import Cluster, Json
-from ciuic_cli.client.store_pod import build_store_pod, inherit_user, run_pod
+from ciuic_cli.client.store import query_store, run_store_command
 from ciuic_cli.common.console import print_hint
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
@@ -55,20 +53,10 @@ def list_checkpoints(
     if output is OutputFormat.TABLE:
         _run_action(cluster, job, "list", run, [])
         return
-    lines: list[str] = []
-    try:
-        _run_action(cluster, job, "list", run, ["--json"], print_line=lines.append)
-        # A pod's log also contains standard error, so warnings can surround the document.
-        start, end = lines.index("{"), lines.index("}") + 1
-        print_data(json.loads("\n".join(lines[start:end])), output)
-        del lines[start:end]
-    except ValueError as error:
-        raise CliError(
-            "the pod that lists the checkpoints printed no valid JSON; run the command without -o"
-        ) from error
-    finally:
-        for line in lines:
-            print_hint(line)
+    listings = query_store(cluster, job, "list", _locate_run(job, run), ["--json"], "CheckpointList")
+    if not listings:
+        raise CliError("the pod that lists the checkpoints printed no result; run the command without -o")
+    print_data(listings[0], output)
 
 
 @app.command("verify")
@@ -181,20 +169,6 @@ def _run_action(
     run: str | None,
     arguments: Sequence[str],
     claims: dict[str, str] | None = None,
-    print_line: Callable[[str], None] = typer.echo,
 ) -> None:
-    uri, claims = _locate_run(job, run), dict(claims or {})
-    if uri.startswith(PVC_SCHEME):
-        claims[STORE_VOLUME_PATH] = uri.removeprefix(PVC_SCHEME).partition("/")[0]
-    converts_model = action == "export" and "training" in job["spec"]  # This needs PyTorch and the tokenizer.
-    python = "python" if converts_model else names.AGENT_PYTHON
-    command = [python, "-u", "-m", "ciuic_store.command", action, uri, *arguments]
-    s3 = (job["spec"].get("checkpoint") or {}).get("s3") or {}
-    command += [f"--{option}={s3[option]}" for option in ("endpoint", "region") if s3.get(option)]
-    if "pathStyle" in s3:
-        command.append("--path-style" if s3["pathStyle"] else "--no-path-style")
-    pod = build_store_pod(job, command, claims, mount_data=converts_model)
-    if claims:
-        inherit_user(pod, cluster.list_pods(job))
-    if exit_code := run_pod(cluster, pod, print_line):
+    if exit_code := run_store_command(cluster, job, action, _locate_run(job, run), arguments, typer.echo, claims):
         raise typer.Exit(exit_code)

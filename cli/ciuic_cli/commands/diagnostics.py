@@ -16,13 +16,11 @@ from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.checkpoint import PVC_SCHEME
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import read_status
 from ciuic_cli.client.kube import Cluster
-from ciuic_cli.client.s3 import download_siblings
-from ciuic_cli.client.volume import read_siblings
+from ciuic_cli.client.store import read_diagnostics
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
@@ -110,13 +108,9 @@ def _fetch_from_store(cluster: Cluster, job: Json, failure: Json) -> tuple[dict[
     uri = failure.get("diagnosticsURI")
     if not uri:
         return {}, ""
-    checkpoint = job["spec"].get("checkpoint") or {}
-    secret = checkpoint.get("secretName")
+    directory = uri.rpartition("/")[0]
     try:
-        if uri.startswith(PVC_SCHEME):
-            return read_siblings(cluster, job, uri), uri.rpartition("/")[0]
-        credentials = cluster.read_secret(secret) if secret else {}
-        return download_siblings(uri, checkpoint, credentials), uri.rpartition("/")[0]
+        return read_diagnostics(cluster, job, directory), directory
     except CliError as error:
         print_warning(f"{error}; reading the diagnostics from the pods instead")
         return {}, ""

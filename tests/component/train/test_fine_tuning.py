@@ -18,7 +18,7 @@ from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store import command as checkpoints
+from ciuic_store import __main__ as checkpoints
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.train.jobs import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer

@@ -1,12 +1,15 @@
-"""List, verify, export or fork the checkpoints of a run. `kubectl deepseek checkpoints` runs this command in a pod.
+"""List, verify, export or fork the checkpoints of a run, or read diagnostics. The kubectl plugin runs this command in a pod.
 
-S3 credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The source run is never modified.
+S3 credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The source run is never modified. Output for programs is
+one JSON object per line with a field `kind`, so that it can be told apart from warnings in a pod's log.
 """
 
 import argparse
+import base64
 import json
 import sys
 import tempfile
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -38,15 +41,16 @@ from ciuic_store.shards import ShardReader
 def main(arguments: Sequence[str] | None = None) -> None:
     options = _parse_options(arguments)
     try:
-        options.action(open_run(options), options)
+        options.action(options)
     except (DamagedCheckpointError, ShardFormatError) as error:
         sys.exit(f"error: the checkpoint cannot be used: {error}")
     except (ExportError, StoreError, OSError) as error:
         sys.exit(f"error: {error}")
 
 
-def list_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> None:
+def list_checkpoints(options: argparse.Namespace) -> None:
     """Print the committed checkpoints, newest first. Shards are checked for their size but not read."""
+    run = open_run(options)
     times, current = run.list_commit_times(), list_current_checkpoints(run)
     rows = []
     for checkpoint in sorted(times, reverse=True):
@@ -67,7 +71,7 @@ def list_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> 
         rows.append(row)
     outputs = run.list_outputs()
     if options.json:
-        print(json.dumps({"run": options.run, "checkpoints": rows, "outputs": outputs}, indent=2))
+        print(json.dumps({"kind": "CheckpointList", "run": options.run, "checkpoints": rows, "outputs": outputs}))
         return
     line = "{:<16} {:>6} {:>14}  {:<20}  {}".format
     print(line("CHECKPOINT", "SHARDS", "SIZE", "COMMITTED", "STATE") if rows else f"{options.run} has no checkpoints.")
@@ -79,8 +83,9 @@ def list_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> 
         print(f"Final outputs: {uri}")
 
 
-def verify_checkpoints(run: CheckpointRepository, options: argparse.Namespace) -> None:
+def verify_checkpoints(options: argparse.Namespace) -> None:
     """Read every byte of the selected checkpoints and compare the checksums. Raises ExportError if any is damaged."""
+    run = open_run(options)
     selected = sorted(run.list_checkpoints(), reverse=True) if options.all else []
     selected = selected or [select_checkpoint(run, options.checkpoint).checkpoint]
     damaged = []
@@ -117,8 +122,9 @@ class _ShardSource(RangeReader):
         return memoryview(b"".join(self._reader.read_range(self._rank, part.start, part.stop)))
 
 
-def fork_run(run: CheckpointRepository, options: argparse.Namespace) -> None:
+def fork_run(options: argparse.Namespace) -> None:
     """Copy one checkpoint to an unused run. An interrupted copy can be repeated."""
+    run = open_run(options)
     manifest = select_checkpoint(run, options.checkpoint)
     checkpoint, config = manifest.checkpoint, locate_url(options, options.destination)
     target = CheckpointRepository(
@@ -141,8 +147,9 @@ def fork_run(run: CheckpointRepository, options: argparse.Namespace) -> None:
     print(f"Copied checkpoint {checkpoint} to {options.destination}.")
 
 
-def export_checkpoint(run: CheckpointRepository, options: argparse.Namespace) -> None:
+def export_checkpoint(options: argparse.Namespace) -> None:
     """Write a Hugging Face model, or the files that a custom script saved, to a new directory or S3 prefix."""
+    run = open_run(options)
     manifest = select_checkpoint(run, options.checkpoint)
     if "://" not in options.destination:
         _export_to_directory(run, manifest, Path(options.destination), options)
@@ -200,10 +207,26 @@ def _extract_files(reader: ShardReader, slot: int, directory: Path) -> None:
                 file.writelines(reader.read_range(slot, start, start + version.size_bytes))
 
 
+def print_diagnostics(options: argparse.Namespace) -> None:
+    """Print the files in a directory of diagnostics, compressed with zlib and encoded as Base64."""
+    config = locate_url(options, options.run)
+    store = open_store(config)
+    keys = store.list_files(f"{config.prefix}/")
+    for key, content in zip(keys, store.get_all(keys), strict=True):
+        data = base64.b64encode(zlib.compress(content)).decode()  # The kubelet limits the size of a pod's log.
+        print(json.dumps({"kind": "File", "name": key.rpartition("/")[2], "data": data}))
+
+
 def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m ciuic_store.command", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m ciuic_store", description=__doc__)
     subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
-    actions = {"list": list_checkpoints, "verify": verify_checkpoints, "export": export_checkpoint, "fork": fork_run}
+    actions = {
+        "list": list_checkpoints,
+        "verify": verify_checkpoints,
+        "export": export_checkpoint,
+        "fork": fork_run,
+        "diagnostics": print_diagnostics,
+    }
     commands = {name: subparsers.add_parser(name, help=action.__doc__) for name, action in actions.items()}
     for name, command in commands.items():
         command.set_defaults(action=actions[name])
