@@ -1,4 +1,4 @@
-"""The checkpoint API for custom scripts. It saves training state to memory, and the agent uploads it to S3.
+"""The checkpoint API for custom scripts. It saves training state to memory, and the agent uploads it to the store.
 
     from ciuic import checkpoint
 

@@ -233,7 +233,7 @@ class CheckpointCoordinator:
         return self._uploader is not None and bool(self._pod.interrupted_attempt) and not self._uploader.attempt
 
     async def scan_forever(self) -> None:
-        """On slot 0, scan the run in S3 whenever an attempt is waiting to start. This runs until it is canceled."""
+        """On slot 0, scan the run in the store whenever an attempt is waiting to start. This runs until it is canceled."""
         while True:
             if self._should_scan():
                 await run_in_thread(self._scan_thread, functools.partial(self.scanner.scan, self._pod.local.attempt))

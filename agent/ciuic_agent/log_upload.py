@@ -1,6 +1,6 @@
-"""Upload of experiment tracker files, such as TensorBoard events, to the run's `logs/` prefix in S3.
+"""Upload of experiment tracker files, such as TensorBoard events, to the run's `logs/` prefix in the store.
 
-Uploads are best effort, so an S3 outage blocks nothing. When the ranks exit, all changed files are uploaded immediately.
+Uploads are best effort, so a store outage blocks nothing. When the ranks exit, all changed files are uploaded immediately.
 """
 
 import logging
@@ -38,7 +38,7 @@ def _open_for_upload(file: Path, scratch_dir: Path) -> IO[bytes]:
 
 
 class LogUploader:
-    """Periodically uploads changed log files to S3 in a background thread."""
+    """Periodically uploads changed log files to the store in a background thread."""
 
     def __init__(self, store: Store, prefix: str, directory: Path) -> None:
         self._store = store
@@ -76,7 +76,7 @@ class LogUploader:
                     try:
                         with _open_for_upload(file, self._directory.parent) as stream:
                             self._store.upload(f"{self._prefix}/{file.relative_to(self._directory)}", stream)
-                    except (OSError, sqlite3.Error) as error:  # affects only this file; S3 errors have other types
+                    except (OSError, sqlite3.Error) as error:  # affects only this file; store errors have other types
                         self._read_errors.log(f"cannot upload {file.name} to the store: {error}", key=file)
                         self._uploaded[file] = 0, 0, time.monotonic()
                         continue

@@ -209,6 +209,6 @@ def main(setup: AgentSetup, early_signals: Sequence[int] = ()) -> None:
         logger.exception("the agent failed with an unexpected error")
     finally:
         redact_termination_message(TERMINATION_LOG)
-        # Exit without joining threads, which may be blocked in S3 requests.
+        # Exit without joining threads, which may be blocked in store requests.
         log.flush(FLUSH_TIMEOUT_SECONDS)
         os._exit(code)

@@ -77,7 +77,7 @@ class Terminate:
 
 @dataclass(frozen=True)
 class Adopt:
-    """Prepare the pod for a new attempt: choose a rendezvous port, scan the run in S3 and run the preflight checks."""
+    """Prepare the pod for a new attempt: choose a rendezvous port, scan the run in the store and run the preflight checks."""
 
     attempt: int
 
@@ -162,7 +162,7 @@ def _change_attempt(
 def _finish_job(
     local: SupervisorState, directive: Directive, facts: Facts, now: float
 ) -> tuple[SupervisorState, tuple[Effect, ...]]:
-    """Shut down after the job has finished, waiting up to the grace period for the last checkpoint to reach S3."""
+    """Shut down after the job has finished, waiting up to the grace period for the last checkpoint to reach the store."""
     if facts.ranks_alive or facts.leftovers:
         return _enter_state(local, AgentState.KILLING, now), (Kill(),)
     finishing_since = now if local.finishing_since is None else local.finishing_since

@@ -77,7 +77,7 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
 
 
 def merge_attempts(recorded: Iterable[Attempt], from_operator: Iterable[Attempt]) -> list[Attempt]:
-    """Merge the attempt records in S3 with those from the operator, which take precedence, and sort them by number."""
+    """Merge the attempt records in the store with those from the operator, which take precedence, and sort them by number."""
     links = {link.attempt: link for link in recorded} | {link.attempt: link for link in from_operator}
     return [links[number] for number in sorted(links)]
 

@@ -84,7 +84,7 @@ class CheckpointRepository:
         self._prefix = prefix
         self._compatibility_key = compatibility_key
         self._recorded: set[Attempt] = set()
-        """These attempt records are known to exist in S3."""
+        """These attempt records are known to exist in the store."""
         self._attempts: dict[str, tuple[str, Attempt]] = {}
         """Caches the ETag and content of each attempt record by object key, since the records never change."""
 
@@ -235,7 +235,7 @@ class CheckpointRepository:
             raise StoreRejectedError(str(error)) from error
 
     def check_present(self, manifest: Manifest) -> None:
-        """Raise DamagedCheckpointError if the S3 listing shows that a shard of the manifest is missing or has the wrong size."""
+        """Raise DamagedCheckpointError if the store listing shows that a shard of the manifest is missing or has the wrong size."""
         prefix = self._key("steps", self._locate(manifest.checkpoint), "")
         listed = {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
         for shard in manifest.shards:
@@ -264,7 +264,7 @@ class CheckpointRepository:
         call_with_retries(partial(self._store.put, f"{key}.json", msgspec.json.encode(record)))
 
     def put_diagnostics(self, name: str, data: bytes) -> str:
-        """Upload one pod's diagnostics of a failure to the run's prefix and return their S3 URI.
+        """Upload one pod's diagnostics of a failure to the run's prefix and return their URI.
 
         The upload is retried, because all pods upload together after a hang and the data cannot be collected again.
         """
@@ -273,13 +273,13 @@ class CheckpointRepository:
         return self._store.get_uri(key)
 
     def put_profile(self, name: str, file: io.IOBase) -> str:
-        """Upload a profiler trace to the run's prefix and return its S3 URI."""
+        """Upload a profiler trace to the run's prefix and return its URI."""
         key = self._key("diagnostics", "profiles", name)
         self._store.upload(key, file)
         return self._store.get_uri(key)
 
     def put_output(self, attempt: int, name: str, file: io.IOBase) -> str:
-        """Upload a final output of a custom script and return its S3 URI."""
+        """Upload a final output of a custom script and return its URI."""
         key = self._key("outputs", self._name(f"a{attempt}"), name)
         self._store.upload(key, file)
         return self._store.get_uri(key)
@@ -422,7 +422,7 @@ class CheckpointRepository:
         return [*manifest, *self._store.list(self._key("steps", name, ""))]
 
     def _delete(self, name: str, may_delete: Callable[[], bool]) -> bool:
-        """Delete a checkpoint from S3. Returns False if permission to delete is denied or revoked."""
+        """Delete a checkpoint from the store. Returns False if permission to delete is denied or revoked."""
         if not may_delete():
             return False
         self._store.delete(self._key("manifests", f"{name}.json"))

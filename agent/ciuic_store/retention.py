@@ -1,4 +1,4 @@
-"""The retention policy, as pure functions that select which checkpoints to delete from S3.
+"""The retention policy, as pure functions that select which checkpoints to delete from the store.
 
 In all functions, `tip` is the attempt whose lineage is current and `attempts` are the known links of that lineage.
 """

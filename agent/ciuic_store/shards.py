@@ -1,4 +1,4 @@
-"""Streams the shards of a committed checkpoint from S3 and verifies the checksum of each block.
+"""Streams the shards of a committed checkpoint from the store and verifies the checksum of each block.
 
 At the original world size, shards are read unchanged. At another world size, only the blocks that the new rank needs are
 read, and one block per source shard is cached.
@@ -41,7 +41,7 @@ class ShardReader:
     store: Store
     manifest: Manifest
     key: Callable[[int], str]
-    """Returns the S3 object key of a rank's shard."""
+    """Returns the object key of a rank's shard."""
     is_needed: Callable[[], bool]
 
     def read_original(self, rank: int) -> ShardStream:

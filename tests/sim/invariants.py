@@ -291,7 +291,7 @@ class InvariantChecker:
             restore, actor = directive.restore, cluster.actors.get(uid)
             if restore is None or restore.checkpoint != chosen:
                 raise Violation(f"{uid} is directed to a checkpoint other than {chosen}: {restore}")
-            if restore.tier == Tier.S3 and run.store is not StoreState.OK:
+            if restore.tier == Tier.STORE and run.store is not StoreState.OK:
                 raise Violation(f"{uid} is directed to restore from S3 during an outage")
             in_memory = restore.tier == Tier.MEMORY and (actor is None or chosen in actor.memory)
             if restore.tier == Tier.PEER and actor is not None:

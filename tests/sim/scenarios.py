@@ -162,7 +162,7 @@ def is_beyond_help(cluster: Cluster) -> bool:
     if not cluster.alerts.get(Reason.WAIT_OVERDUE):
         return False
     newest = cluster.status.last_checkpoint
-    is_unsaved = newest is not None and newest.tier != Tier.S3
+    is_unsaved = newest is not None and newest.tier != Tier.STORE
     is_blocked = any(
         actor.is_volume_blocked and not cluster.pods[uid].deleting for uid, actor in cluster.actors.items()
     )

@@ -51,7 +51,7 @@ def no_extra_pods(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("no_extra_pods")
 @pytest.mark.parametrize("number", [0, 1])
-@pytest.mark.parametrize(("peers", "tier"), [(0, Tier.S3), (1, Tier.PEER)])
+@pytest.mark.parametrize(("peers", "tier"), [(0, Tier.STORE), (1, Tier.PEER)])
 def test_slow_drain_without_an_extra_pod_loses_no_steps(number: int, peers: int, tier: Tier) -> None:
     cluster = start_training(spare_nodes=1, peers=peers)
     delete_pod(cluster, number)

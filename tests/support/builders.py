@@ -196,7 +196,7 @@ def restarting(attempt: int = 2, parent: int = 1, **fields: Any) -> JobStatus:
 
 
 def committed(step: int, attempt: int = 1) -> ObservedCheckpoint:
-    return ObservedCheckpoint(step=step, attempt=attempt, tier=Tier.S3, at="2026-11-30T11:59:00Z")
+    return ObservedCheckpoint(step=step, attempt=attempt, tier=Tier.STORE, at="2026-11-30T11:59:00Z")
 
 
 def checkpoint(step: int, attempt: int = 1) -> CheckpointId:

@@ -63,7 +63,7 @@ class RankEnv:
     skips: tuple[Skip, ...] = ()
     """The ranges of training samples to skip, in addition to those recorded in the checkpoint."""
     checkpoint_every_steps: int = 0
-    """The number of steps between checkpoints that are uploaded to S3. 0 disables them."""
+    """The number of steps between checkpoints that are uploaded to the store. 0 disables them."""
     memory_every_steps: int = 0
     """The number of steps between snapshots that stay in memory. With 0, snapshots are only taken for upload."""
     accelerator: str = "cpu"
@@ -79,7 +79,7 @@ class RankEnv:
     rendezvous_fd: int | None = None
     """Rank 0 inherits this listening rendezvous socket, so that other ranks can connect before it is ready."""
     log_dir: Path = Path("logs")
-    """The output directory of `training.trackers`. The agent uploads its contents to S3."""
+    """The output directory of `training.trackers`. The agent uploads its contents to the store."""
     dataset_dir: Path = Path("datasets")
     """The built-in trainer keeps tokenized raw data in this directory, which lives as long as the pod."""
     has_store: bool = False

@@ -99,7 +99,7 @@ class PendingSnapshot(NamedTuple):
 
     reservation: Reservation
     persist: bool
-    """Whether the snapshot will be uploaded to S3."""
+    """Whether the snapshot will be uploaded to the store."""
     final: bool
     """Whether this is the last snapshot before exit, in which case `write` waits for the commit."""
 

@@ -69,7 +69,7 @@ class SnapshotHeader:
     size_bytes: int
     crc32: int
     persist: bool
-    """True if the snapshot has been marked for upload to S3."""
+    """True if the snapshot has been marked for upload to the store."""
     upload_finished: bool
     """True if the snapshot's upload has finished or was canceled."""
 
@@ -159,7 +159,7 @@ class PinnedBuffer(Buffer):
         return memoryview(mapping)[HEADER_BYTES:]
 
     def request_upload(self) -> None:
-        """Mark this in-memory snapshot for upload to S3."""
+        """Mark this in-memory snapshot for upload to the store."""
         os.pwrite(self._descriptor, _WORD.pack(_UPLOAD_REQUESTED), _UPLOAD_REQUESTED_OFFSET)
 
     def finish_upload(self) -> None:

@@ -1,4 +1,4 @@
-"""Scans of the run in S3, by which slot 0 checks the store, claims ownership and lists the restorable checkpoints."""
+"""Scans of the run in the store, by which slot 0 checks the store, claims ownership and lists the restorable checkpoints."""
 
 import logging
 import threading
@@ -31,7 +31,7 @@ RESPONSE_TIMEOUT_SECONDS = CONNECT_SECONDS
 
 
 class RunNotOwnedError(Exception):
-    """Another job or a later attempt owns the run in S3, so this attempt must not commit checkpoints."""
+    """Another job or a later attempt owns the run in the store, so this attempt must not commit checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class _ManifestCheck:
 
 @dataclass(frozen=True)
 class _PendingScan:
-    """A scan that has not yet received any response from S3."""
+    """A scan that has not yet received any response from the store."""
 
     attempt: int
     commits: int
@@ -52,12 +52,12 @@ class _PendingScan:
 
 
 class RunScanner:
-    """Tracks the owner and the checkpoints of the run in S3. Scans and claims block, so run them in a worker thread."""
+    """Tracks the owner and the checkpoints of the run in the store. Scans and claims block, so run them in a worker thread."""
 
     def __init__(
         self, config: AgentConfig, boot_id: str, store: CheckpointRepository | None, store_error: str = ""
     ) -> None:
-        """Create the scanner. If the S3 client could not be created, `store` is None and `store_error` explains why."""
+        """Create the scanner. If the store's client could not be created, `store` is None and `store_error` explains why."""
         self._config = config
         self._boot_id = boot_id
         self._store = store
@@ -77,7 +77,7 @@ class RunScanner:
 
     @property
     def run_state(self) -> RunState | None:
-        """The result of the latest S3 scan, with `scanned_attempt` set to 0 if a later commit has made it stale.
+        """The result of the latest store scan, with `scanned_attempt` set to 0 if a later commit has made it stale.
 
         An unresponsive store is reported while the scan is still running, so that the attempt can resume from memory.
         """
@@ -96,7 +96,7 @@ class RunScanner:
         return msgspec.structs.replace(result, scanned_attempt=0)
 
     def invalidate(self) -> None:
-        """Mark the last S3 scan as stale. Call this after committing a checkpoint and before reporting the commit."""
+        """Mark the last store scan as stale. Call this after committing a checkpoint and before reporting the commit."""
         self._commits += 1
 
     def claim(self) -> bool:
@@ -130,7 +130,7 @@ class RunScanner:
         )
 
     def scan(self, attempt: int) -> None:
-        """Scan the run in S3 and update `run_state`. The run is claimed first, so that the reported owner is current."""
+        """Scan the run in the store and update `run_state`. The run is claimed first, so that the reported owner is current."""
         commits = self._commits
         self._pending_scan = _PendingScan(attempt, commits, since=time.monotonic())
         try:

@@ -40,7 +40,7 @@ class PeerShard(NamedTuple):
 
     content: ShardStream
     persist: bool
-    """Whether the shard was marked for upload to S3. That upload may not have completed."""
+    """Whether the shard was marked for upload to the store. That upload may not have completed."""
 
 
 PeerReader = Callable[[int], PeerShard]
@@ -258,7 +258,7 @@ def fetch_checkpoint(
     is_needed: Callable[[], bool],
     read_from_peer: PeerReader | None = None,
 ) -> None:
-    """Load a checkpoint into each rank's memory tier. A valid local snapshot is preferred, then a peer's replica, then S3.
+    """Load a checkpoint into each rank's memory tier. A valid local snapshot is preferred, then a peer's replica, then the store.
 
     Raises RestoreDelayedError during a conflicting upload, InsufficientMemoryError if the volume is too small, and the
     peer's or store's error if the checkpoint is corrupt or unavailable. The transfer is aborted once `is_needed` returns False.
@@ -290,9 +290,9 @@ def _fetch_shard(
     is_needed: Callable[[], bool],
     read_from_peer: PeerReader | None,
 ) -> str:
-    """Fetch one shard from the peer or from S3, and return the name of the source.
+    """Fetch one shard from the peer or from the store, and return the name of the source.
 
-    If the peer is unreachable and S3 has no valid shard, the peer's error is raised so that the restore is retried.
+    If the peer is unreachable and the store has no valid shard, the peer's error is raised so that the restore is retried.
     """
     peer_error: DamagedCheckpointError | StoreUnreachableError = DamagedCheckpointError(
         "the in-memory snapshot is gone and no checkpoint store is configured"

@@ -49,11 +49,11 @@ IDLE_SECONDS = 1.0
 LATE_SHARD_POLL_SECONDS = 0.2
 SHARD_POLL_SECONDS = (0.3, 2.0)
 SHARD_TIMEOUT_SECONDS = 600.0
-"""An incomplete checkpoint is abandoned if S3 is reachable but no further shard arrives for this long."""
+"""An incomplete checkpoint is abandoned if the store is reachable but no further shard arrives for this long."""
 SHARD_TIMEOUT_FACTOR = 10
 """The timeout for other pods' shards is at least this multiple of the slowest local shard upload."""
 MIN_ORPHAN_AGE = timedelta(hours=24)
-"""Objects in S3 that no attempt can use are deleted at this age, when their writer has certainly exited."""
+"""Objects in the store that no attempt can use are deleted at this age, when their writer has certainly exited."""
 GC_INTERVAL_SECONDS = 3600.0
 MAX_MESSAGE_CHARACTERS = 500
 MAX_CONCURRENT_UPLOADS = 64
@@ -64,7 +64,7 @@ class _PendingCommit:
     """A checkpoint that slot 0 cannot commit until the other pods have uploaded their shards."""
 
     since: float
-    """The monotonic time at which the last shard arrived or the last S3 outage ended."""
+    """The monotonic time at which the last shard arrived or the last store outage ended."""
     missing: int | None = None
     """The number of shards still missing, or None before the first check."""
 
@@ -97,7 +97,7 @@ class Uploader:
         self._deletion_seconds = deletion_seconds
         self._clock = clock
         self._lock = threading.Lock()
-        """Guards the fields below. It is never held during an S3 request."""
+        """Guards the fields below. It is never held during a store request."""
         self._context = UploadContext()
         self._uncommitted: dict[CheckpointId, _PendingCommit] = {}
         """On slot 0, the uploaded checkpoints that are not known to have a manifest."""
@@ -109,12 +109,12 @@ class Uploader:
         self._committed: CheckpointId | None = None
         self._failing_since: float | None = None
         self._parts_at_last_failure = 0
-        """The number of upload parts that S3 had accepted at the time of the last failure."""
+        """The number of upload parts that the store had accepted at the time of the last failure."""
         self._waiting_since: float | None = None
         """The monotonic time since which uploads have been pending without any of them completing."""
         self._message = ""
         self._recorded_rollback_attempt = 0
-        """The last attempt whose rollback has been recorded in S3 or needed no record."""
+        """The last attempt whose rollback has been recorded in the store or needed no record."""
         self._last_gc_at = float("-inf")
         self._deletions: Iterator[CheckpointId] = iter(())
         """Advancing this iterator deletes one expired checkpoint."""
@@ -281,10 +281,10 @@ class Uploader:
             logger.info("checkpoint uploads recovered after %.0f s", self._clock() - since)
 
     def _record_rollback(self) -> None:
-        """Record a rollback in S3 immediately, instead of with the attempt's first checkpoint.
+        """Record a rollback in the store immediately, instead of with the attempt's first checkpoint.
 
         Otherwise a job that is recreated in the meantime would resume from the checkpoints that were rolled back. Nothing
-        is written if S3 has no checkpoints, because an attempt record would then suggest that they were lost.
+        is written if the store has no checkpoints, because an attempt record would then suggest that they were lost.
         """
         context = self._context
         is_rollback = any(link.skips for link in context.lineage if link.attempt == context.attempt)
@@ -353,7 +353,7 @@ class Uploader:
                 self._uncommitted[checkpoint] = _PendingCommit(self._clock())
 
     def _commit_next(self) -> bool:
-        """Commit the oldest checkpoint whose shards are all in S3, and return whether there was one.
+        """Commit the oldest checkpoint whose shards are all in the store, and return whether there was one.
 
         Committing a newer one first would supersede it, although it may have the best evaluation loss.
         """
@@ -403,7 +403,7 @@ class Uploader:
 
     def _record_commit(self, checkpoint: CheckpointId) -> None:
         self._on_commit()
-        self._recorded_rollback_attempt = 0  # S3 now has a checkpoint, so a rollback may need a record after all
+        self._recorded_rollback_attempt = 0  # The store now has a checkpoint, so a rollback may need a record after all
         with self._lock:
             self._waiting_since = None
             if self._context.is_on_lineage(checkpoint):

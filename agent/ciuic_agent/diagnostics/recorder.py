@@ -36,18 +36,18 @@ Collector = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
 
 @dataclass
 class DiagnosticsRecorder:
-    """Collects diagnostics, writes them to the pod's disk and uploads them to S3."""
+    """Collects diagnostics, writes them to the pod's disk and uploads them to the store."""
 
     store: CheckpointRepository | None
     directory: Path
-    """The directory in the pod that `kubectl deepseek diagnostics` reads if S3 has no diagnostics."""
+    """The directory in the pod that `kubectl deepseek diagnostics` reads if the store has no diagnostics."""
     threads: Executor
     on_change: Callable[[], None]
     """Called on the event loop when new diagnostics are ready to be reported."""
     describe_gpus: Callable[[], dict[str, Any]]
     """Returns the current GPU faults and usage counters."""
     upload_threads: Executor = field(default_factory=lambda: ThreadPoolExecutor(2, "diagnostics"))
-    """Uploads have their own threads, so that an S3 outage cannot delay a restore from memory."""
+    """Uploads have their own threads, so that a store outage cannot delay a restore from memory."""
     port_thread: Executor = field(default_factory=lambda: ThreadPoolExecutor(1, "rdma"))
     """RDMA counters are read in their own thread, because a failed adapter can block it for minutes."""
     newest: Diagnostics | None = None

@@ -1,6 +1,6 @@
 """Tells the other pods which checkpoints slot 0 has found, because only rank 0 writes the file that completes one.
 
-Announcements pass through S3, so that uploads continue while the operator is down.
+Announcements pass through the store, so that uploads continue while the operator is down.
 """
 
 import time
@@ -41,7 +41,7 @@ class Announcer:
         Worker("announcements", self._exchange_forever).start()
 
     def receive(self, attempt: int) -> None:
-        """Update `incoming` if S3 has an announcement for the attempt and is reachable."""
+        """Update `incoming` if the store has an announcement for the attempt and is reachable."""
         with suppress(StoreError, msgspec.DecodeError):
             self.incoming = msgspec.json.decode(self._repository.get_announcement(attempt), type=Announcement)
 

@@ -120,7 +120,7 @@ def _locate(
     nodes: int,
     is_needed: Callable[[], bool],
 ) -> tuple[Part, list[_Download]]:
-    """Describe a checkpoint and the downloads that it needs. S3 is not contacted if the volume has all of it."""
+    """Describe a checkpoint and the downloads that it needs. The store is not contacted if the volume has all of it."""
     local = volume.read_part(checkpoint) if volume is not None else None
     if local is not None and len(local.slots) == nodes:
         current = layouts.list_files(Path(local.root), local.name)

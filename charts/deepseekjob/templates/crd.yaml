@@ -1318,7 +1318,7 @@ spec:
                           URLs (most clouds). Defaults to path style if `endpoint` is set, and to the AWS default otherwise.
                   everySteps:
                     type: integer
-                    description: The number of optimizer steps between checkpoints in S3.
+                    description: The number of optimizer steps between checkpoints in the store.
                     default: 100
                     x-kubernetes-validations:
                     - message: checkpoint.everySteps must be from 1 to 1000000000; 1000 is common
@@ -1360,14 +1360,14 @@ spec:
                         maxLength: 32
                   keep:
                     type: object
-                    description: The retention policy for checkpoints in S3.
+                    description: The retention policy for checkpoints in the store.
                     default: {}
                     properties:
                       last:
                         type: integer
-                        description: The number of most recent checkpoints to keep in S3. Of the checkpoints saved right after
-                          an evaluation, the one with the lowest evaluation loss is also kept. A versioned bucket needs a
-                          lifecycle rule to free the space of deleted checkpoints.
+                        description: The number of most recent checkpoints to keep in the store. Of the checkpoints saved
+                          right after an evaluation, the one with the lowest evaluation loss is also kept. A versioned bucket
+                          needs a lifecycle rule to free the space of deleted checkpoints.
                         default: 3
                         x-kubernetes-validations:
                         - message: checkpoint.keep.last must be from 2 to 1000; the newest two are always kept
@@ -2370,12 +2370,12 @@ spec:
                     tier:
                       type: string
                       description: 'The source of the restored checkpoint: memory, directory, peer (a replica in another pod),
-                        s3 or none. Absent until the ranks restart.'
+                        store or none. Absent until the ranks restart.'
                       enum: &id001
                       - memory
                       - directory
                       - peer
-                      - s3
+                      - store
                       - none
                     lostSteps:
                       type: integer
@@ -2885,7 +2885,7 @@ spec:
                 properties:
                   lastCheckpoint:
                     type: object
-                    description: The latest complete checkpoint, either in the memory of all pods or in S3.
+                    description: The latest complete checkpoint, either in the memory of all pods or in the store.
                     required: &id002
                     - step
                     - attempt
@@ -2900,15 +2900,15 @@ spec:
                         description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'The storage tier of the checkpoint: memory, directory or s3.'
+                        description: 'The storage tier of the checkpoint: memory, directory or store.'
                         enum: *id001
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                   lastCommitted:
                     type: object
-                    description: The latest checkpoint in S3 that the job can resume from. While it is set, the job never
-                      restarts at step 0.
+                    description: The latest checkpoint in the store that the job can resume from. While it is set, the job
+                      never restarts at step 0.
                     required: *id002
                     properties:
                       step:
@@ -2919,7 +2919,7 @@ spec:
                         description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'The storage tier of the checkpoint: memory, directory or s3.'
+                        description: 'The storage tier of the checkpoint: memory, directory or store.'
                         enum: *id001
                       at:
                         type: string
@@ -2970,7 +2970,7 @@ spec:
                     description: The attempt that the current attempt continues from.
                   lineage:
                     type: array
-                    description: The most recent attempts that led to the current one. Older ones are recorded in S3.
+                    description: The most recent attempts that led to the current one. Older ones are recorded in the store.
                     maxItems: 16
                     items:
                       type: object

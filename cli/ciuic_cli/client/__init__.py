@@ -1,1 +1,1 @@
-"""Clients that read jobs from Kubernetes and diagnostics from S3."""
+"""Clients that read jobs from Kubernetes and diagnostics from their store."""

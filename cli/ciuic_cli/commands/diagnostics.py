@@ -150,15 +150,15 @@ print(max(directory.glob("diagnostics/a{attempt}-*.json"), key=os.path.getmtime)
 
 
 def explain_missing(job: Json, failure: Json) -> str:
-    """Explain why neither S3 nor the pods have diagnostics for a failure."""
+    """Explain why neither the store nor the pods have diagnostics for a failure."""
     if failure["reason"] == Reason.NO_PROGRESS:
         return "the pods have not collected diagnostics for the stall yet; try again in a few seconds"
     path = (job["spec"].get("checkpoint") or {}).get("path")
     stored = path or ANNOTATION_CHECKPOINT_PATH in (job["metadata"].get("annotations") or {})
-    s3 = "the upload to the store failed" if stored else "nothing was uploaded because checkpoint.path is not set"
+    cause = "the upload to the store failed" if stored else "nothing was uploaded because checkpoint.path is not set"
     return (
         f"no diagnostics exist for the failure at {failure['at']}: either {failure['reason']} produces none, or the"
-        f" pods have terminated and {s3}"
+        f" pods have terminated and {cause}"
     )
 
 

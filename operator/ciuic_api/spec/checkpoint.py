@@ -60,10 +60,10 @@ class MemoryTier(Schema):
 
 
 class RetentionPolicy(Schema):
-    """The retention policy for checkpoints in S3."""
+    """The retention policy for checkpoints in the store."""
 
     last: Annotated[int, bounded("checkpoint.keep.last", 2, 1000, "the newest two are always kept")] = 3
-    """The number of most recent checkpoints to keep in S3. Of the checkpoints saved right after an evaluation, the one
+    """The number of most recent checkpoints to keep in the store. Of the checkpoints saved right after an evaluation, the one
     with the lowest evaluation loss is also kept. A versioned bucket needs a lifecycle rule to free the space of deleted
     checkpoints."""
     every_steps: Annotated[
@@ -146,7 +146,7 @@ class Checkpoint(Schema):
     that this job needs."""
     s3: S3 = S3()
     every_steps: Annotated[int, bounded("checkpoint.everySteps", 1, 10**9, "1000 is common")] = 100
-    """The number of optimizer steps between checkpoints in S3."""
+    """The number of optimizer steps between checkpoints in the store."""
     transfer_concurrency: Annotated[int, bounded("checkpoint.transferConcurrency", 1, 512, "64 is common")] = (
         TRANSFER_CONCURRENCY
     )

@@ -61,7 +61,7 @@ class ObservedCheckpoint(Schema):
     attempt: int
     """The attempt that wrote the checkpoint."""
     tier: Tier
-    """The storage tier of the checkpoint: memory, directory or s3."""
+    """The storage tier of the checkpoint: memory, directory or store."""
     at: str
     """When the operator first observed the checkpoint, in RFC 3339 format."""
 
@@ -140,7 +140,7 @@ class Failure(Problem):
     restored: CheckpointRef | None = None
     """The checkpoint restored after the failure. If it is absent and `tier` is none, the job restarted at step 0."""
     tier: Tier | None = None
-    """The source of the restored checkpoint: memory, directory, peer (a replica in another pod), s3 or none. Absent until the
+    """The source of the restored checkpoint: memory, directory, peer (a replica in another pod), store or none. Absent until the
     ranks restart.
     """
     lost_steps: int | None = None
@@ -331,9 +331,9 @@ class CheckpointStatus(Schema):
     """The checkpoints that the job has written, restored or quarantined."""
 
     last_checkpoint: ObservedCheckpoint | None = None
-    """The latest complete checkpoint, either in the memory of all pods or in S3."""
+    """The latest complete checkpoint, either in the memory of all pods or in the store."""
     last_committed: ObservedCheckpoint | None = None
-    """The latest checkpoint in S3 that the job can resume from. While it is set, the job never restarts at step 0."""
+    """The latest checkpoint in the store that the job can resume from. While it is set, the job never restarts at step 0."""
     restored: CheckpointRef | None = None
     """The checkpoint that the current attempt started from. Absent if it started at step 0."""
     quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
@@ -381,7 +381,7 @@ class InternalState(Schema):
     parent: int | None = None
     """The attempt that the current attempt continues from."""
     lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
-    """The most recent attempts that led to the current one. Older ones are recorded in S3."""
+    """The most recent attempts that led to the current one. Older ones are recorded in the store."""
     rollback: PendingRollback | None = None
     drain_deadline: DrainDeadline | None = None
     unused_attempts: int = 0

@@ -184,7 +184,7 @@ class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
 class StoreState(enum.StrEnum):
     OK = "ok"
     UNREACHABLE = "unreachable"
-    """S3 did not respond or returned a 5xx status. A retry may succeed."""
+    """The store did not respond or returned a 5xx status. A retry may succeed."""
     REFUSED = "refused"
     """The credentials are wrong, the bucket is missing, or the run cannot be used. The user must fix this."""
 
@@ -198,7 +198,7 @@ class Owner(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """The owner, attempts and checkpoints of the run in S3, as scanned by the agent in slot 0."""
+    """The owner, attempts and checkpoints of the run in the store, as scanned by the agent in slot 0."""
 
     store: StoreState
     message: str = ""
@@ -206,15 +206,15 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the store can refuse to overwrite an object."""
     owner: Owner | None = None
     attempts: tuple[Attempt, ...] = ()
-    """The 32 newest attempt records found in S3."""
+    """The 32 newest attempt records found in the store."""
     manifests: tuple[CheckpointId, ...] = ()
-    """The 8 newest checkpoints of each lineage whose shards all exist in S3 with the expected size."""
+    """The 8 newest checkpoints of each lineage whose shards all exist in the store with the expected size."""
     refused: tuple[str, ...] = ()
     """The rejected checkpoint manifests, each with the reason for its rejection."""
     compatibility_key: str = ""
     """The compatibility key of the newest checkpoint manifest. It is empty if there is no manifest."""
     scanned_attempt: Int64 = 0
-    """The attempt for which S3 was scanned, even if the scan failed. The scan starts after the previous attempt's ranks
+    """The attempt for which the store was scanned, even if the scan failed. The scan starts after the previous attempt's ranks
     have exited in this pod, because an earlier result could miss checkpoints.
     """
     claimed_attempt: Int64 = 0
@@ -268,12 +268,12 @@ class Metrics(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     committed: CheckpointId | None = None
-    """The latest checkpoint that this agent committed to S3 in the current attempt. Only slot 0 commits."""
+    """The latest checkpoint that this agent committed to the store in the current attempt. Only slot 0 commits."""
     pending: Int64 = 0
     failing_seconds: Seconds = 0.0
     """How long checkpoint uploads have been failing continuously, or 0 if they are not failing."""
     progressing: bool = False
-    """Whether S3 has accepted part of a shard since the last failure. A large shard can take an hour to complete."""
+    """Whether the store has accepted part of a shard since the last failure. A large shard can take an hour to complete."""
     waiting_seconds: Seconds = 0.0
     """How long uploads have been pending without one completing."""
     size_bytes: Int64 = 0
@@ -464,7 +464,7 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     replication_failing_seconds: Seconds = 0.0
     """How long every transfer of a new replica has failed."""
     run: RunState | None = None
-    """The state of the run in S3. Only the agent in slot 0 reports it."""
+    """The state of the run in the store. Only the agent in slot 0 reports it."""
     restore_failed: RestoreFailure | None = None
     restore_wait: RestoreWait | None = None
     preflight: Preflight | None = None
@@ -520,7 +520,7 @@ class Tier(enum.StrEnum):
     DIRECTORY = "directory"
     """The checkpoint directory of a custom script. Only the status distinguishes it from the memory tier."""
     PEER = "peer"
-    S3 = "s3"
+    STORE = "store"
     NONE = "none"
     """There was no checkpoint to restore. This value only appears in the failure history."""
 
@@ -528,7 +528,7 @@ class Tier(enum.StrEnum):
 class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
     checkpoint: CheckpointId
     tier: Tier
-    """The source of this pod's shards: its own memory, a peer's replica, or S3. The agent falls back to S3 if a
+    """The source of this pod's shards: its own memory, a peer's replica, or the store. The agent falls back to the store if a
     snapshot fails its checksum.
     """
 
@@ -542,7 +542,7 @@ class Handoff(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Specifies which checkpoints are retained in S3, as set in `spec.checkpoint.keep`."""
+    """Specifies which checkpoints are retained in the store, as set in `spec.checkpoint.keep`."""
 
     last: int = 3
     every_steps: int = 0
@@ -579,7 +579,7 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     wait_for_peers: bool = False
     """Whether a terminating agent must keep running, because other pods may complete a checkpoint that needs its part."""
     save: CheckpointId | None = None
-    """An in-memory snapshot that must be uploaded to S3 because pods that hold it are about to be deleted."""
+    """An in-memory snapshot that must be uploaded to the store because pods that hold it are about to be deleted."""
     save_replicas: bool = False
     """Whether this pod also uploads its replicas of `save`, because the previous slot has lost its own shards."""
     keep: RetentionPolicy = RetentionPolicy()

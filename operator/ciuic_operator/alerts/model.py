@@ -24,7 +24,7 @@ class Alert:
     at: datetime
     reason: str
     cause: str | None
-    """What happened. It can contain untrusted text such as exceptions, image names and S3 responses."""
+    """What happened. It can contain untrusted text such as exceptions, image names and store responses."""
     remedy: str | None = None
     attempt: int
     restarts: int
@@ -32,7 +32,7 @@ class Alert:
     rank: int | None = None
     node: str | None = None
     diagnostics_uri: str | None = None
-    """The S3 location of the ranks' stack traces and last log lines."""
+    """The location of the ranks' stack traces and last log lines."""
     step: int | None = None
     """The highest completed training step, or None if it is unknown."""
     checkpoint_step: int | None = None

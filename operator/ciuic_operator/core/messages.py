@@ -6,7 +6,7 @@ import re
 def join_sentences(*parts: str) -> str:
     """Join the non-empty parts as sentences, adding capitals and periods where they are missing.
 
-    Text from agents, S3 and Kubernetes may be a fragment. A leading field path or identifier keeps its case.
+    Text from agents, the store and Kubernetes may be a fragment. A leading field path or identifier keeps its case.
     """
     sentences = []
     for part in filter(None, map(str.strip, parts)):

@@ -115,7 +115,7 @@ def replace_warning(status: JobStatus, reason: str, warning: JobWarning | None) 
 def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
     """Append an attempt to the checkpoint lineage in the job status, dropping the oldest entries if it is full.
 
-    S3 records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that, the next
+    The store records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that, the next
     entry inherits its parent, restored checkpoint and skipped samples.
     """
     links, committed = [*status.lineage, link], status.last_committed

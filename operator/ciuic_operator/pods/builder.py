@@ -111,7 +111,7 @@ def memory_peers(job: Job) -> int:
 
 
 def find_memory_tier_error(job: Job) -> str | None:
-    """Return an error message if the memory tier is too small to keep taking snapshots during an S3 outage, otherwise None."""
+    """Return an error message if the memory tier is too small to keep taking snapshots during a store outage, otherwise None."""
     peers = memory_peers(job)
     shards = MEMORY_BUFFERS + PEER_BUFFERS * bool(peers)
     needed = shards * shard_bytes(job) * job.spec.ranks_per_node

@@ -11,7 +11,7 @@ from tests.benchmarks.fault_matrix.outages import OUTAGES, Outage
 ALL: tuple[Case | Outage, ...] = (*CASES, *OUTAGES)
 RUNNING_SECONDS = 10.0
 """The target time from the restart decision until the ranks are running."""
-NEXT_STEP_SECONDS = {"memory": 3.0, "s3": 5.0}
+NEXT_STEP_SECONDS = {"memory": 3.0, "store": 5.0}
 """The target median time from a killed rank to the next step, by restore tier."""
 MIN_ATTRIBUTION_RATE = 0.9
 """The minimum fraction of injections that must be attributed to the correct rank."""

@@ -112,7 +112,7 @@ async def test_slots_restore_from_memory_s3_and_peer(
     assert choice.checkpoint == CheckpointId(4, 1)
     reports = {slot: await job.wait_for_report(slot, "a report", lambda _: True) for slot in job.slots}
     tiers = [select_tier(choice.checkpoint, slot, reports, len(job.slots)) for slot in job.slots]
-    assert tiers == ["memory", "s3", "peer"]
+    assert tiers == ["memory", "store", "peer"]
     await job.start_attempt(2, choice.checkpoint, tiers)
     for agent in job.agents[1:]:
         await agent.wait_for_log("fetched checkpoint 4.a1 from ")

@@ -147,7 +147,7 @@ class SampleCluster(Cluster):
                 **training,
             },
             "checkpoints": {
-                "lastCommitted": {"step": step // 100 * 100, "attempt": 1, "tier": "s3", "at": stamp(end - 380)}
+                "lastCommitted": {"step": step // 100 * 100, "attempt": 1, "tier": "store", "at": stamp(end - 380)}
             },
             "restarts": {"total": len(failures)},
             "failureHistory": failures,

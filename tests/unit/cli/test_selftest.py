@@ -37,7 +37,7 @@ class FakeCluster:
         self.attempt += not suspended
 
     def get_job(self, name: str) -> Json:
-        checkpoint = {"step": 20, "attempt": self.attempt, "tier": "s3", "at": ""}
+        checkpoint = {"step": 20, "attempt": self.attempt, "tier": "store", "at": ""}
         status = {
             "state": self.state,
             "attempt": self.attempt,
@@ -80,7 +80,7 @@ class FakeCluster:
         ({"preflight": {}}, ["bandwidth"]),
         ({"progress": {"step": 20, "loss": "nan"}}, ["train"]),
         ({"transport": "Socket"}, ["transport"]),
-        ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1, "tier": "s3", "at": ""}}}, ["kill"]),
+        ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1, "tier": "store", "at": ""}}}, ["kill"]),
         ({"failureHistory": [{"reason": "RankKilled", "rank": 1, "cause": ""}]}, ["hang"]),
         ({"state": "Running"}, ["resume"]),
     ],

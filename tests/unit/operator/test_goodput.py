@@ -161,9 +161,9 @@ def test_failure_of_a_script_records_the_restored_checkpoint() -> None:
     scenario = make_trained_job()
     scenario.spec = {"command": ("python", "train.py"), "checkpoint": {"path": "s3://bucket/runs"}}
     scenario.fails(101, 9)
-    scenario.start_ranks(102, attempt=2, step=4, tier="s3")
+    scenario.start_ranks(102, attempt=2, step=4, tier="store")
     entry = scenario.entry()
-    assert entry.restored is not None and (entry.restored.step, entry.tier) == (4, "s3")
+    assert entry.restored is not None and (entry.restored.step, entry.tier) == (4, "store")
 
 
 def test_stale_reports_do_not_reduce_lost_steps() -> None:
@@ -188,8 +188,8 @@ def test_first_completed_step_is_written_immediately() -> None:
 def test_a_restore_from_s3_costs_the_steps_since_its_checkpoint() -> None:
     scenario = make_trained_job()
     scenario.fails(100, 9)
-    scenario.start_ranks(110, 2, 3, tier=Tier.S3)
-    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (6, "s3", 6)
+    scenario.start_ranks(110, 2, 3, tier=Tier.STORE)
+    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (6, "store", 6)
     assert scenario.status.ettr == "0.181"  # steps 2 and 3: 20 of 110 s
     scenario.trains(120, 4, attempt=2)
     scenario.trains(180, 10, attempt=2)
@@ -450,7 +450,7 @@ def test_pod_replacement_is_a_recovery_stage() -> None:
 def test_job_with_no_remaining_steps_has_no_ettr() -> None:
     """A completed job that is applied again restores the last step and exits."""
     scenario = Job(status(State.PENDING, 2, ranks_started=False, parent=1, lineage=(LineageLink(attempt=1),)))
-    scenario.start_ranks(0, 2, 100, tier=Tier.S3)
+    scenario.start_ranks(0, 2, 100, tier=Tier.STORE)
     assert scenario.status.restored is not None and scenario.status.restored.step == 100
     run = run_state(2, manifests=(checkpoint(100),))
     done = [exited_report(0, 0, 2, 100, uploads_done=True, run=run), exited_report(1, 0, 2, 100, uploads_done=True)]

@@ -304,7 +304,7 @@ def test_pod_unreachable_only_for_the_operator_gets_a_grace_period(
         ranks_started=False,
         state_since="2026-11-29T00:00:00Z",
         failure_history=(Failure(reason="RankKilled", cause="", at=failed_at),),
-        last_committed=ObservedCheckpoint(step=10, attempt=1, tier=Tier.S3, at=failed_at) if committed else None,
+        last_committed=ObservedCheckpoint(step=10, attempt=1, tier=Tier.STORE, at=failed_at) if committed else None,
     )
     subject = make_ring(3, {1: disconnected}, {}, job(result, nodes=3))
     upload = UploadState(failing_seconds=uploads_fail_for)

@@ -207,7 +207,7 @@ export const TEXTS = {
   "tier.memory": ["snapshot in memory", "内存快照"],
   "tier.directory": ["local checkpoint directory", "本地检查点目录"],
   "tier.peer": ["replica in another pod", "其他 Pod 中的副本"],
-  "tier.s3": ["checkpoint store", "检查点存储"],
+  "tier.store": ["checkpoint store", "检查点存储"],
   "tier.none": ["no checkpoint existed", "当时没有检查点"],
   stacks: ["Stack traces", "调用栈"],
   "stacks.order": ["Equal stacks are grouped. Innermost call first.", "相同的调用栈已合并，最内层调用在前。"],

@@ -1,8 +1,8 @@
 """Selects the checkpoint that a new attempt restores.
 
-This is the newest checkpoint on the lineage whose shards are all available from local memory, a peer replica or S3. A rollback
-uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints were committed but none can
-be restored, the job fails instead of silently starting from step 0.
+This is the newest checkpoint on the lineage whose shards are all available from local memory, a peer replica or the store. A
+rollback uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints were committed but none
+can be restored, the job fails instead of silently starting from step 0.
 """
 
 import enum
@@ -33,7 +33,7 @@ class Selection:
 
 
 def merge_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ...]:
-    """Merge the attempt records from the status and from S3. The status takes precedence because it is written first."""
+    """Merge the attempt records from the status and from the store. The status takes precedence because it is written first."""
     links = {link.attempt: link for link in (run.attempts if run else ())}
     for link in status.lineage:
         restored = CheckpointId(link.restored.step, link.restored.attempt) if link.restored else None
@@ -48,15 +48,15 @@ def to_skipped_samples(skip: Skip) -> SkippedSamples:
 
 
 def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nodes: int) -> Tier:
-    """Return the fastest source of a slot's checkpoint shards: local memory, a peer replica or S3.
+    """Return the fastest source of a slot's checkpoint shards: local memory, a peer replica or the store.
 
-    A peer that has not reconnected yet is assumed to have a replica. Otherwise the agent would search only S3, and would report
-    a snapshot that was never uploaded as unrestorable.
+    A peer that has not reconnected yet is assumed to have a replica. Otherwise the agent would search only the store, and would
+    report a snapshot that was never uploaded as unrestorable.
     """
     if slot in reports and checkpoint in reports[slot].local_checkpoints:
         return Tier.MEMORY
     peer = reports.get((slot + 1) % nodes)
-    return Tier.PEER if peer is None or checkpoint in peer.replica_checkpoints else Tier.S3
+    return Tier.PEER if peer is None or checkpoint in peer.replica_checkpoints else Tier.STORE
 
 
 def get_quarantined(status: JobStatus) -> set[CheckpointId]:
@@ -94,7 +94,7 @@ def _find_slot_snapshots(reports: Mapping[int, Report], nodes: int, slot: int) -
 def select_checkpoint(
     status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool, local_tier: Tier = Tier.MEMORY
 ) -> Selection:
-    """Select the checkpoint to restore, or decide that the job must wait for S3 or fail.
+    """Select the checkpoint to restore, or decide that the job must wait for the store or fail.
 
     `reports` must contain one report per slot, sent after the ranks of the previous attempt exited.
     """
@@ -131,8 +131,8 @@ def select_checkpoint(
         return _start_from(
             abandoned, "the store", refused, "The job had rolled back past this checkpoint, but no older one remains."
         )
-    # An attempt record in S3 tells a new job that checkpoints existed. A restarting job relies on its status instead, because
-    # it may have been interrupted between writing the record and committing the checkpoint.
+    # An attempt record in the store tells a new job that checkpoints existed. A restarting job relies on its status instead,
+    # because it may have been interrupted between writing the record and committing the checkpoint.
     has_earlier_attempts = run is not None and bool(run.attempts) and status.parent is None
     if (
         committed is not None
@@ -186,7 +186,7 @@ def _describe_restore_errors(status: JobStatus, run: RunState | None) -> str:
 def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int, local_tier: Tier) -> str:
     """Describe where a checkpoint is restored from. The source is the store if any slot has to download its shards."""
     tiers = {slot: select_tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
-    if Tier.S3 in tiers.values():
+    if Tier.STORE in tiers.values():
         return "the store"
     peer_slots = [str(slot) for slot, source in tiers.items() if source == Tier.PEER]
     if not peer_slots:

@@ -30,9 +30,9 @@ STALE_SECONDS = 60.0
 
 
 def find_unsaved_snapshot(world: World) -> CheckpointId | None:
-    """Return the job's newest snapshot if it exists only in memory and still has to be uploaded to S3."""
+    """Return the job's newest snapshot if it exists only in memory and still has to be uploaded to the store."""
     job, newest = world.job, world.job.status.last_checkpoint
-    if newest is None or newest.tier == Tier.S3 or not job.has_store or job.status.rollback is not None:
+    if newest is None or newest.tier == Tier.STORE or not job.has_store or job.status.rollback is not None:
         return None
     return CheckpointId(newest.step, newest.attempt)
 
@@ -143,7 +143,7 @@ def list_pods_to_move(world: World) -> list[Pod]:
 
 
 def is_store_stale(world: World) -> bool:
-    """Return whether the job uses checkpoints but S3 has none yet, or its uploads are slow or failing."""
+    """Return whether the job uses checkpoints but the store has none yet, or its uploads are slow or failing."""
     stale = find_warning(world.job.status, Reason.CHECKPOINT_STALE) is not None
     return world.job.spec.checkpoint is not None and (world.job.status.last_committed is None or stale)
 

@@ -81,7 +81,7 @@ def enforce_deadlines(world: World) -> Plan | None:
 
 
 def complete_job(world: World) -> Plan | None:
-    """Complete the job once training has finished and its final checkpoint is committed to S3."""
+    """Complete the job once training has finished and its final checkpoint is committed to the store."""
     status, reports = world.job.status, world.reports
     steps = world.total_steps or 0
     exports = world.job.spec.training is not None and world.job.spec.training.export is not None

@@ -112,7 +112,7 @@ def _waits_for_peers(world: World, status: JobStatus) -> bool:
 
 
 def _should_claim_run(world: World, status: JobStatus) -> bool:
-    """Return whether the agent in slot 0 should record in S3 that this job owns the run."""
+    """Return whether the agent in slot 0 should record in the store that this job owns the run."""
     return status.attempt > 0 and world.job.has_store
 
 

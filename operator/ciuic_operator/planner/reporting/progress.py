@@ -91,7 +91,7 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
         return None
     checkpoint, committed = world.job.spec.checkpoint, status.last_committed
     steps_behind = (status.step or 0) - (committed.step if committed is not None else 0)
-    # One late upload does not clear the warning. S3 must have the newest checkpoint or be less than a minute behind.
+    # One late upload does not clear the warning. The store must have the newest checkpoint or be less than a minute behind.
     metrics = world.reports[0].metrics if 0 in world.reports else None
     steps_per_second = (metrics.steps_per_second if metrics is not None else None) or 0.0
     slow = was_slow and steps_behind >= STALE_SECONDS * steps_per_second
@@ -168,7 +168,7 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
         CheckpointId(previous.step, previous.attempt), tip, attempts
     )
     if best is not None and (previous is None or best.step > previous.step or is_abandoned):
-        status = update_status(status, last_committed=_make_checkpoint_record(best, Tier.S3, world))
+        status = update_status(status, last_committed=_make_checkpoint_record(best, Tier.STORE, world))
     nodes = world.job.nodes
     lacks_pod = len(world.current_pods) < nodes or any(pod.node is None for pod in world.unreported_pods.values())
     if len(reports) == nodes or (lacks_pod and not world.reconnecting):
@@ -180,7 +180,7 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
 def _select_newest_checkpoint(
     world: World, status: JobStatus, snapshot: CheckpointId | None
 ) -> ObservedCheckpoint | None:
-    """Return the newer of the latest complete snapshot and the latest checkpoint committed to S3."""
+    """Return the newer of the latest complete snapshot and the latest checkpoint committed to the store."""
     committed, previous = status.last_committed, status.last_checkpoint
     if snapshot is None or (committed is not None and committed.step >= snapshot.step):
         return committed

@@ -94,7 +94,7 @@ def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
     checkpoint = CheckpointId(after.restored.step, after.restored.attempt)
     nodes = world.job.nodes
     tiers = {select_tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
-    return next((slowest for slowest in (Tier.S3, Tier.PEER) if slowest in tiers), world.job.local_tier)
+    return next((slowest for slowest in (Tier.STORE, Tier.PEER) if slowest in tiers), world.job.local_tier)
 
 
 def _count_finished_stages(world: World, after: JobStatus) -> int:

@@ -220,4 +220,4 @@ def test_peer_that_has_not_reconnected_is_assumed_to_have_a_replica() -> None:
     """Otherwise the slot would search only S3 and report a memory-only snapshot as unrestorable."""
     reports = {0: quiesced_report(0, 2, local_checkpoints=(checkpoint(17),)), 1: quiesced_report(1, 2)}
     assert [select_tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
-    assert select_tier(checkpoint(17), 1, reports | {2: quiesced_report(2, 2)}, nodes=3) == "s3"
+    assert select_tier(checkpoint(17), 1, reports | {2: quiesced_report(2, 2)}, nodes=3) == "store"

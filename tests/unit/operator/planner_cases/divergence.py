@@ -146,7 +146,7 @@ CASES: tuple[Case, ...] = (
         "rollback restores the oldest checkpoint if all are after its target",
         after_rollback(16, 15, manifests=(checkpoint(14),)),
         Reason.RESTORING,
-        all_of(restores(14, 1, "s3", "s3"), skips(SKIPPED)),
+        all_of(restores(14, 1, "store", "store"), skips(SKIPPED)),
     ),
     Case(
         "rollback waits for S3 if it may have a better checkpoint",
@@ -173,13 +173,13 @@ CASES: tuple[Case, ...] = (
         "skipped samples survive a failure before the next checkpoint",
         world(job(FAILED_AFTER_ROLLBACK), PODS, WITHOUT_NEW_CHECKPOINT),
         Reason.RESTORING,
-        all_of(restores(12, 1, "s3", "s3"), skips(SKIPPED)),
+        all_of(restores(12, 1, "store", "store"), skips(SKIPPED)),
     ),
     Case(
         "skips stored in a checkpoint are not repeated in the lineage",
         world(job(FAILED_AFTER_ROLLBACK), PODS, WITH_NEW_CHECKPOINT),
         Reason.RESTORING,
-        all_of(restores(20, 2, "s3", "s3"), skips()),
+        all_of(restores(20, 2, "store", "store"), skips()),
     ),
     Case(
         "skips of two rollbacks accumulate",
@@ -196,6 +196,6 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        all_of(restores(8, 1, "s3", "s3"), skips(SKIPPED, SKIPPED.model_copy(update={"end": 300}))),
+        all_of(restores(8, 1, "store", "store"), skips(SKIPPED, SKIPPED.model_copy(update={"end": 300}))),
     ),
 )

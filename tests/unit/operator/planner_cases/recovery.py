@@ -230,7 +230,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(16, 1, "memory", "s3"),
+        restores(16, 1, "memory", "store"),
     ),
     Case(
         "snapshots of the same step from different attempts are not mixed",
@@ -274,7 +274,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(10, 2, "s3", "s3"),
+        restores(10, 2, "store", "store"),
     ),
     Case(
         "a quarantined checkpoint is not used",
@@ -291,7 +291,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(8, 1, "s3", "s3"),
+        restores(8, 1, "store", "store"),
     ),
     Case(
         "a quarantined snapshot is not used",
@@ -319,7 +319,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        all_of(restores(8, 1, "s3", "s3"), message_contains("rank-00001 is missing")),
+        all_of(restores(8, 1, "store", "store"), message_contains("rank-00001 is missing")),
     ),
     Case(
         "nothing was committed yet",

@@ -181,7 +181,7 @@ CASES: tuple[Case, ...] = (
             {0: quiesced_report(0, 4, run=run_state(4, manifests=(checkpoint(5000, 3),))), 1: quiesced_report(1, 4)},
         ),
         Reason.RESTORING,
-        restores(5000, 3, "s3", "s3"),
+        restores(5000, 3, "store", "store"),
     ),
     Case(
         "deadlines do not run while the spec is invalid",
@@ -390,7 +390,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(16, 3, "s3", "s3"),
+        restores(16, 3, "store", "store"),
     ),
     Case(
         "a custom script starts without checkpoint storage",
