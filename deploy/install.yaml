@@ -2979,15 +2979,20 @@ spec:
                     maxItems: 16
                     items:
                       type: object
+                      description: An attempt's link in the lineage. It has this form in messages, in the job status and in
+                        the checkpoint store.
                       required:
                       - attempt
                       properties:
                         attempt:
                           type: integer
+                          description: The number of the attempt.
                         parent:
                           type: integer
+                          description: The attempt whose training this one continues.
                         restored:
                           type: object
+                          description: The checkpoint from which it resumed. Absent if it started at step 0.
                           required: *id003
                           properties:
                             step:
@@ -2996,22 +3001,26 @@ spec:
                             attempt:
                               type: integer
                               description: The attempt that wrote the checkpoint.
-                        skips:
+                        skippedSamples:
                           type: array
-                          description: The ranges of training samples that the attempt was instructed to skip.
+                          description: The sample ranges that the attempt must skip in addition to those recorded in its restored
+                            checkpoint.
                           maxItems: 8
                           items:
                             type: object
+                            description: A range of samples on which training diverged. An attempt that restores an older
+                              checkpoint skips them.
                             required: &id004
-                            - first
+                            - start
                             - end
                             properties:
-                              first:
+                              start:
                                 type: integer
+                                description: The index of the first skipped sample.
                               end:
                                 type: integer
-                                description: The exclusive end of the range of skipped sample indices, which starts at `first`.
-                              rateFactor:
+                                description: The exclusive end of the range of skipped sample indices.
+                              lrFactor:
                                 type: number
                                 description: The learning rate is multiplied by this factor from the restored step onward.
                   rollback:
@@ -3026,14 +3035,17 @@ spec:
                         description: The newest step that may be restored.
                       skip:
                         type: object
+                        description: A range of samples on which training diverged. An attempt that restores an older checkpoint
+                          skips them.
                         required: *id004
                         properties:
-                          first:
+                          start:
                             type: integer
+                            description: The index of the first skipped sample.
                           end:
                             type: integer
-                            description: The exclusive end of the range of skipped sample indices, which starts at `first`.
-                          rateFactor:
+                            description: The exclusive end of the range of skipped sample indices.
+                          lrFactor:
                             type: number
                             description: The learning rate is multiplied by this factor from the restored step onward.
                   drainDeadline:

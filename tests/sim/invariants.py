@@ -11,7 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MAX_FAILURE_HISTORY, TERMINAL, CheckpointRef, JobStatus, State
+from ciuic_api.status.job import MAX_FAILURE_HISTORY, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, RunState, StoreState, Tier
@@ -52,7 +52,7 @@ class Cause:
     is_spent: bool = False
 
 
-def identity(reference: CheckpointRef | None) -> CheckpointId | None:
+def identity(reference: CheckpointId | None) -> CheckpointId | None:
     return None if reference is None else CheckpointId(reference.step, reference.attempt)
 
 

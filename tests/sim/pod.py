@@ -406,7 +406,7 @@ class SimulatedPod:
         self.cluster.invariants.check_start(self.cluster, self, directive)
         self.started = directive.attempt
         step = directive.restore.checkpoint.step if directive.restore else 0
-        new_skips = next(link.skips for link in directive.lineage if link.attempt == directive.attempt)
+        new_skips = next(link.skipped_samples for link in directive.lineage if link.attempt == directive.attempt)
         known = self.cluster.skips.get(directive.restore.checkpoint, frozenset()) if directive.restore else frozenset()
         self.ranks = ranks = Ranks(
             attempt=directive.attempt,

@@ -6,7 +6,7 @@ from typing import Any
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink, ObservedCheckpoint, State
+from ciuic_api.status.job import JobStatus, ObservedCheckpoint, State
 from ciuic_api.status.problems import JobWarning
 from ciuic_api.status.waits import Stop, StopCause
 from ciuic_api.wire.agent_config import AgentConfig
@@ -179,7 +179,7 @@ def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool =
         "state_since": "2026-11-30T11:56:00Z",
     }
     if ranks_started:
-        base["lineage"] = (LineageLink(attempt=attempt),)
+        base["lineage"] = (Attempt(attempt=attempt),)
     if state is State.SUSPENDING:
         base["stop"] = stop_record(StopCause.SUSPENSION, fields.get("state_since", base["state_since"]))
     return JobStatus(**(base | fields))
@@ -191,7 +191,7 @@ def stop_record(cause: StopCause, since: str, seconds: int = 300) -> Stop:
 
 def restarting(attempt: int = 2, parent: int = 1, **fields: Any) -> JobStatus:
     """Return the status of a job whose first attempt failed and whose second has not started its ranks."""
-    base: dict[str, Any] = {"parent": parent, "lineage": (LineageLink(attempt=parent),), "reason": "RankKilled"}
+    base: dict[str, Any] = {"parent": parent, "lineage": (Attempt(attempt=parent),), "reason": "RankKilled"}
     return status(State.RESTARTING, attempt, ranks_started=False, **(base | fields))
 
 
@@ -210,10 +210,7 @@ __all__ = [
     "PODS",
     "AgentFailure",
     "AgentState",
-    "Attempt",
-    "CheckpointRef",
     "JobStatus",
-    "LineageLink",
     "Owner",
     "Preflight",
     "RankState",

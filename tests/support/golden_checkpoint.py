@@ -15,7 +15,7 @@ DIRECTORY = Path(__file__).parents[1] / "golden" / "checkpoint-v1"
 RUN_DIRECTORY = DIRECTORY / "run"
 CHECKPOINT = CheckpointId(5, 2)
 SKIPS = (Skip(start=8, end=20, lr_factor=0.5), Skip(start=36, end=50))
-LINEAGE = (Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=CheckpointId(2, 1), skips=SKIPS))
+LINEAGE = (Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=CheckpointId(2, 1), skipped_samples=SKIPS))
 NEXT_CURSORS = [32, 50, 54]
 """The data cursors of steps 6 to 8. Only the checkpoint knows that samples 36 to 49 must be skipped."""
 NEXT_LOSSES = {6: 5.48348618, 7: 5.44355774, 8: 5.43552208}

@@ -17,7 +17,9 @@ class CheckpointId:
     """Identifies a checkpoint. IDs sort by step first, so within one lineage the greater ID is the newer checkpoint."""
 
     step: int
+    """The training step at which the checkpoint was written."""
     attempt: int
+    """The attempt that wrote the checkpoint."""
 
     def __post_init__(self) -> None:
         _require_int64(self.step, self.attempt)
@@ -42,6 +44,7 @@ class Skip:
     """A range of samples on which training diverged. An attempt that restores an older checkpoint skips them."""
 
     start: int
+    """The index of the first skipped sample."""
     end: int
     """The exclusive end of the range of skipped sample indices."""
     lr_factor: float = 1.0

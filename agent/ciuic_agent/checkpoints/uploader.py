@@ -287,7 +287,7 @@ class Uploader:
         is written if the store has no checkpoints, because an attempt record would then suggest that they were lost.
         """
         context = self._context
-        is_rollback = any(link.skips for link in context.lineage if link.attempt == context.attempt)
+        is_rollback = any(link.skipped_samples for link in context.lineage if link.attempt == context.attempt)
         if not is_rollback or context.slot != 0 or context.attempt == self._recorded_rollback_attempt:
             return
         with suppress(WriteConflictError, RunNotOwnedError):  # the next commit logs these errors

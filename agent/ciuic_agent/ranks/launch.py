@@ -199,7 +199,7 @@ class Launcher:
         if self._config.training is not None:
             training = directory / "training.json"
             training.write_text(json.dumps(self._config.training))
-        skips = next((link.skips for link in directive.lineage if link.attempt == directive.attempt), ())
+        skips = next((link.skipped_samples for link in directive.lineage if link.attempt == directive.attempt), ())
         address, _, port = directive.rendezvous.rpartition(":")
         self.get_data_dir(directive.attempt).mkdir(exist_ok=True)
         base = self.build_environ() | self.checkpoint_environ

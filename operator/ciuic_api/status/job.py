@@ -14,6 +14,7 @@ from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.spec.scheduling import SchedulerName
 from ciuic_api.spec.watchdog import MAX_RESTARTS
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import FailureKind, Tier, Transport
 
 from .goodput import Goodput, Stages
@@ -21,7 +22,7 @@ from .preflight import PreflightStatus
 from .problems import MESSAGE_MAX, JobWarning, Problem
 from .waits import Stop, Wait
 
-MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED, MAX_SKIPS = 16, 8, 8, 8
+MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED = 16, 8, 8
 MAX_EXCLUDED_NODES, MAX_TERMINATING_NODES = 8, 24
 """These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
 MAX_FAILURE_HISTORY = 20
@@ -48,13 +49,6 @@ INACTIVE_STATES = (*TERMINAL, State.SUSPENDING, State.SUSPENDED)
 """The operator creates no pods for a job in these states."""
 
 
-class CheckpointRef(Schema):
-    step: int
-    """The training step at which the checkpoint was written."""
-    attempt: int
-    """The attempt that wrote the checkpoint."""
-
-
 class ObservedCheckpoint(Schema):
     step: int
     """The training step at which the checkpoint was written."""
@@ -66,28 +60,12 @@ class ObservedCheckpoint(Schema):
     """When the operator first observed the checkpoint, in RFC 3339 format."""
 
 
-class SkippedSamples(Schema):
-    first: int
-    end: int
-    """The exclusive end of the range of skipped sample indices, which starts at `first`."""
-    rate_factor: float = 1.0
-    """The learning rate is multiplied by this factor from the restored step onward."""
-
-
-class LineageLink(Schema):
-    attempt: int
-    parent: int | None = None
-    restored: CheckpointRef | None = None
-    skips: Annotated[tuple[SkippedSamples, ...], Truncated(MAX_SKIPS)] = ()
-    """The ranges of training samples that the attempt was instructed to skip."""
-
-
 class PendingRollback(Schema):
     """A rollback that the trainer requested after training diverged. The next attempt carries it out."""
 
     to_step: int
     """The newest step that may be restored."""
-    skip: SkippedSamples | None = None
+    skip: Skip | None = None
 
 
 class Quarantined(Schema):
@@ -137,7 +115,7 @@ class Failure(Problem):
     """The attempt that failed."""
     failed_at: str | None = None
     """When the failure occurred according to the agent, in RFC 3339 format with milliseconds."""
-    restored: CheckpointRef | None = None
+    restored: CheckpointId | None = None
     """The checkpoint restored after the failure. If it is absent and `tier` is none, the job restarted at step 0."""
     tier: Tier | None = None
     """The source of the restored checkpoint: memory, directory, peer (a replica in another pod), store or none. Absent until the
@@ -334,7 +312,7 @@ class CheckpointStatus(Schema):
     """The latest complete checkpoint, either in the memory of all pods or in the store."""
     last_committed: ObservedCheckpoint | None = None
     """The latest checkpoint in the store that the job can resume from. While it is set, the job never restarts at step 0."""
-    restored: CheckpointRef | None = None
+    restored: CheckpointId | None = None
     """The checkpoint that the current attempt started from. Absent if it started at step 0."""
     quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
     """Checkpoints that could not be restored and are not used again."""
@@ -380,7 +358,7 @@ class InternalState(Schema):
 
     parent: int | None = None
     """The attempt that the current attempt continues from."""
-    lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
+    lineage: Annotated[tuple[Attempt, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
     """The most recent attempts that led to the current one. Older ones are recorded in the store."""
     rollback: PendingRollback | None = None
     drain_deadline: DrainDeadline | None = None

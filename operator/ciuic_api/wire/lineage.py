@@ -5,6 +5,7 @@ Checkpoints that an earlier attempt wrote after the step its successor restored 
 """
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Annotated
 
 import msgspec
@@ -16,13 +17,21 @@ Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 """JSON integers have no size limit. Decoding rejects those that the job status cannot store."""
 
 
-class Attempt(msgspec.Struct, frozen=True, kw_only=True):
-    """Records an attempt's parent and the checkpoint it restored. `restored` is None if it started at step 0."""
+MAX_SKIPS = 8
+"""The job status keeps this many skipped ranges for each attempt."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attempt:
+    """An attempt's link in the lineage. It has this form in messages, in the job status and in the checkpoint store."""
 
     attempt: Int64
+    """The number of the attempt."""
     parent: Int64 | None = None
+    """The attempt whose training this one continues."""
     restored: CheckpointId | None = None
-    skips: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
+    """The checkpoint from which it resumed. Absent if it started at step 0."""
+    skipped_samples: tuple[Skip, ...] = field(default=(), metadata={"json_schema_extra": {"maxItems": MAX_SKIPS}})
     """The sample ranges that the attempt must skip in addition to those recorded in its restored checkpoint."""
 
 
@@ -48,7 +57,7 @@ def find_fork_steps(tip: int, attempts: Iterable[Attempt]) -> dict[int, int | No
 def collect_skips_since(restored: CheckpointId | None, attempts: Iterable[Attempt]) -> tuple[Skip, ...]:
     """Return the distinct sample ranges skipped since the checkpoint was written, which must be skipped again."""
     writer = restored.attempt if restored is not None else 0
-    return tuple(dict.fromkeys(skip for link in attempts if link.attempt > writer for skip in link.skips))
+    return tuple(dict.fromkeys(skip for link in attempts if link.attempt > writer for skip in link.skipped_samples))
 
 
 def trace_lineage(tip: int, attempts: Sequence[Attempt]) -> list[Attempt]:

@@ -1,23 +1,15 @@
 """These pure helpers read and update a job's status, including its conditions, warnings and timestamps."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Concatenate, ParamSpec
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import (
-    CONDITION_STATES,
-    MAX_LINEAGE_LINKS,
-    MAX_SKIPS,
-    TERMINAL,
-    Condition,
-    Failure,
-    JobStatus,
-    LineageLink,
-    State,
-)
+from ciuic_api.status.job import CONDITION_STATES, MAX_LINEAGE_LINKS, TERMINAL, Condition, Failure, JobStatus, State
 from ciuic_api.status.problems import JobWarning
 from ciuic_api.status.waits import Wait
+from ciuic_api.wire.lineage import MAX_SKIPS, Attempt
 
 
 def timestamp(time: datetime) -> str:
@@ -112,7 +104,7 @@ def replace_warning(status: JobStatus, reason: str, warning: JobWarning | None) 
     return update_status(status, warnings=tuple(sorted(warnings, key=lambda entry: entry.reason)))
 
 
-def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
+def append_lineage_link(status: JobStatus, link: Attempt) -> JobStatus:
     """Append an attempt to the checkpoint lineage in the job status, dropping the oldest entries if it is full.
 
     The store records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that, the next
@@ -122,13 +114,8 @@ def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
     while len(links) > MAX_LINEAGE_LINKS:
         dropped = links.pop(0)
         if committed is None or dropped.attempt > committed.attempt:
-            links[0] = links[0].model_copy(
-                update={
-                    "parent": dropped.parent,
-                    "restored": dropped.restored,
-                    "skips": (*dropped.skips, *links[0].skips)[-MAX_SKIPS:],
-                }
-            )
+            skips = (*dropped.skipped_samples, *links[0].skipped_samples)[-MAX_SKIPS:]
+            links[0] = replace(links[0], parent=dropped.parent, restored=dropped.restored, skipped_samples=skips)
     return update_status(status, lineage=tuple(links))
 
 

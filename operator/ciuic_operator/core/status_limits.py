@@ -5,9 +5,11 @@ the job's recovery.
 """
 
 import functools
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from ciuic_api.schema import Schema, Truncated
+from ciuic_api.wire.lineage import MAX_SKIPS, Attempt
 
 INT64_MAX = 2**63 - 1
 T = TypeVar("T", bound=Schema)
@@ -38,6 +40,8 @@ def _fit_value(value: Any, max_length: int | None = None) -> Any:
     if isinstance(value, tuple):
         newest = value[-max_length:] if max_length else value
         return tuple(_fit_value(item) for item in newest)
+    if isinstance(value, Attempt):
+        return replace(value, skipped_samples=value.skipped_samples[-MAX_SKIPS:])
     if isinstance(value, Schema):
         return fit_to_schema(value)
     return value

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.names import SPARE
-from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink
+from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
 from ciuic_operator.planner.checkpoints.selection import Selection, Verdict, select_checkpoint
@@ -100,9 +100,7 @@ class Job:
             reports[slot] = await self.wait_for_report(
                 slot, f"attempt {attempt} is quiesced", lambda r, s=slot: ready(r, s)
             )
-        status = JobStatus(
-            attempt=attempt, parent=parent, lineage=tuple(_to_status_link(link) for link in self.lineage)
-        )
+        status = JobStatus(attempt=attempt, parent=parent, lineage=tuple(self.lineage))
         return select_checkpoint(status, reports, len(self.slots), has_store=self.s3 is not None)
 
     async def start_attempt(
@@ -131,11 +129,6 @@ class Job:
             for pid in agent.ranks():
                 os.kill(pid, signal.SIGKILL)
             await self.wait_for_report(slot, "the rank exits", lambda r: r.state is AgentState.EXITED)
-
-
-def _to_status_link(link: Attempt) -> LineageLink:
-    restored = CheckpointRef(step=link.restored.step, attempt=link.restored.attempt) if link.restored else None
-    return LineageLink(attempt=link.attempt, parent=link.parent, restored=restored)
 
 
 async def test_shards_of_different_attempts_are_not_combined(

@@ -72,7 +72,7 @@ async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_ne
     for attempt, skips in ((1, ()), (2, (Skip(start=0, end=16),))):
         ready = await quiesce(agent_server, agent, attempt)
         assert (ready.rollback, ready.warnings) == (None, ())
-        lineage = (Attempt(attempt=attempt, skips=skips),)
+        lineage = (Attempt(attempt=attempt, skipped_samples=skips),)
         await agent_server.send_directive(0, start_directive(attempt, ready.rendezvous, lineage=lineage))
         first = await agent_server.wait_for_report(
             0, "a rank exits", lambda r: any(rank.exit_code is not None for rank in r.ranks)

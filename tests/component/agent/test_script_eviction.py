@@ -4,7 +4,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from ciuic_api.status.job import CheckpointRef, JobStatus
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator import planner
 from ciuic_operator.core.model import Agent
 from tests.component.agent.conftest import NewAgent
@@ -81,5 +82,5 @@ async def test_job_resumes_from_the_checkpoint_that_rank_zero_saves_on_sigterm(
     await reconcile_until(
         "the job resumes and the old agent exits", lambda: script.status.ranks_started and process.poll() is not None
     )
-    assert script.status.restored == CheckpointRef(step=7, attempt=1)
+    assert script.status.restored == CheckpointId(step=7, attempt=1)
     assert script.status.restarts.total == script.status.restarts.disruption == 1

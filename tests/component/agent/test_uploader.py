@@ -344,7 +344,7 @@ async def test_memory_only_snapshot_is_uploaded_on_request(
     assert not tier.upload_pending(), "a reused buffer does not inherit the upload request"
 
 
-ROLLBACK_ATTEMPT = Attempt(attempt=2, parent=1, restored=CheckpointId(10, 1), skips=(Skip(start=1, end=9),))
+ROLLBACK_ATTEMPT = Attempt(attempt=2, parent=1, restored=CheckpointId(10, 1), skipped_samples=(Skip(start=1, end=9),))
 
 
 async def test_rollback_is_recorded_before_the_first_commit(run: CheckpointRepository, tmp_path: Path) -> None:

@@ -8,7 +8,8 @@ import pytest
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
-from ciuic_api.status.job import Failure, LineageLink
+from ciuic_api.status.job import Failure
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import RankState, Report, Tier
 from ciuic_operator import planner
 from ciuic_operator.core import goodput
@@ -433,7 +434,7 @@ def test_inherited_steps_add_no_productive_time() -> None:
 def test_goodput_is_independent_of_the_lineage() -> None:
     """Dropping lineage entries from the status does not affect goodput."""
     scenario = make_trained_job()
-    scenario.status = scenario.status.model_copy(update={"lineage": (LineageLink(attempt=1),)})
+    scenario.status = scenario.status.model_copy(update={"lineage": (Attempt(attempt=1),)})
     scenario.trains(110, 10)
     assert scenario.status.ettr == "0.818"
 
@@ -449,7 +450,7 @@ def test_pod_replacement_is_a_recovery_stage() -> None:
 
 def test_job_with_no_remaining_steps_has_no_ettr() -> None:
     """A completed job that is applied again restores the last step and exits."""
-    scenario = Job(status(State.PENDING, 2, ranks_started=False, parent=1, lineage=(LineageLink(attempt=1),)))
+    scenario = Job(status(State.PENDING, 2, ranks_started=False, parent=1, lineage=(Attempt(attempt=1),)))
     scenario.start_ranks(0, 2, 100, tier=Tier.STORE)
     assert scenario.status.restored is not None and scenario.status.restored.step == 100
     run = run_state(2, manifests=(checkpoint(100),))

@@ -1,8 +1,8 @@
 """Selects the checkpoint that a new attempt restores.
 
 This is the newest checkpoint on the lineage whose shards are all available from local memory, a peer replica or the store. A
-rollback uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints were committed but none
-can be restored, the job fails instead of silently starting from step 0.
+rollback uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints were committed
+but none can be restored, the job fails instead of silently starting from step 0.
 """
 
 import enum
@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus, ObservedCheckpoint, SkippedSamples
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip, filter_by_lineage, find_fork_steps, is_on_lineage
+from ciuic_api.status.job import JobStatus, ObservedCheckpoint
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_api.wire.messages import Report, RunState, StoreState, Tier
 from ciuic_operator.core.messages import join_sentences
 
@@ -34,17 +34,8 @@ class Selection:
 
 def merge_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ...]:
     """Merge the attempt records from the status and from the store. The status takes precedence because it is written first."""
-    links = {link.attempt: link for link in (run.attempts if run else ())}
-    for link in status.lineage:
-        restored = CheckpointId(link.restored.step, link.restored.attempt) if link.restored else None
-        skips = tuple(Skip(start=skip.first, end=skip.end, lr_factor=skip.rate_factor) for skip in link.skips)
-        links[link.attempt] = Attempt(attempt=link.attempt, parent=link.parent, restored=restored, skips=skips)
+    links = {link.attempt: link for link in (*(run.attempts if run else ()), *status.lineage)}
     return tuple(links[number] for number in sorted(links))
-
-
-def to_skipped_samples(skip: Skip) -> SkippedSamples:
-    """Convert a range of skipped samples from its wire format to its status format."""
-    return SkippedSamples(first=skip.start, end=skip.end, rate_factor=skip.lr_factor)
 
 
 def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nodes: int) -> Tier:

@@ -9,7 +9,6 @@ from ciuic_api.names import SPARE
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Owner, Peer, Restore, RetentionPolicy
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
@@ -39,7 +38,7 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     common = _build_common_directive(world, status, rendezvous or "")
     checkpoint = None
     if status.ranks_started and status.restored is not None:
-        checkpoint = CheckpointId(status.restored.step, status.restored.attempt)
+        checkpoint = status.restored
     slots, reports, nodes = world.current_pods, world.reports, world.job.nodes
     if common.run and rendezvous is None:
         # Ranks cannot start until slot 0 reconnects and reports the rendezvous address.

@@ -2,10 +2,10 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import Resume
-from ciuic_api.status.job import MAX_LINEAGE_LINKS, MAX_SKIPS, CheckpointRef, LineageLink, State
+from ciuic_api.status.job import MAX_LINEAGE_LINKS, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
-from ciuic_api.wire.lineage import Attempt, collect_skips_since, trace_lineage
+from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, collect_skips_since, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Report, RunState, StoreState
 from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import DeletePod, Plan, World
@@ -18,7 +18,7 @@ from ciuic_operator.core.plan_builders import (
     starting_state,
 )
 from ciuic_operator.core.status import append_lineage_link, update_status
-from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint, to_skipped_samples
+from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
 
 from .directives import get_takeover_uid, lacks_takeover_annotation
@@ -121,19 +121,9 @@ def _number_first_attempt(world: World, run: RunState | None) -> Plan:
     status = update_status(status, attempt=max([0, *used_numbers]) + 1, parent=parent)
     if run is not None:
         links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
-        status = update_status(status, lineage=tuple(_to_lineage_link(link) for link in links))
+        status = update_status(status, lineage=tuple(links))
     return make_plan(
         world, status, State.PENDING, Reason.WAITING_FOR_AGENTS, f"Preparing attempt {status.attempt}.", urgent=True
-    )
-
-
-def _to_lineage_link(link: Attempt) -> LineageLink:
-    restored = CheckpointRef(step=link.restored.step, attempt=link.restored.attempt) if link.restored else None
-    return LineageLink(
-        attempt=link.attempt,
-        parent=link.parent,
-        restored=restored,
-        skips=tuple(to_skipped_samples(skip) for skip in link.skips),
     )
 
 
@@ -216,11 +206,7 @@ def _start_checked_ranks(world: World) -> Plan:
         return fail_job(world, status, selection.reason, Notice(selection.message))
     if selection.verdict == Verdict.WAIT:
         return make_blocked_plan(world, selection.reason, selection.message)
-    restored = (
-        CheckpointRef(step=selection.checkpoint.step, attempt=selection.checkpoint.attempt)
-        if selection.checkpoint
-        else None
-    )
+    restored = selection.checkpoint
     if selection.reason is Reason.NO_CHECKPOINT_YET:
         status = update_status(status, highest_step=0)
     elif restored is not None:
@@ -231,7 +217,7 @@ def _start_checked_ranks(world: World) -> Plan:
     if job.spec.command is not None and status.launch_mode is None:
         status = update_status(status, launch_mode=job.spec.initial_launch_mode)
     attempts = merge_attempts(status, run)
-    skips = [to_skipped_samples(skip) for skip in collect_skips_since(selection.checkpoint, attempts)]
+    skips = list(collect_skips_since(selection.checkpoint, attempts))
     if status.rollback is not None:
         skips += [status.rollback.skip] if status.rollback.skip is not None else []
         status = update_status(status, rollback=None)
@@ -240,10 +226,10 @@ def _start_checked_ranks(world: World) -> Plan:
         # failed since. Their work is discarded anyway.
         status = update_status(status, parent=selection.checkpoint.attempt)
     if status.parent is not None:
-        status = update_status(
-            status, lineage=tuple(_to_lineage_link(link) for link in trace_lineage(status.parent, attempts))
-        )
-    link = LineageLink(attempt=status.attempt, parent=status.parent, restored=restored, skips=tuple(skips)[-MAX_SKIPS:])
+        status = update_status(status, lineage=tuple(trace_lineage(status.parent, attempts)))
+    link = Attempt(
+        attempt=status.attempt, parent=status.parent, restored=restored, skipped_samples=tuple(skips)[-MAX_SKIPS:]
+    )
     status = append_lineage_link(status, link)
     state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
     return make_plan(world, status, state, selection.reason, selection.message, urgent=True)

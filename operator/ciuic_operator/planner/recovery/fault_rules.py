@@ -25,7 +25,6 @@ from ciuic_operator.core.status import seconds_since, update_last_failure, updat
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
 from ciuic_operator.diagnosis.log_rules import Finding, find_matches, find_missing_lines, requires_action
-from ciuic_operator.planner.checkpoints.selection import to_skipped_samples
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import (
@@ -241,9 +240,7 @@ def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
     """Record the rollback target and the samples that the next attempt must skip."""
     if request.to_step is None:
         return status
-    pending = PendingRollback(
-        to_step=request.to_step, skip=to_skipped_samples(request.skip) if request.skip is not None else None
-    )
+    pending = PendingRollback(to_step=request.to_step, skip=request.skip)
     return update_status(status, rollback=pending, rollbacks=status.rollbacks + 1)
 
 

@@ -6,7 +6,6 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, State
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
 from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Plan, World, find_completed_step
@@ -91,7 +90,7 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
 def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
     if after.restored is None:
         return Tier.NONE
-    checkpoint = CheckpointId(after.restored.step, after.restored.attempt)
+    checkpoint = after.restored
     nodes = world.job.nodes
     tiers = {select_tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
     return next((slowest for slowest in (Tier.STORE, Tier.PEER) if slowest in tiers), world.job.local_tier)

@@ -12,6 +12,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason, Severity
 from ciuic_api.status.goodput import Goodput, ProgressMark
 from ciuic_api.status.job import Failure, RestartCounts, SlowRank
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AgentState,
     Diagnostics,
@@ -34,7 +35,6 @@ from tests.support.builders import (
     NOW,
     PODS,
     AgentFailure,
-    CheckpointRef,
     JobStatus,
     RankState,
     State,
@@ -107,7 +107,7 @@ def make_recovering_status(**fields: Any) -> JobStatus:
         "state": State.RESTARTING,
         "attempt": 2,
         "reason": "Restoring",
-        "restored": CheckpointRef(step=10, attempt=1),
+        "restored": CheckpointId(step=10, attempt=1),
         "highest_step": 17,
         "restarts": RestartCounts(total=1, software=1),
     }
@@ -155,7 +155,7 @@ def test_recovery_cost_includes_failed_recoveries() -> None:
     """The next attempt died before its first step, ten minutes later."""
     first = HISTORY[0].model_copy(update={"step": 1000, "attempt": 1, "failed_at": "2026-11-30T11:50:00.000Z"})
     second = first.model_copy(update={"step": 500, "attempt": 2, "failed_at": "2026-11-30T11:59:55.000Z"})
-    before = status(attempt=3, failure_history=(first, second), restored=CheckpointRef(step=500, attempt=1))
+    before = status(attempt=3, failure_history=(first, second), restored=CheckpointId(step=500, attempt=1))
     done = second.model_copy(update={"recovered_seconds": 5})
     after = before.model_copy(update={"failure_history": (first, done)})
     (alert,) = get_alerts(make_world(before), after)

@@ -1,10 +1,10 @@
 """Tests which checkpoints belong to a run's lineage after restarts, rollbacks and fresh starts."""
 
-from ciuic_api.status.job import MAX_LINEAGE_LINKS, LineageLink
-from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
+from ciuic_api.status.job import MAX_LINEAGE_LINKS
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_operator.core.status import append_lineage_link
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
-from tests.support.builders import Attempt, CheckpointRef, checkpoint, committed, run_state, status
+from tests.support.builders import checkpoint, committed, run_state, status
 
 CHAIN = (
     Attempt(attempt=1),
@@ -32,12 +32,10 @@ def test_a_fresh_start_ends_the_chain() -> None:
 
 def test_truncated_lineage_still_reaches_the_last_committed_checkpoint() -> None:
     """S3 has no records of the attempts after the last committed checkpoint, so the status must link back to it."""
-    job_status = status(last_committed=committed(40), lineage=(LineageLink(attempt=1),))
+    job_status = status(last_committed=committed(40), lineage=(Attempt(attempt=1),))
     for attempt in range(2, 40):
-        restored = CheckpointRef(step=40 + attempt, attempt=attempt - 1)
-        job_status = append_lineage_link(
-            job_status, LineageLink(attempt=attempt, parent=attempt - 1, restored=restored)
-        )
+        restored = CheckpointId(step=40 + attempt, attempt=attempt - 1)
+        job_status = append_lineage_link(job_status, Attempt(attempt=attempt, parent=attempt - 1, restored=restored))
     assert len(job_status.lineage) == MAX_LINEAGE_LINKS
     links = merge_attempts(job_status, run_state(1, attempts=(Attempt(attempt=1),)))
     assert filter_by_lineage([CheckpointId(40, 1)], 39, links) == [CheckpointId(40, 1)]

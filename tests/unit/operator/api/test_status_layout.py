@@ -4,7 +4,8 @@ import pytest
 from pydantic import ValidationError
 
 from ciuic_api.codegen.crd import custom_resource_definition
-from ciuic_api.status.job import CheckpointRef, Failure, JobStatus
+from ciuic_api.status.job import Failure, JobStatus
+from ciuic_api.wire.lineage import CheckpointId
 
 VERSION = custom_resource_definition()["spec"]["versions"][0]
 SCHEMA = VERSION["schema"]["openAPIV3Schema"]
@@ -12,7 +13,7 @@ SCHEMA = VERSION["schema"]["openAPIV3Schema"]
 
 def test_grouped_status_matches_the_crd_and_round_trips() -> None:
     failure = Failure(reason="Hang", cause="", at="2026-11-30T12:00:00Z", diagnostics_uri="s3://bucket/a1")
-    status = JobStatus(step=7, restored=CheckpointRef(step=5, attempt=1), unused_attempts=1, failure_history=(failure,))
+    status = JobStatus(step=7, restored=CheckpointId(step=5, attempt=1), unused_attempts=1, failure_history=(failure,))
     body = status.to_json()
     assert body["progress"]["step"] == 7
     assert body["checkpoints"]["restored"] == {"step": 5, "attempt": 1}

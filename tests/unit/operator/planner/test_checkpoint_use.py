@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from ciuic_api.spec.alerts import AlertRoute
-from ciuic_api.status.job import CheckpointRef
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, RankState
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
@@ -64,7 +64,7 @@ def test_steps_before_the_first_save_to_a_directory_cause_no_alert() -> None:
 
 
 def test_ignored_checkpoint_alerts_with_the_remedy() -> None:
-    after, alerts = observe(status(restored=CheckpointRef(step=20, attempt=1)), step=1, ignored=True)
+    after, alerts = observe(status(restored=CheckpointId(step=20, attempt=1)), step=1, ignored=True)
     condition = find_warning(after, "CheckpointIgnored")
     assert alerts == ["CheckpointIgnored"] and condition and "CIUIC_RESUME_FROM" in condition.describe()
 

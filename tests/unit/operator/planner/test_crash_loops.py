@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MAX_FAILURE_HISTORY, CheckpointRef, Failure, RestartBudget
+from ciuic_api.status.job import MAX_FAILURE_HISTORY, Failure, RestartBudget
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS
@@ -32,7 +33,7 @@ def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = 
         fingerprint=fingerprint,
         counts_toward_limit=counted,
         step=step,
-        restored=CheckpointRef(step=restored, attempt=1),
+        restored=CheckpointId(step=restored, attempt=1),
         cause="",
     )
 
@@ -66,7 +67,7 @@ def test_repeated_failures_without_progress_fail_the_job(history: tuple[Failure,
     persisted = status(
         failure_history=history,
         highest_step=1000,
-        restored=CheckpointRef(step=500, attempt=1),
+        restored=CheckpointId(step=500, attempt=1),
         start_time="2026-11-30T08:00:00Z",
     )
     base = world(

@@ -14,15 +14,14 @@ from ciuic_api.status.job import (
     ObservedCheckpoint,
     RestartBackoff,
 )
+from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import DeleteJob, Node, Plan, World
 from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from tests.support.builders import (
     PODS,
-    CheckpointRef,
     JobStatus,
-    LineageLink,
     State,
     checkpoint,
     committed,
@@ -290,8 +289,8 @@ def starting(slot: int) -> Report:
 
 def test_drain_waits_for_the_first_step() -> None:
     """Ranks that are still restoring a snapshot cannot write a final checkpoint."""
-    restored = CheckpointRef(step=90, attempt=1)
-    lineage = (LineageLink(attempt=1), LineageLink(attempt=2, parent=1, restored=restored))
+    restored = CheckpointId(step=90, attempt=1)
+    lineage = (Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=restored))
     persisted = status(State.RESTARTING, 2, reason="Restoring", restored=restored, lineage=lineage)
     loads = replace(world(job(persisted), PODS, {0: starting(0), 1: starting(1)}), nodes=TERMINATING_NODES)
     assert planner.plan(loads).reason is Reason.RESTORING

@@ -9,7 +9,7 @@ import pytest
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.lineage import filter_by_lineage
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.core.model import World
@@ -17,8 +17,6 @@ from ciuic_operator.planner.checkpoints.selection import select_tier
 from tests.support.builders import (
     KINDS,
     PODS,
-    Attempt,
-    CheckpointRef,
     RankState,
     State,
     as_kind,
@@ -195,7 +193,7 @@ def test_checkpoint_stays_on_the_lineage_after_many_failed_attempts() -> None:
         started = planner.plan(
             world(job(persisted), PODS, {0: quiesced_report(0, number, run=run), 1: quiesced_report(1, number)})
         )
-        assert (started.reason, started.status.restored) == (Reason.RESTORING, CheckpointRef(step=20, attempt=1))
+        assert (started.reason, started.status.restored) == (Reason.RESTORING, CheckpointId(step=20, attempt=1))
         lineage = started.directives["pod-0-0"].lineage
         assert filter_by_lineage([checkpoint(20)], number, lineage) == [checkpoint(20)], "agents see it on the lineage"
         lost = planner.plan(world(job(started.status), (pod(0),), {0: training_report(0, number, 21)}))

@@ -5,18 +5,15 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Quarantined, SkippedSamples
-from ciuic_api.wire.lineage import CheckpointId, Skip
+from ciuic_api.status.job import Quarantined
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan
 from tests.support.builders import (
     CLUSTER,
     PATH,
     PODS,
-    Attempt,
-    CheckpointRef,
     JobStatus,
-    LineageLink,
     Owner,
     StoreState,
     checkpoint,
@@ -30,19 +27,19 @@ from tests.support.builders import (
 from tests.unit.operator.planner_cases.fixtures import NEW_STATUS
 
 SKIP = Skip(start=160, end=272, lr_factor=0.5)
-ROLLED_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(90, 1), skips=(SKIP,))
+ROLLED_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(90, 1), skipped_samples=(SKIP,))
 TO_90 = restarting(
     3,
     2,
     last_committed=committed(100),
     highest_step=103,
     lineage=(
-        LineageLink(attempt=1),
-        LineageLink(
+        Attempt(attempt=1),
+        Attempt(
             attempt=2,
             parent=1,
-            restored=CheckpointRef(step=90, attempt=1),
-            skips=(SkippedSamples(first=160, end=272, rate_factor=0.5),),
+            restored=CheckpointId(step=90, attempt=1),
+            skipped_samples=(Skip(start=160, end=272, lr_factor=0.5),),
         ),
     ),
 )
@@ -71,8 +68,8 @@ def test_resubmitted_job_inherits_the_rollback(retained: tuple[int, ...], step: 
     numbered = planner.plan(world(test_job, PODS, reported, owner_alive=False)).status
     assert (numbered.attempt, numbered.parent) == (3, 2)
     plan = plan_start(numbered, (), **(run | {"owner": Owner(uid=job().uid, cluster=CLUSTER, attempt=3)}))
-    assert plan.status.restored == CheckpointRef(step=step, attempt=1), plan.message
-    assert plan.status.lineage[-1].skips == (SkippedSamples(first=160, end=272, rate_factor=0.5),)
+    assert plan.status.restored == CheckpointId(step=step, attempt=1), plan.message
+    assert plan.status.lineage[-1].skipped_samples == (Skip(start=160, end=272, lr_factor=0.5),)
 
 
 def test_attempt_number_with_uploaded_shards_is_not_reused() -> None:
@@ -89,12 +86,12 @@ def test_attempt_number_with_uploaded_shards_is_not_reused() -> None:
 
 def test_restart_does_not_wait_for_an_abandoned_checkpoint() -> None:
     plan = plan_start(TO_90, (checkpoint(90),), store=StoreState.UNREACHABLE, message="timeout")
-    assert plan.status.restored == CheckpointRef(step=90, attempt=1) and plan.status.ranks_started
+    assert plan.status.restored == CheckpointId(step=90, attempt=1) and plan.status.ranks_started
 
 
 def test_abandoned_checkpoint_is_the_last_resort() -> None:
     plan = plan_start(TO_90, (), manifests=(checkpoint(100),))
-    assert plan.status.restored == CheckpointRef(step=100, attempt=1), plan.message
+    assert plan.status.restored == CheckpointId(step=100, attempt=1), plan.message
     assert plan.message.endswith("The job had rolled back past this checkpoint, but no older one remains.")
 
 

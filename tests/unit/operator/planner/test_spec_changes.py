@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import PendingRollback, RestartBudget, SkippedSamples
+from ciuic_api.status.job import PendingRollback, RestartBudget
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
@@ -59,7 +59,7 @@ def test_pending_rollback_survives_suspension() -> None:
     plan = planner.plan(
         world(job(status(), runPolicy={"suspend": True}), PODS, {0: diverged, 1: training_report(1, 1, 17)})
     )
-    back = PendingRollback(to_step=10, skip=SkippedSamples(first=160, end=272))
+    back = PendingRollback(to_step=10, skip=Skip(start=160, end=272))
     assert plan.status.state is State.SUSPENDING and plan.status.rollback == back
     resumed = planner.plan(world(job(plan.status.model_copy(update={"state": State.SUSPENDED})), ()))
     assert resumed.reason is Reason.RESUMED and resumed.status.rollback == back

@@ -1,16 +1,14 @@
 """Planner test cases for divergence and rollback."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Failure, PendingRollback, SkippedSamples
-from ciuic_api.wire.lineage import Skip
+from ciuic_api.status.job import Failure, PendingRollback
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import Report, Rollback
 from ciuic_operator.core.model import Plan, World
 from tests.support.builders import (
     PODS,
     AgentFailure,
-    CheckpointRef,
     JobStatus,
-    LineageLink,
     State,
     StoreState,
     checkpoint,
@@ -35,7 +33,7 @@ from tests.unit.operator.planner_cases.fixtures import (
 )
 
 SKIP = Skip(start=160, end=272, lr_factor=0.5)
-SKIPPED = SkippedSamples(first=160, end=272, rate_factor=0.5)
+SKIPPED = Skip(start=160, end=272, lr_factor=0.5)
 ROLLBACK = Rollback(message="steps 15 to 17 were bad in a row", to_step=13, skip=SKIP)
 UNRECOVERABLE = Rollback(message="more than 1024 samples are bad")
 PENDING = PendingRollback(to_step=13, skip=SKIPPED)
@@ -61,14 +59,14 @@ def records_rollback(plan: Plan) -> bool:
     return (plan.status.rollback, plan.status.rollbacks) == (PENDING, 1)
 
 
-def skips(*expected: SkippedSamples) -> Check:
+def skips(*expected: Skip) -> Check:
     """Check that the skipped samples are in the lineage and the directives, and that no rollback is pending."""
 
     def check(plan: Plan) -> bool:
         links = [directive.lineage[-1] for directive in plan.directives.values()]
-        wanted = tuple(Skip(start=skip.first, end=skip.end, lr_factor=skip.rate_factor) for skip in expected)
-        is_recorded = plan.status.lineage[-1].skips == expected and plan.status.rollback is None
-        return is_recorded and len(links) == 2 and all(link.skips == wanted for link in links)
+        wanted = expected
+        is_recorded = plan.status.lineage[-1].skipped_samples == expected and plan.status.rollback is None
+        return is_recorded and len(links) == 2 and all(link.skipped_samples == wanted for link in links)
 
     return check
 
@@ -87,8 +85,8 @@ FAILED_AFTER_ROLLBACK = restarting(
     attempt=3,
     parent=2,
     lineage=(
-        LineageLink(attempt=1),
-        LineageLink(attempt=2, parent=1, restored=CheckpointRef(step=12, attempt=1), skips=(SKIPPED,)),
+        Attempt(attempt=1),
+        Attempt(attempt=2, parent=1, restored=CheckpointId(step=12, attempt=1), skipped_samples=(SKIPPED,)),
     ),
 )
 WITHOUT_NEW_CHECKPOINT = {
@@ -186,7 +184,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(
                 FAILED_AFTER_ROLLBACK.model_copy(
-                    update={"rollback": PendingRollback(to_step=11, skip=SKIPPED.model_copy(update={"end": 300}))}
+                    update={"rollback": PendingRollback(to_step=11, skip=Skip(start=160, end=300, lr_factor=0.5))}
                 )
             ),
             PODS,
@@ -196,6 +194,6 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        all_of(restores(8, 1, "store", "store"), skips(SKIPPED, SKIPPED.model_copy(update={"end": 300}))),
+        all_of(restores(8, 1, "store", "store"), skips(SKIPPED, Skip(start=160, end=300, lr_factor=0.5))),
     ),
 )

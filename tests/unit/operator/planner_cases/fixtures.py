@@ -9,6 +9,7 @@ from msgspec.structs import replace as changed
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, Quarantined, RestartCounts
+from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import FailureKind, LogObservation, PeerHealth, Report, Tier
 from ciuic_api.wire.preflight import Finding
 from ciuic_operator.core.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
@@ -18,9 +19,7 @@ from tests.support.builders import (
     PODS,
     AgentFailure,
     AgentState,
-    CheckpointRef,
     JobStatus,
-    LineageLink,
     Preflight,
     RankState,
     RestoreFailure,
@@ -167,7 +166,7 @@ def runs(*slots: int) -> Check:
 def restores(step: int, source_attempt: int, *tiers: str) -> Check:
     def check(plan: Plan) -> bool:
         directives = sorted(plan.directives.values(), key=lambda d: d.slot)
-        if plan.status.restored != CheckpointRef(step=step, attempt=source_attempt) or not plan.status.ranks_started:
+        if plan.status.restored != CheckpointId(step=step, attempt=source_attempt) or not plan.status.ranks_started:
             return False
         return [d.restore.tier if d.restore else "none" for d in directives] == list(tiers)
 
@@ -301,14 +300,14 @@ RAN_BEFORE = restarting(failure_history=make_history(17), last_committed=committ
 FROM_100 = status(
     attempt=2,
     last_committed=committed(100),
-    restored=CheckpointRef(step=100, attempt=1),
-    lineage=(LineageLink(attempt=1), LineageLink(attempt=2, parent=1, restored=CheckpointRef(step=100, attempt=1))),
+    restored=CheckpointId(step=100, attempt=1),
+    lineage=(Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=CheckpointId(step=100, attempt=1))),
 )
 FROM_90 = status(
     attempt=3,
     last_committed=committed(100),
-    restored=CheckpointRef(step=90, attempt=1),
-    lineage=(LineageLink(attempt=1), LineageLink(attempt=3, parent=1, restored=CheckpointRef(step=90, attempt=1))),
+    restored=CheckpointId(step=90, attempt=1),
+    lineage=(Attempt(attempt=1), Attempt(attempt=3, parent=1, restored=CheckpointId(step=90, attempt=1))),
 )
 MANIFESTS = (checkpoint(100), checkpoint(90))
 DAMAGED = RestoreFailure(checkpoint=checkpoint(100), message="fails its checksum")

@@ -2,16 +2,14 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
+from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import RANKS_REMAIN
 from ciuic_operator.core.model import DeletePod, EmitEvent, World
 from tests.support.builders import (
     PODS,
     AgentFailure,
     AgentState,
-    Attempt,
-    CheckpointRef,
     JobStatus,
-    LineageLink,
     Owner,
     State,
     StoreState,
@@ -240,8 +238,8 @@ CASES: tuple[Case, ...] = (
                     4,
                     3,
                     lineage=(
-                        LineageLink(attempt=2),
-                        LineageLink(attempt=3, parent=2, restored=CheckpointRef(step=15, attempt=2)),
+                        Attempt(attempt=2),
+                        Attempt(attempt=3, parent=2, restored=CheckpointId(step=15, attempt=2)),
                     ),
                 )
             ),
@@ -262,8 +260,8 @@ CASES: tuple[Case, ...] = (
                     4,
                     3,
                     lineage=(
-                        LineageLink(attempt=2),
-                        LineageLink(attempt=3, parent=2, restored=CheckpointRef(step=15, attempt=2)),
+                        Attempt(attempt=2),
+                        Attempt(attempt=3, parent=2, restored=CheckpointId(step=15, attempt=2)),
                     ),
                 )
             ),

@@ -1,13 +1,11 @@
 """Planner test cases from the creation of a job until its ranks start."""
 
 from ciuic_api.reasons import Reason
+from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import UploadState
 from ciuic_api.wire.preflight import Finding
 from tests.support.builders import (
     PODS,
-    Attempt,
-    CheckpointRef,
-    LineageLink,
     Owner,
     Preflight,
     State,
@@ -378,8 +376,8 @@ CASES: tuple[Case, ...] = (
                     False,
                     parent=3,
                     lineage=(
-                        LineageLink(attempt=1),
-                        LineageLink(attempt=3, parent=1, restored=CheckpointRef(step=8, attempt=1)),
+                        Attempt(attempt=1),
+                        Attempt(attempt=3, parent=1, restored=CheckpointId(step=8, attempt=1)),
                     ),
                 )
             ),
