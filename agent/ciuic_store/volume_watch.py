@@ -8,6 +8,7 @@ which the accessing thread uses no CPU. That needs no cooperation from the code 
 waits for a slow volume still wakes up for every reply. Like logging, the registry is global, and it is thread-safe.
 """
 
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -41,7 +42,7 @@ def watch_volume(path: Path | str | None) -> Iterator[None]:
     Blocks can be nested. Pass None around a wait for something else, such as other threads.
     """
     thread, access = threading.get_ident(), None
-    if path is not None:
+    if path is not None and sys.platform == "linux":  # The store command also runs on a user's machine.
         access = _Access(str(path), time.pthread_getcpuclockid(thread), time.thread_time(), time.monotonic())
     outer, _ACCESSES[thread] = _ACCESSES.get(thread), access
     try:
