@@ -305,7 +305,7 @@ class CheckpointRepository:
                 raise WriteConflictError(f"attempt {attempt} is already recorded with another lineage")
             self._recorded.add(link)
 
-    def _put_once(self, key: str, record: msgspec.Struct) -> None:
+    def _put_once(self, key: str, record: Attempt | Manifest) -> None:
         """Write a record unless it exists. Raises WriteConflictError if it exists with other content."""
         data = msgspec.json.encode(record)
         try:
