@@ -15,7 +15,12 @@ from tests.support.processes.ranks import Attempt, job
 
 @pytest.mark.parametrize(
     "balanced",
-    [{"auxLossCoefficient": 0.01}, {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0}],
+    [
+        {"auxLossCoefficient": 0.01},
+        pytest.param(
+            {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0}, marks=pytest.mark.suite("trainer")
+        ),
+    ],
     ids=["V3", "V2"],
 )
 def test_resumes_from_a_checkpoint_without_expert_parallelism(

@@ -44,7 +44,15 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.fixture(scope="module", params=CASES)
+DEFAULT_CASES = ("stage 3", "stage 2")
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(name, marks=pytest.mark.suite("default" if name in DEFAULT_CASES else "trainer")) for name in CASES
+    ],
+)
 def recorded(
     request: pytest.FixtureRequest, context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt]]:

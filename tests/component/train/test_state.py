@@ -6,6 +6,8 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+import pytest
+
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.jobs import training
 from tests.component.train.patches import with_fp16
@@ -33,6 +35,7 @@ def read_state(directory: Path, attempt: int, rank: int) -> dict[str, str]:
     return {path: value for path, value in values.items() if not re.match(rf"({'|'.join(MAY_DIFFER)})(\.|$)", path)}
 
 
+@pytest.mark.suite("trainer")
 def test_restored_rank_equals_an_uninterrupted_rank(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     fields = training(data, steps=STEPS, deepspeed={"fp16": FP16})
     patch = partial(with_fp16, partial(write_state, tmp_path, STEPS))
