@@ -57,7 +57,7 @@ def test_next_step_target_applies_to_killed_ranks() -> None:
     assert cells(next_step=2.9)["target"] == "met"
     assert cells(next_step=3.1)["target"] == "missed: next step within 3 s from memory"
     assert cells(next_step=3.1, tier=Tier.STORE)["target"] == "met"
-    assert cells(next_step=5.1, tier=Tier.STORE)["target"] == "missed: next step within 5 s from s3"
+    assert cells(next_step=5.1, tier=Tier.STORE)["target"] == "missed: next step within 5 s from store"
     assert cells(next_step=9.0, failure="delete-pod", replaced=1)["target"] == "met"
 
 
