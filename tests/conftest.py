@@ -1,6 +1,7 @@
 """Settings for all tests."""
 
 import gc
+import os
 
 pytest_plugins = [
     "tests.support.plugins.selection",
@@ -9,6 +10,9 @@ pytest_plugins = [
 ]
 
 YOUNG_GENERATION_OBJECTS = 20_000
+
+# pytest imports readline, which exports a width that the workers inherit. The plugin would wrap its output at that width.
+os.environ.pop("COLUMNS", None)
 
 
 def pytest_collection_finish() -> None:
