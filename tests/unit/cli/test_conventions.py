@@ -80,11 +80,7 @@ def test_global_options_work_before_the_subcommand(
 def test_json_and_yaml_contain_the_same_data(
     monkeypatch: pytest.MonkeyPatch, api: FakeApi, arguments: str, is_correct: Callable[[Any], bool]
 ) -> None:
-    def run_action(*_: Any, print_line: Callable[[str], None]) -> None:
-        for line in ("a warning", "{", '  "checkpoints": []', "}"):
-            print_line(line)
-
-    monkeypatch.setattr("ciuic_cli.commands.checkpoints._run_action", run_action)
+    monkeypatch.setattr("ciuic_cli.commands.checkpoints.query_store", lambda *_: [{"checkpoints": []}])
     as_json, as_yaml = (run(monkeypatch, api, *arguments.split(), "-o", form).stdout for form in ("json", "yaml"))
     assert is_correct(json.loads(as_json)) and json.loads(as_json) == yaml.safe_load(as_yaml)
     assert not as_yaml.startswith("{")
