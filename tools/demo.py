@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from localcluster import binaries, builds, preflight
+from localcluster import background, binaries, builds, preflight
 from localcluster.layout import Layout
 from localcluster.output import Failure, report
 from tools import release
@@ -72,9 +72,9 @@ def is_local() -> bool:
 
 
 def start_cluster() -> None:
-    """Start the local cluster with all images, and point kubectl and helm at it."""
+    """Start the local cluster with the images that the demo needs, and point kubectl and helm at it."""
     print_heading("Starting a local Kubernetes cluster and building the images (slow on the first run only)")
-    run(*LOCALCLUSTER, "up", "--build-images")
+    run(*LOCALCLUSTER, "up", "--build-images=demo")
     layout = Layout.from_environment()
     os.environ["PATH"] = f"{layout.bin}:{os.environ['PATH']}"
     os.environ["KUBECONFIG"] = str(layout.kubeconfig)
@@ -222,7 +222,7 @@ def print_summary(local: bool) -> None:
     print_heading("Summary")
     print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
     print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")
-    print(f"  Failure: {failure.get('message', 'none')}")
+    print(f"  Failure: {failure.get('cause', 'none')}")
     print(f"  Attempt {status['attempt']} resumed from a checkpoint after {failure.get('recoveredSeconds', '?')} s.")
     print_heading("Next steps")
     bin_directory = shlex.quote(str(Layout.from_environment().bin))
@@ -266,7 +266,8 @@ def remove_demo(local: bool) -> None:
 def run_demo(local: bool) -> None:
     if local:
         preflight.check_host(Layout.from_environment())
-        start_cluster()
+        with background.prefetch(install_plugin):
+            start_cluster()
         image_values = f"trainerImage={builds.IMAGES['trainer'].name}"
     else:
         image_values = publish_images()

@@ -44,7 +44,8 @@ RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requir
 
 # Build DeepSpeed against the installed torch, and precompile the shared-memory all-reduce and CPU Adam ops so that jobs
 # do not compile them at startup. These baselines replace -march=native, which would tie the image to the build machine's
-# CPU.
+# CPU. The built-in trainer uses neither op, so `make demo` saves several minutes with DEEPSPEED_OPS=0.
+ARG DEEPSPEED_OPS=1
 ARG MARCH_X86_64
 ARG MARCH_AARCH64
 RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requirements.txt \
@@ -61,7 +62,7 @@ RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requir
     for name in c++ g++ gcc; do install -m 755 /run/build/baseline-c++ /tmp/compiler/$name; done; \
     printf '[build_ext]\nparallel = 4\n' > /tmp/setup.cfg; \
     export PATH=/tmp/compiler:/opt/ciuic/venv/bin:$PATH MARCH_X86_64 MARCH_AARCH64 DIST_EXTRA_CONFIG=/tmp/setup.cfg; \
-    export DS_ACCELERATOR=cpu DS_BUILD_SHM_COMM=1 DS_BUILD_CPU_ADAM=1; \
+    export DS_ACCELERATOR=cpu DS_BUILD_SHM_COMM=${DEEPSPEED_OPS} DS_BUILD_CPU_ADAM=${DEEPSPEED_OPS}; \
     /tmp/uv/bin/uv pip install --python /opt/ciuic/venv/bin/python --no-cache --no-deps --require-hashes \
       --compile-bytecode --find-links /run/build/wheels --no-build-isolation --requirements /run/build/requirements.txt; \
     rm -rf /tmp/*
@@ -73,7 +74,7 @@ ENV PATH=/opt/ciuic/venv/bin:$PATH \
     LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64 \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility
 # Load the precompiled ops, so that a broken op fails the build instead of a training job.
-RUN DS_ACCELERATOR=cpu python -c "import importlib; \
+RUN [ "${DEEPSPEED_OPS}" = 0 ] || DS_ACCELERATOR=cpu python -c "import importlib; \
 importlib.import_module('deepspeed.ops.comm.deepspeed_shm_comm_op'); \
 from deepspeed.ops.op_builder import CPUAdamBuilder; CPUAdamBuilder().load()"
 

@@ -40,7 +40,9 @@ CONTAINERD = Target(
     "containerd", "2.4.2", (f"{_CONTAINERD}/containerd", f"{_CONTAINERD}/containerd-shim-runc-v2", f"{_CONTAINERD}/ctr")
 )
 VERSITYGW = Target("versitygw", "1.8.0", ("github.com/versity/versitygw/cmd/versitygw",))
-BUILDKIT = Target("buildkit", "0.34.2", (f"{_BUILDKIT}/buildkitd", f"{_BUILDKIT}/buildctl"), local="buildkit")
+BUILDKIT = Target(
+    "buildkit", "0.34.2", (f"{_BUILDKIT}/buildkitd", f"{_BUILDKIT}/buildctl"), local="buildkit", optimized=False
+)
 # CoreDNS and Helm share most of their dependencies with Kubernetes, so they are built in the same module.
 NEWEST_KUBERNETES = Target(
     "kube",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,14 @@ ROOT = HERE.parent.parent
 # This limit applies to layers that no image uses. Layers in use are always kept, so rebuilds take seconds.
 # One version of the PyTorch layer takes 6 GB.
 CACHE_MEGABYTES = 8_000
+
+
+class ImageSelection(enum.StrEnum):
+    """The images that `up --build-images` builds."""
+
+    ALL = "all"
+    DEMO = "demo"
+    """The trainer image has no precompiled DeepSpeed ops, which only custom scripts use, and test images are left out."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +99,7 @@ def build_project_image(layout: Layout, short_name: str, arguments: dict[str, st
     buildctl(layout, "prune", "--keep-storage", str(CACHE_MEGABYTES))
 
 
-def build_project_images(layout: Layout) -> None:
+def build_project_images(layout: Layout, selection: ImageSelection) -> None:
     """Build the project's images. The small ones are built while the trainer image is building."""
     ensure_base(layout)
 
@@ -98,9 +107,11 @@ def build_project_images(layout: Layout) -> None:
         for image in (IMAGES["operator"], IMAGES["agent"]):
             build(layout, image.name, ROOT / image.dockerfile, ROOT, {})
 
+    trainer_arguments = {"DEEPSPEED_OPS": "0"} if selection is ImageSelection.DEMO else {}
     with background.prefetch(build_small_images):
-        build_project_image(layout, "trainer", {})
-    build_project_image(layout, "stock", {})
+        build_project_image(layout, "trainer", trainer_arguments)
+    if selection is ImageSelection.ALL:
+        build_project_image(layout, "stock", {})
     build_project_image(layout, "operator", {})
     build_project_image(layout, "agent", {})
 

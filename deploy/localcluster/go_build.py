@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from localcluster import locking, python_packages
@@ -29,6 +29,8 @@ class Target:
     local: str = ""
     ldflags: str = ""
     links: tuple[str, ...] = ()
+    optimized: bool = field(default=True, repr=False)
+    """If False, only the standard library and the compression code are optimized, which shortens the compilation."""
 
     @property
     def outputs(self) -> tuple[str, ...]:
@@ -64,6 +66,9 @@ def build(layout: Layout, target: Target, destination: Path) -> None:
     }
     # Omitting debug information saves about 10% of the compile time.
     flags = ["-v", "-trimpath", "-gcflags=all=-dwarf=false", f"-ldflags=-s -w {target.ldflags}"]
+    if not target.optimized:  # The last pattern that matches a package decides.
+        flags.append("-gcflags=all=-dwarf=false -N -l")
+        flags += [f"-gcflags={pattern}=-dwarf=false" for pattern in ("std", "github.com/klauspost/...")]
     with locking.exclusive(layout, "go-lock"), progress(f"Compiling {target.name} {target.version}") as step:
         go = str(_ensure_toolchain(layout))
         if target.local:
