@@ -2072,11 +2072,11 @@ spec:
                     description: The machine-readable name of the problem. See docs/reasons.md.
                   cause:
                     type: string
-                    description: What happened. It begins with the most specific information, such as the exception.
+                    description: The cause of the problem. It begins with the most specific information, such as the exception.
                     maxLength: 2048
                   remedy:
                     type: string
-                    description: What to do about it. Absent if no action is needed.
+                    description: The action that solves the problem. Absent if no action is needed.
                     maxLength: 512
                   rank:
                     type: integer
@@ -2098,14 +2098,14 @@ spec:
                     maxLength: 1280
               wait:
                 type: object
-                description: What the job is waiting for. Absent while it trains and after it has finished.
+                description: The event that the job is waiting for. Absent while it trains and after it has finished.
                 required:
                 - kind
                 - since
                 properties:
                   kind:
                     type: string
-                    description: What the job is waiting for. `message` has the details.
+                    description: The kind of event that the job is waiting for. `message` has the details.
                     enum:
                     - Queue
                     - Resumption
@@ -2145,8 +2145,8 @@ spec:
                   cause:
                     type: string
                     description: 'Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle
-                      pod has to go. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets more
-                      pods. Shortage: the job lacks pods, and shrinks or releases the others.'
+                      pod must be deleted. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets
+                      more pods. Shortage: the job lacks pods, and shrinks or releases the others.'
                     enum:
                     - Drain
                     - Replacement
@@ -2176,11 +2176,11 @@ spec:
                         description: The machine-readable name of the problem. See docs/reasons.md.
                       cause:
                         type: string
-                        description: What happened. It begins with the most specific information, such as the exception.
+                        description: The cause of the problem. It begins with the most specific information, such as the exception.
                         maxLength: 2048
                       remedy:
                         type: string
-                        description: What to do about it. Absent if no action is needed.
+                        description: The action that solves the problem. Absent if no action is needed.
                         maxLength: 512
                       rank:
                         type: integer
@@ -2296,11 +2296,11 @@ spec:
                       description: The machine-readable name of the problem. See docs/reasons.md.
                     cause:
                       type: string
-                      description: What happened. It begins with the most specific information, such as the exception.
+                      description: The cause of the problem. It begins with the most specific information, such as the exception.
                       maxLength: 2048
                     remedy:
                       type: string
-                      description: What to do about it. Absent if no action is needed.
+                      description: The action that solves the problem. Absent if no action is needed.
                       maxLength: 512
                     rank:
                       type: integer
@@ -2734,11 +2734,11 @@ spec:
                       description: The machine-readable name of the problem. See docs/reasons.md.
                     cause:
                       type: string
-                      description: What happened. It begins with the most specific information, such as the exception.
+                      description: The cause of the problem. It begins with the most specific information, such as the exception.
                       maxLength: 2048
                     remedy:
                       type: string
-                      description: What to do about it. Absent if no action is needed.
+                      description: The action that solves the problem. Absent if no action is needed.
                       maxLength: 512
                     rank:
                       type: integer

@@ -36,7 +36,7 @@ class Severity(enum.StrEnum):
     """The members are ordered from the most to the least severe."""
 
     CRITICAL = "critical"
-    """The job cannot train until somebody acts."""
+    """The job cannot train without user action."""
     WARNING = "warning"
     """Something is wrong, but training continues or the operator can recover."""
     INFO = "info"
@@ -64,15 +64,15 @@ class Entry:
     """One short sentence that says what happened. For a warning, it is also the headline of the alert."""
     _: KW_ONLY
     effect: Text | None = None
-    """What this means for the job, and what the operator does about it."""
+    """The consequence for the job, and the action that the operator takes."""
     remedy: Text | None = None
-    """What the user should do. A detector can give a more specific remedy."""
+    """The action that the user should take. A detector can give a more specific remedy."""
     command: str | None = None
     """The command to run next. It can contain {job}, {node}, {rank} and {n}, which selects the namespace."""
     alert: Alerting | None = None
     """How the reason alerts while it is in `status.warnings`, or None if it is never a warning."""
     blocks: bool = False
-    """Whether a job that waits for this reason usually stays blocked until somebody acts, which sends a Waiting alert."""
+    """Whether a job that waits for this reason usually stays blocked without user action, which sends a Waiting alert."""
 
 
 _DESCRIBE = f"kubectl {{n}} describe pods -l {LABEL_JOB}={{job}}"

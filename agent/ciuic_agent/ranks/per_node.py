@@ -42,7 +42,7 @@ MIN_SCAN_SECONDS, MAX_SCAN_SECONDS = 0.5, 10.0
 
 @dataclass
 class _Scan:
-    """What the pod's processes show about a launch."""
+    """The state of a launch, as observed from the pod's processes."""
 
     launcher: str = ""
     has_loaded_torch: bool = False

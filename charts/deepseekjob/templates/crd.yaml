@@ -2067,11 +2067,11 @@ spec:
                     description: The machine-readable name of the problem. See docs/reasons.md.
                   cause:
                     type: string
-                    description: What happened. It begins with the most specific information, such as the exception.
+                    description: The cause of the problem. It begins with the most specific information, such as the exception.
                     maxLength: 2048
                   remedy:
                     type: string
-                    description: What to do about it. Absent if no action is needed.
+                    description: The action that solves the problem. Absent if no action is needed.
                     maxLength: 512
                   rank:
                     type: integer
@@ -2093,14 +2093,14 @@ spec:
                     maxLength: 1280
               wait:
                 type: object
-                description: What the job is waiting for. Absent while it trains and after it has finished.
+                description: The event that the job is waiting for. Absent while it trains and after it has finished.
                 required:
                 - kind
                 - since
                 properties:
                   kind:
                     type: string
-                    description: What the job is waiting for. `message` has the details.
+                    description: The kind of event that the job is waiting for. `message` has the details.
                     enum:
                     - Queue
                     - Resumption
@@ -2140,8 +2140,8 @@ spec:
                   cause:
                     type: string
                     description: 'Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle
-                      pod has to go. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets more
-                      pods. Shortage: the job lacks pods, and shrinks or releases the others.'
+                      pod must be deleted. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets
+                      more pods. Shortage: the job lacks pods, and shrinks or releases the others.'
                     enum:
                     - Drain
                     - Replacement
@@ -2171,11 +2171,11 @@ spec:
                         description: The machine-readable name of the problem. See docs/reasons.md.
                       cause:
                         type: string
-                        description: What happened. It begins with the most specific information, such as the exception.
+                        description: The cause of the problem. It begins with the most specific information, such as the exception.
                         maxLength: 2048
                       remedy:
                         type: string
-                        description: What to do about it. Absent if no action is needed.
+                        description: The action that solves the problem. Absent if no action is needed.
                         maxLength: 512
                       rank:
                         type: integer
@@ -2291,11 +2291,11 @@ spec:
                       description: The machine-readable name of the problem. See docs/reasons.md.
                     cause:
                       type: string
-                      description: What happened. It begins with the most specific information, such as the exception.
+                      description: The cause of the problem. It begins with the most specific information, such as the exception.
                       maxLength: 2048
                     remedy:
                       type: string
-                      description: What to do about it. Absent if no action is needed.
+                      description: The action that solves the problem. Absent if no action is needed.
                       maxLength: 512
                     rank:
                       type: integer
@@ -2729,11 +2729,11 @@ spec:
                       description: The machine-readable name of the problem. See docs/reasons.md.
                     cause:
                       type: string
-                      description: What happened. It begins with the most specific information, such as the exception.
+                      description: The cause of the problem. It begins with the most specific information, such as the exception.
                       maxLength: 2048
                     remedy:
                       type: string
-                      description: What to do about it. Absent if no action is needed.
+                      description: The action that solves the problem. Absent if no action is needed.
                       maxLength: 512
                     rank:
                       type: integer

@@ -87,14 +87,14 @@ def _select_namespace(cluster: Cluster, document: Json, requested: str | None) -
     return cluster.with_namespace(namespace)
 
 
-def _fetch_terminal_state(cluster: Cluster, document: Json) -> str:
-    """Return the state of the finished job that has this object's name, or an empty string if there is none."""
+def _fetch_terminal_state(cluster: Cluster, document: Json) -> str | None:
+    """Return the state of the finished job that has this object's name, or None if there is none."""
     if document["kind"] != KIND:
-        return ""
+        return None
     try:
         return get_terminal_state(cluster.get_job(document["metadata"]["name"]))
     except CliError:
-        return ""
+        return None
 
 
 def _apply(cluster: Cluster, document: Json, force: bool) -> None:

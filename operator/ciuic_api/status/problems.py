@@ -19,9 +19,9 @@ class Problem(Schema):
     reason: str
     """The machine-readable name of the problem. See docs/reasons.md."""
     cause: Annotated[str, Truncated(MESSAGE_MAX)]
-    """What happened. It begins with the most specific information, such as the exception."""
+    """The cause of the problem. It begins with the most specific information, such as the exception."""
     remedy: Annotated[str | None, Truncated(REMEDY_MAX)] = None
-    """What to do about it. Absent if no action is needed."""
+    """The action that solves the problem. Absent if no action is needed."""
     rank: int | None = None
     """The global rank that has the problem, if known."""
     slot: int | None = None

@@ -8,7 +8,7 @@ from .problems import Problem
 
 
 class Escalation(enum.Enum):
-    """What the operator does when a wait reaches its deadline. All but the first two also raise a warning with an alert."""
+    """The operator's action at the deadline of a wait. All but the first two also raise a warning with an alert."""
 
     NONE = enum.auto()
     """The wait is open-ended and is not an error."""
@@ -57,10 +57,10 @@ class WaitKind(enum.StrEnum):
 
 
 class Wait(Schema):
-    """What the job is waiting for. Absent while it trains and after it has finished."""
+    """The event that the job is waiting for. Absent while it trains and after it has finished."""
 
     kind: WaitKind
-    """What the job is waiting for. `message` has the details."""
+    """The kind of event that the job is waiting for. `message` has the details."""
     since: str
     """When this wait began, in RFC 3339 format."""
     deadline: str | None = None
@@ -91,7 +91,7 @@ class Stop(Schema):
     """A planned interruption, for which the job is saving its progress. Absent if there is none."""
 
     cause: StopCause
-    """Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle pod has to go. Preemption:
+    """Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle pod must be deleted. Preemption:
     a scheduler has withdrawn the admission. Growth: an elastic job gets more pods. Shortage: the job lacks pods, and
     shrinks or releases the others."""
     since: str

@@ -24,7 +24,7 @@ class Alert:
     at: datetime
     reason: str
     cause: str | None
-    """What happened. It can contain untrusted text such as exceptions, image names and store responses."""
+    """The cause of the alert. It can contain untrusted text such as exceptions, image names and store responses."""
     remedy: str | None = None
     attempt: int
     restarts: int

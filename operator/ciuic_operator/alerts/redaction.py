@@ -20,8 +20,8 @@ class Secrets:
     """The key for signing requests, if the receiver requires signatures."""
 
 
-def validate_secrets(secrets: Secrets) -> str:
-    """Return an error message if the receiver's URL is unusable, or an empty string. The message never quotes the URL."""
+def validate_secrets(secrets: Secrets) -> str | None:
+    """Return an error message if the receiver's URL is unusable, or None. The message never quotes the URL."""
     if not secrets.url:
         return "the receiver's Secret has no key `url`; add it with the full webhook URL"
     try:
@@ -32,7 +32,7 @@ def validate_secrets(secrets: Secrets) -> str:
         return "the `url` in the receiver's Secret is malformed; copy the webhook URL again"
     if parts.scheme not in ("http", "https") or not host or any(ord(c) not in HEADER_SAFE for c in secrets.url):
         return "the `url` in the receiver's Secret must be an HTTP or HTTPS URL with a host and no spaces"
-    return ""
+    return None
 
 
 def redact(text: str, secrets: Secrets) -> str:

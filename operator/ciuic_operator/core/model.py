@@ -585,7 +585,7 @@ Action = CreatePod | PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob 
 
 @dataclass(frozen=True, kw_only=True)
 class Waiting:
-    """What a plan waits for."""
+    """The event that a plan waits for."""
 
     kind: WaitKind
     pods: tuple[Pod, ...] = ()

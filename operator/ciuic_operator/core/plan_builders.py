@@ -25,10 +25,10 @@ TRANSIENT_REASONS = frozenset(
 
 
 class Notice(NamedTuple):
-    """What a detector knows about one occurrence of a problem."""
+    """A detector's findings about one occurrence of a problem."""
 
     cause: str
-    """What happened, beginning with the most specific information, and without the location and the remedy."""
+    """The cause, beginning with the most specific information. It includes neither the location nor the remedy."""
     slot: int | None = None
     rank: int | None = None
     remedy: str | None = None

@@ -54,7 +54,7 @@ EVICTIONS = frozenset(
 class Fault:
     reason: Reason
     cause: str
-    """What happened, beginning with the most specific information, and without the location and the remedy."""
+    """The cause, beginning with the most specific information. It includes neither the location nor the remedy."""
     remedy: str | None = None
     slot: int | None
     """The fault occurred in the pod with this index, or affects the whole job if it is None."""

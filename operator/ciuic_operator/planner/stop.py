@@ -10,7 +10,7 @@ Lifecycle
 
 Cause        Trigger                              After SAVED           After IMPOSSIBLE
 Drain        a pod terminates or must move        restart               restart from an older checkpoint
-Replacement  an idle pod has to go                delete the pod        keep the pod if it is usable or the store may recover
+Replacement  an idle pod must be deleted          delete the pod        keep the pod if it is usable or the store may recover
 Suspension   runPolicy.suspend                    delete all pods       the same, with a warning
 Update       the pods have an older spec          delete all pods       the same; an update is deferred while uploads fail
 Preemption   a scheduler withdraws the admission  delete all pods       the same, with a warning

@@ -62,13 +62,13 @@ def _describe_training_ranks(world: World) -> str:
     return f"{ranks - unreachable * world.job.spec.ranks_per_node} of {ranks} ranks are known to be training"
 
 
-def _describe_restore_wait(world: World) -> str:
-    """Describe the first pod whose checkpoint restore has been blocked for over a minute, or return an empty string."""
+def _describe_restore_wait(world: World) -> str | None:
+    """Describe the first pod whose checkpoint restore has been blocked for over a minute, or return None."""
     for slot, report in sorted(world.reports.items()):
         restore_wait = report.restore_wait
         if restore_wait is not None and restore_wait.seconds > STALE_SECONDS:
             return f"Training has not started yet: {restore_wait.message} ({world.current_pods[slot].location})."
-    return ""
+    return None
 
 
 def _has_started_training(world: World, status: JobStatus) -> bool:

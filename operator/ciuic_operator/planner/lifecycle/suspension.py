@@ -141,7 +141,7 @@ def retry_failed_job(world: World) -> Plan | None:
 def _is_retry_pending(job: Job) -> bool:
     if job.status.state is not State.FAILED or job.spec.run_policy.suspend:
         return False
-    return bool(_describe_retry_request(job)) and find_spec_problem(job) is None
+    return _describe_retry_request(job) is not None and find_spec_problem(job) is None
 
 
 def hold_observed_generation(job: Job, status: JobStatus) -> JobStatus:
@@ -164,24 +164,24 @@ def record_revision(job: Job, status: JobStatus) -> JobStatus:
     return status if any(field in REPLACES_PODS for field in changed) else update_status(status, revision=current)
 
 
-def describe_deferred_update(world: World) -> str:
-    """Explain why an edit or a retry is not being carried out, or return an empty string."""
+def describe_deferred_update(world: World) -> str | None:
+    """Explain why an edit or a retry is not being carried out, or return None."""
     job, status = world.job, world.job.status
     if status.state is State.FAILED:
         problem = find_spec_problem(job) if _describe_retry_request(job) else None
-        return join_sentences(f"The job is not retried because its spec is invalid: {problem[1]}") if problem else ""
+        return join_sentences(f"The job is not retried because its spec is invalid: {problem[1]}") if problem else None
     names = ", ".join(list_outdated_fields(job))
     if not names:
-        return ""
+        return None
     if status.state in TERMINAL:
         return f"The job completed before the change to {names} was applied. Delete the job and apply it again."
-    obstacle = _describe_obstacle(job) if _can_keep_pods(world) else ""
-    return join_sentences(f"The change to {names} is not applied because {obstacle}") if obstacle else ""
+    obstacle = _describe_obstacle(job) if _can_keep_pods(world) else None
+    return join_sentences(f"The change to {names} is not applied because {obstacle}") if obstacle else None
 
 
 def must_defer_change(world: World) -> bool:
     """Return whether replacing the pods now would lose steps or leave the job unable to start, and can be avoided."""
-    return _can_keep_pods(world) and bool(_describe_obstacle(world.job))
+    return _can_keep_pods(world) and _describe_obstacle(world.job) is not None
 
 
 def _can_keep_pods(world: World) -> bool:
@@ -190,7 +190,7 @@ def _can_keep_pods(world: World) -> bool:
     return status.attempt > 0 and bool(pods) and (status.ranks_started or len(pods) == world.job.nodes)
 
 
-def _describe_obstacle(job: Job) -> str:
+def _describe_obstacle(job: Job) -> str | None:
     if (problem := find_spec_problem(job)) is not None:
         return f"the spec is invalid: {problem[1]}"
     stale = find_warning(job.status, Reason.CHECKPOINT_STALE)
@@ -199,17 +199,17 @@ def _describe_obstacle(job: Job) -> str:
             "checkpoint uploads are failing. It is applied when they recover. To apply it now and lose the steps since"
             " the last upload, suspend and resume the job"
         )
-    return ""
+    return None
 
 
-def _describe_retry_request(job: Job) -> str:
+def _describe_retry_request(job: Job) -> str | None:
     if job.restart_request and job.restart_request != job.status.handled_restart_request:
         return "a restart was requested"
     if fields := list_changed_fields(job.status.revision, job.revision):
         return f"{', '.join(fields)} changed"
     if job.status.reason == Reason.WATCHDOG_OFF and job.watchdog:
         return f"the label {LABEL_WATCHDOG} was set"
-    return ""
+    return None
 
 
 def _adopt_spec(world: World, plan: Plan) -> Plan:

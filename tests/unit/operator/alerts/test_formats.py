@@ -339,7 +339,9 @@ class TestRedaction:
     )
     def test_invalid_url_is_reported_without_quoting_it(self, url: str) -> None:
         error = validate_secrets(Secrets(url))
-        assert "Secret" in error and (not url or url not in error)
+        assert error is not None and "Secret" in error and (not url or url not in error)
 
     def test_valid_urls_are_accepted(self) -> None:
-        assert validate_secrets(Secrets(self.URL)) == "" and validate_secrets(Secrets("http://127.0.0.1:9093")) == ""
+        assert (
+            validate_secrets(Secrets(self.URL)) is None and validate_secrets(Secrets("http://127.0.0.1:9093")) is None
+        )
