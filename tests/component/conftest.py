@@ -10,8 +10,11 @@ from tests.support.waiting import GUARD_SECONDS
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown() -> None:
-    """Stop the workers while their S3 server still runs. Otherwise their retries would reach later tests' patches."""
-    workers = [thread for thread in threading.enumerate() if isinstance(thread, Worker)]
+    """Stop the workers while their S3 server still runs. Otherwise their retries would reach later tests' patches.
+
+    The writer of the pod's log is shared by all tests, and lives as long as the process.
+    """
+    workers = [thread for thread in threading.enumerate() if isinstance(thread, Worker) and thread.name != "log"]
     for worker in workers:
         worker.stop()
     for worker in workers:
