@@ -1,4 +1,4 @@
-"""Stops the agent's worker threads after each test."""
+"""Stops the agent's transfer threads after each test."""
 
 import threading
 
@@ -7,14 +7,16 @@ import pytest
 from ciuic_agent.threads import Worker
 from tests.support.waiting import GUARD_SECONDS
 
+TRANSFER_WORKERS = ("data requests", "logs", "uploads")
+"""The other workers, such as the writer of the pod's log, live as long as their process."""
+
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown() -> None:
-    """Stop the workers while their S3 server still runs. Otherwise their retries would reach later tests' patches.
-
-    The writer of the pod's log is shared by all tests, and lives as long as the process.
-    """
-    workers = [thread for thread in threading.enumerate() if isinstance(thread, Worker) and thread.name != "log"]
+    """Stop the workers while their S3 server still runs. Otherwise their retries would reach later tests' patches."""
+    workers = [
+        thread for thread in threading.enumerate() if isinstance(thread, Worker) and thread.name in TRANSFER_WORKERS
+    ]
     for worker in workers:
         worker.stop()
     for worker in workers:
