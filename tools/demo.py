@@ -223,7 +223,9 @@ def print_summary(local: bool) -> None:
     print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
     print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")
     print(f"  Failure: {failure.get('cause', 'none')}")
-    print(f"  Attempt {status['attempt']} resumed from a checkpoint after {failure.get('recoveredSeconds', '?')} s.")
+    if stages := failure.get("stages"):
+        seconds = sum(stages.values()) / 1000
+        print(f"  Attempt {status['attempt']} resumed from a checkpoint after {seconds:.1f} s.")
     print_heading("Next steps")
     bin_directory = shlex.quote(str(Layout.from_environment().bin))
     print("  # Run this line first, so that kubectl finds the cluster and the plugin:")
