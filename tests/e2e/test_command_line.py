@@ -78,7 +78,7 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))
     assert (status["failureHistory"][-1]["reason"], status["failureHistory"][-1]["rank"]) == ("RankKilled", 1)
     # The limit includes the 16 MiB memory tier.
-    assert "out of memory at the container's limit of 1.016 GiB" in status["failureHistory"][-1]["cause"]
+    assert "Out of memory at the container's limit of 1.016 GiB" in status["failureHistory"][-1]["cause"]
     assert job.uids() == uids
     deepseek("chaos", "evict-pod", "target", "-n", namespace)
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 3))

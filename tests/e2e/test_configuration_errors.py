@@ -61,7 +61,7 @@ def test_out_of_memory_is_reported(apply: Apply, run_name: str) -> None:
     template = {"spec": {"containers": [{"name": "trainer", **little}]}}
     job = apply(tiny("tiny", run_name, nodes=1, podTemplate=template))
     status = job.wait_state("Failed")
-    assert "out of memory at the container's limit of " in status["message"]
+    assert "Out of memory at the container's limit of " in status["message"]
 
 
 def test_corrected_credentials_apply_without_new_pods(apply: Apply, kubectl: Command, run_name: str) -> None:
