@@ -27,7 +27,7 @@ check: .venv ## run lint, type and import checks and the fast tests; needs neith
 test: setup ## run the default suite, or SUITE=name (SUITE=list shows all); COVERAGE=1 measures line coverage
 	@$(IN_VENV) python -m tools.run_tests $(if $(SUITE),--suite=$(SUITE)) $(if $(filter 1,$(COVERAGE)),--coverage) $(ARGS)
 
-bench: setup ## run the benchmark NAME=name and update its page in docs/; without NAME, list the benchmarks
+bench: $(if $(NAME),setup,.venv) ## run the benchmark NAME=name and update its page in docs/; without NAME, list the benchmarks
 	@$(IN_VENV) python -m tests.benchmarks $(NAME) $(ARGS)
 
 gen: .venv ## regenerate the CRD, the reference docs and install.yaml

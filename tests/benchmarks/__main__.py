@@ -51,7 +51,8 @@ def describe_benchmarks() -> str:
 
 def main() -> None:
     if len(sys.argv) < 2:
-        sys.exit(f"No benchmark was named. Set NAME to one of these:\n{describe_benchmarks()}")
+        print(f"Set NAME to one of these benchmarks:\n{describe_benchmarks()}")
+        return
     name = sys.argv.pop(1)
     if name not in BENCHMARKS:
         sys.exit(f"There is no benchmark {name!r}. Set NAME to one of these:\n{describe_benchmarks()}")
