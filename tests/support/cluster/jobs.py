@@ -114,7 +114,9 @@ class TrainingJob:
         return self._reader.job(self.namespace, self.name)
 
     def status(self) -> dict[str, Any]:
-        return dict(self.get().get("status") or {})
+        """Return the status, or an empty one while it has only the CRD's default."""
+        status: dict[str, Any] = self.get().get("status") or {}
+        return {} if status == {"observedGeneration": 0} else status
 
     def describe(self) -> str:
         pods = self.kubectl("get", "pods", "-n", self.namespace, "-o", "wide", check=False).stdout
