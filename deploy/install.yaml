@@ -223,6 +223,11 @@ spec:
                 x-kubernetes-validations:
                 - message: 'training needs exactly one of steps and epochs; for example, set steps: 1000 or epochs: 3'
                   rule: has(self.steps) != has(self.epochs)
+                - message: training.lora and training.freeze need a model to start from; set training.model.pretrained, or
+                    remove them
+                  rule: has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)
+                - message: training.export.format has no effect without training.lora; remove it
+                  rule: has(self.lora) || !has(self.export) || !has(self.export.format)
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode
                   rule: '!has(self.epochs) || self.accumulation.mode != ''Dynamic'''
                 - message: training.rankWeights requires a microBatchSize above 1, because each rank gets at least one sample;
@@ -535,6 +540,15 @@ spec:
                         - message: training.model.parameters must be from 1 to 10000000000000; the trainer's first log line
                             has the exact number
                           rule: self >= 1 && self <= 10000000000000
+                      trainableParameters:
+                        type: integer
+                        description: The number of parameters that are trained with `training.lora` or `training.freeze`,
+                          or a slight overestimate. It sizes the memory for snapshots. Without it, the size of adapters is
+                          estimated, and frozen parameters count as trained.
+                        x-kubernetes-validations:
+                        - message: training.model.trainableParameters must be from 1 to 10000000000000; the trainer's log
+                            has the exact number
+                          rule: self >= 1 && self <= 10000000000000
                       pretrained:
                         type: string
                         description: 'The model to start from: a Hugging Face model ID, a directory that is mounted with podTemplate,
@@ -560,6 +574,54 @@ spec:
                           They are needed only if transformers does not implement the model or its tokenizer. Review the code
                           and set `revision` first.
                         default: false
+                  lora:
+                    type: object
+                    description: Freezes the pretrained model and trains low-rank adapters (LoRA) on its linear layers. Checkpoints
+                      contain only the adapters, so `model.pretrained` must stay available.
+                    properties:
+                      rank:
+                        type: integer
+                        description: The inner dimension of each adapter.
+                        default: 16
+                        x-kubernetes-validations:
+                        - message: training.lora.rank must be from 1 to 1024; 8 to 64 is common
+                          rule: self >= 1 && self <= 1024
+                      alpha:
+                        type: integer
+                        description: The output of each adapter is multiplied by alpha / rank. Defaults to twice the rank.
+                        x-kubernetes-validations:
+                        - message: training.lora.alpha must be from 1 to 65536; twice the rank is common
+                          rule: self >= 1 && self <= 65536
+                      dropout:
+                        type: number
+                        description: The dropout probability for the input of each adapter.
+                        default: 0.0
+                        x-kubernetes-validations:
+                        - message: training.lora.dropout must be from 0 to 0.9; 0 turns it off
+                          rule: self >= 0 && self <= 0.9
+                      targetModules:
+                        type: array
+                        description: The linear layers that get an adapter, such as `q_proj` or `self_attn`, in the same format
+                          as `training.freeze`. Defaults to all linear layers of the decoder layers. Routers and routed experts
+                          never get one.
+                        minItems: 1
+                        maxItems: 32
+                        items:
+                          type: string
+                          minLength: 1
+                          maxLength: 200
+                  freeze:
+                    type: array
+                    description: The parts of the pretrained model that are not trained, such as `embed_tokens`, `layers.0`
+                      or `mlp.experts`. A pattern matches whole components anywhere in the name of a parameter, and `*` is
+                      a wildcard. With `lora`, these parts get no adapter. If a pattern matches nothing, the job fails and
+                      lists the available names.
+                    minItems: 1
+                    maxItems: 32
+                    items:
+                      type: string
+                      minLength: 1
+                      maxLength: 200
                   data:
                     type: object
                     description: 'The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize`
@@ -1140,6 +1202,13 @@ spec:
                         - message: training.export.path must be a directory in the pod, such as /data/x, or an S3 URI, such
                             as s3://bucket/x; copy the files to one of these first
                           rule: self.startsWith('/') || self.startsWith('s3://')
+                      format:
+                        type: string
+                        description: The output of a job with `lora`. `Merged`, the default, is a complete model with the
+                          adapters added to its weights. `Adapter` is only the adapters, in the format of the peft library.
+                        enum:
+                        - Merged
+                        - Adapter
                       dtype:
                         type: string
                         description: The data type of the exported weights. Defaults to that of the pretrained model, or to
@@ -3761,6 +3830,16 @@ spec:
         - rule: (has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
             && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model)
           message: 'training.model cannot be changed; delete the job and apply it again with another checkpoint.run: existing
+            checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.lora)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora))
+            && (!(has(self.spec.training) && has(self.spec.training.lora)) || self.spec.training.lora == oldSelf.spec.training.lora)
+          message: 'training.lora cannot be changed; delete the job and apply it again with another checkpoint.run: existing
+            checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.freeze)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.freeze))
+            && (!(has(self.spec.training) && has(self.spec.training.freeze)) || self.spec.training.freeze == oldSelf.spec.training.freeze)
+          message: 'training.freeze cannot be changed; delete the job and apply it again with another checkpoint.run: existing
             checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.sequenceLength)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.sequenceLength))

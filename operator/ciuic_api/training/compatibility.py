@@ -30,6 +30,10 @@ def build_compatibility_key(training: "Training") -> str:
     }
     if "overlong_records" in training.data.model_dump(exclude_defaults=True):  # It changes the samples, not the digest.
         key["overlong_records"] = training.data.overlong_records.value
+    if (lora := training.lora) is not None:
+        key["lora"] = {"r": lora.rank, "lora_alpha": lora.get_alpha(), "target_modules": lora.target_modules}
+    if training.freeze is not None:
+        key["freeze"] = training.freeze
     return json.dumps(key, sort_keys=True, separators=(",", ":"))
 
 

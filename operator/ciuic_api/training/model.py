@@ -422,6 +422,12 @@ class Model(Schema):
     """The number of model parameters, or a slight overestimate. It sizes the memory for snapshots. It is required to train a
     `config` from scratch. With `pretrained` it is optional: without it, a memory request or limit in podTemplate must include
     the snapshots. If there is neither, the request is estimated from a size in the model ID, such as 8B."""
+    trainable_parameters: Annotated[
+        int | None,
+        bounded("training.model.trainableParameters", 1, 10**13, "the trainer's log has the exact number"),
+    ] = None
+    """The number of parameters that are trained with `training.lora` or `training.freeze`, or a slight overestimate. It sizes
+    the memory for snapshots. Without it, the size of adapters is estimated, and frozen parameters count as trained."""
 
     pretrained: Annotated[
         str | None,

@@ -170,6 +170,11 @@ class ExportDtype(enum.StrEnum):
     FP32 = "fp32"
 
 
+class ExportFormat(enum.StrEnum):
+    MERGED = "Merged"
+    ADAPTER = "Adapter"
+
+
 class Export(Schema):
     """Writes the model in Hugging Face format after the last step. The job completes only if the export succeeds."""
 
@@ -177,6 +182,9 @@ class Export(Schema):
     """A directory on a volume that is mounted with podTemplate, or `s3://bucket/prefix`, which is written with the
     endpoint, region and credentials of `checkpoint`. It must be empty or hold an earlier export of this job, which is
     replaced."""
+    format: ExportFormat | None = None
+    """The output of a job with `lora`. `Merged`, the default, is a complete model with the adapters added to its weights.
+    `Adapter` is only the adapters, in the format of the peft library."""
     dtype: ExportDtype | None = None
     """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16."""
 
@@ -203,6 +211,24 @@ class LinearPrecision(Schema):
     """The linear layers that compute in fp32, from their 16-bit weights."""
     bf16: Patterns = ()
     """The linear layers that stay in bf16 when the precision is fp8. Small layers always stay in bf16."""
+
+
+class Lora(Schema):
+    """Freezes the pretrained model and trains low-rank adapters (LoRA) on its linear layers. Checkpoints contain only the
+    adapters, so `model.pretrained` must stay available."""
+
+    rank: Annotated[int, bounded("training.lora.rank", 1, 1024, "8 to 64 is common")] = 16
+    """The inner dimension of each adapter."""
+    alpha: Annotated[int | None, bounded("training.lora.alpha", 1, 65536, "twice the rank is common")] = None
+    """The output of each adapter is multiplied by alpha / rank. Defaults to twice the rank."""
+    dropout: Annotated[float, bounded("training.lora.dropout", 0, 0.9, "0 turns it off")] = 0.0
+    """The dropout probability for the input of each adapter."""
+    target_modules: Annotated[Patterns | None, Field(min_length=1)] = None
+    """The linear layers that get an adapter, such as `q_proj` or `self_attn`, in the same format as `training.freeze`.
+    Defaults to all linear layers of the decoder layers. Routers and routed experts never get one."""
+
+    def get_alpha(self) -> int:
+        return self.alpha or 2 * self.rank
 
 
 class RankWeightsMode(enum.StrEnum):
@@ -266,6 +292,14 @@ class Training(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
             cel("has(self.steps) != has(self.epochs)", LENGTH_REQUIRED),
+            cel(
+                "has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)",
+                "training.lora and training.freeze need a model to start from; set training.model.pretrained, or remove them",
+            ),
+            cel(
+                "has(self.lora) || !has(self.export) || !has(self.export.format)",
+                "training.export.format has no effect without training.lora; remove it",
+            ),
             cel(
                 "!has(self.epochs) || self.accumulation.mode != 'Dynamic'",
                 "training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode",
@@ -338,6 +372,11 @@ class Training(Schema):
     """The number of passes over the training data, which may be a fraction. The trainer converts it to steps when it has
     read the data, and reports them in `status.progress.totalSteps`."""
     model: Model = Model()
+    lora: Lora | None = None
+    freeze: Annotated[Patterns | None, Field(min_length=1)] = None
+    """The parts of the pretrained model that are not trained, such as `embed_tokens`, `layers.0` or `mlp.experts`. A pattern
+    matches whole components anywhere in the name of a parameter, and `*` is a wildcard. With `lora`, these parts get no
+    adapter. If a pattern matches nothing, the job fails and lists the available names."""
     data: Data = Data()
     sequence_length: Annotated[
         int | Literal["auto"] | None,
@@ -422,6 +461,16 @@ class Training(Schema):
             return MIN_AUTO_SEQUENCE_LENGTH
         return self.sequence_length or TEST_SEQUENCE_LENGTH
 
+    def count_trainable_parameters(self, parameters: int) -> int:
+        """Return the number of trained parameters, or an overestimate, for a model that has `parameters` in total."""
+        if self.model.trainable_parameters is not None:
+            return self.model.trainable_parameters
+        if self.lora is None:
+            return parameters
+        # Adapters have less than 3 * rank / hidden size of a model's parameters, and the hidden size of published models
+        # is about the cube root of their parameters, or more.
+        return round(3 * self.lora.rank * float(parameters ** (2 / 3)))
+
     def get_rank_weights(self) -> tuple[int, ...] | None:
         """Return the fixed weight of each rank, or None if the ranks are equal or their weights are measured."""
         return self.rank_weights.values if self.rank_weights is not None else None
@@ -477,5 +526,5 @@ class Training(Schema):
         return AUX_LOSS_COEFFICIENTS[self.model.preset or Preset.TINY]
 
 
-IMMUTABLE_FIELDS = ("model", "sequenceLength", "seed")
+IMMUTABLE_FIELDS = ("model", "lora", "freeze", "sequenceLength", "seed")
 """The fields of `training` that are immutable because they are part of the checkpoint compatibility key."""
