@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, wraps
 from types import FrameType
 from typing import Any
 
@@ -282,6 +282,21 @@ class SimulatedGpu(TorchDispatchMode):
                 syncs_by_place[place] += syncs
 
 
+def record_syncs(owner: Any, name: str) -> None:
+    """Record the synchronizations of a function that does not pass through the dispatcher."""
+    function = getattr(owner, name)
+
+    @wraps(function)
+    def record(*args: Any, **kwargs: Any) -> Any:
+        unrecorded_before = library.sim_counter(0) - syncs_by_place.total()
+        result = function(*args, **kwargs)
+        if syncs := library.sim_counter(0) - syncs_by_place.total() - unrecorded_before:
+            syncs_by_place[f"{function.__qualname__} at {find_caller()}"] += syncs
+        return result
+
+    setattr(owner, name, record)
+
+
 def print_summary() -> None:
     if operator_counts:
         summary = {
@@ -307,4 +322,6 @@ def install() -> None:
             return format_tensor(*args, **kwargs)
 
     printing._str_intern = format_with_kernels
+    for owner in (torch.cuda, torch.cuda.Stream, torch.cuda.Event):
+        record_syncs(owner, "synchronize")
     atexit.register(print_summary)
