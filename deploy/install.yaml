@@ -745,6 +745,17 @@ spec:
                     - message: training.microBatchSize must be from 1 to 65536, or auto; smaller values use less memory
                       rule: 'type(self) == int ? self >= 1 && self <= 65536 : self == ''auto'''
                     x-kubernetes-int-or-string: true
+                  activationCheckpointing:
+                    type: string
+                    description: Whether each layer is computed again in the backward pass, which saves memory and adds about
+                      a third to the computation. With `never`, a rank keeps the activations and gathered weights of all layers.
+                      `auto` selects `never` at each start if the memory estimate allows it. The setting does not affect the
+                      results or the checkpoints.
+                    default: always
+                    enum:
+                    - always
+                    - never
+                    - auto
                   documentMasking:
                     type: boolean
                     description: If true, tokens attend only to their own document, and position IDs restart at each document.
@@ -4090,6 +4101,13 @@ spec:
             != 'Complete'
           message: training.microBatchSize cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.training) && has(self.spec.training.activationCheckpointing)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.activationCheckpointing)) && (!(has(self.spec.training) && has(self.spec.training.activationCheckpointing))
+            || self.spec.training.activationCheckpointing == oldSelf.spec.training.activationCheckpointing)) || !has(oldSelf.status)
+            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.activationCheckpointing cannot be changed after the job has completed; delete the job and apply
+            it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.documentMasking)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.documentMasking))
             && (!(has(self.spec.training) && has(self.spec.training.documentMasking)) || self.spec.training.documentMasking

@@ -24,6 +24,7 @@ spec:
     microBatchSize: 1
     accumulation: {steps: 4}
     precision: bf16
+    activationCheckpointing: auto # faster if the activations fit in memory
     learningRate: {peak: 1.0e-5, warmupSteps: 10}
     export: {path: "s3://my-bucket/fine-tune/model"}
   checkpoint:

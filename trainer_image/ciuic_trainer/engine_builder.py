@@ -32,7 +32,7 @@ from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
 from ciuic.protocol.units import format_bytes
 from ciuic_api.training.deepspeed_config import ZERO, OffloadDevice
-from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS
+from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS, ActivationCheckpointing
 from ciuic_api.training.spec import Training
 from ciuic_trainer.kernels.selection import find_optimizer_problem
 from ciuic_trainer.model.build import (
@@ -73,7 +73,7 @@ def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Devic
             "stage3_prefetch_bucket_size": bucket if not device.is_cpu else 0,
             "stage3_param_persistence_threshold": 0,  # Shard all parameters, including small ones.
             "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # The default keeps up to 1e9 elements gathered.
-            "memory_efficient_linear": False,  # Activation checkpointing already frees the gathered weights.
+            "memory_efficient_linear": False,  # It would not free the weights of experts, unlike recomputation.
             **_build_zero_overrides(training),
         },
     }
@@ -120,6 +120,8 @@ def build_engine(
     if training.expert_parallel > 1:
         with skip_matrix_initialization():
             distribute_experts(model, training.expert_parallel)
+    if training.activation_checkpointing is ActivationCheckpointing.NEVER:
+        model.activation_checkpointing_disable()
     deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
     reset_buffers(model, device.torch)
     for buffer in model.buffers():  # Different processors may round the initial values differently.

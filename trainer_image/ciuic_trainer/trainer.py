@@ -436,8 +436,8 @@ class Trainer:
             training, self.env.world_size, cpu=self.device.is_cpu, dense_mask=not self.device.has_varlen_attention
         )
         self.log.info(
-            f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()} and"
-            f" sequence length {training.get_sequence_length()}"
+            f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
+            f" sequence length {training.get_sequence_length()} and activationCheckpointing: {training.activation_checkpointing}"
         )
 
     def _log_start(self) -> None:

@@ -27,7 +27,9 @@ MAX_FIELD_CHARACTERS = 6000
 """The rest of a longer field becomes one hash, because the agent's configuration must fit in an environment variable."""
 SHOWN_DIGEST_CHARACTERS = len("sha256:") + 16
 MAX_ARCHIVED_CHARACTERS = 12_000
-OMITTED_TRAINING_FIELDS = frozenset({"steps", "epochs", "rankWeights", "eval", "export", "profile", "trackers"})
+OMITTED_TRAINING_FIELDS = frozenset(
+    {"activationCheckpointing", "steps", "epochs", "rankWeights", "eval", "export", "profile", "trackers"}
+)
 """These fields set the length of training, depend on the number of nodes, or do not affect the weights."""
 
 _LENGTH_OR_SIZE = re.compile(

@@ -68,7 +68,7 @@ _IGNORED_BY_REASON = {
         *("flops_profiler", "memory_breakdown", "dump_state", "timers", "log_level"),
         *_zero("log_trace_cache_warnings", "enable_sanity_checks"),
     ),
-    "every layer always uses activation checkpointing": ("activation_checkpointing",),
+    "training.activationCheckpointing controls the recomputation of layers": ("activation_checkpointing",),
     "offloading moves all of the state and needs no tuning": (
         "aio",
         *_offload("buffer_count", "buffer_size", "max_in_cpu", "pipeline", "pipeline_read", "pipeline_write"),

@@ -1,9 +1,9 @@
 """Estimates the peak memory of a rank before training starts.
 
-The estimate models ZeRO-3 with activation checkpointing of every layer. It excludes the internal buffers of collective
-and vendor libraries.
+The estimate models ZeRO-3. It excludes the internal buffers of collective and vendor libraries.
 """
 
+import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING
@@ -41,6 +41,13 @@ OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
 GIB = 2**30
 
 
+class ActivationCheckpointing(enum.StrEnum):
+    # YAML would read `on` and `off` as booleans.
+    ALWAYS = "always"
+    NEVER = "never"
+    AUTO = "auto"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Estimate:
     """The estimated peak memory of one rank, in bytes."""
@@ -55,7 +62,8 @@ class Estimate:
     gathered: int
     """The bytes for the unreduced gradients of the largest layer or the embedding, plus its gathered weights in stage 3."""
     activations: int
-    """The bytes for the saved inputs of all layers, plus the activations of one layer or of the loss."""
+    """The bytes for the saved inputs of all layers, plus the activations of one layer or of the loss. Without
+    activation checkpointing, this includes everything that the layers keep for the backward pass."""
     on_host: int
     """The bytes of weights, gradients and optimizer state that are offloaded to host memory. Gradients count twice,
     because accumulation and the optimizer use separate buffers."""
@@ -145,13 +153,27 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
         gathered=(1 + gathers) * element_bytes * (model.layer_parameters if peaks_in_layer else embedding),
         activations=tokens * model.layers * model.hidden_size * element_bytes
         + (layer if peaks_in_layer else loss)
-        + mask,
+        + mask
+        + _estimate_kept_bytes(training, element_bytes, layer + mask, cpu=cpu),
         on_host=weights * (weights_at is not OffloadDevice.NONE)  # NVMe offload also stages weights on the host.
         + (optimizer + gradients) * (optimizer_at is OffloadDevice.CPU)
         + gradients * (optimizer_at is not OffloadDevice.NONE),
         on_disk=weights * (weights_at is OffloadDevice.NVME)
         + (optimizer + gradients) * (optimizer_at is OffloadDevice.NVME),
     )
+
+
+def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
+    """Return the memory that activation checkpointing would save, or 0 if it is on or `auto` is not resolved yet."""
+    if training.activation_checkpointing is not ActivationCheckpointing.NEVER:
+        return 0
+    model = training.model.dimensions(training.expert_parallel)
+    if cpu and training.model.config is None:  # CPUs have no fused kernel for latent attention, so its scores are kept.
+        scores = count_micro_batch_tokens(training) * training.get_sequence_length()
+        layer_bytes += scores * training.model.architecture().num_attention_heads * 4
+    if _partitions_weights(training):  # Autograd keeps views of the gathered weights, so ZeRO cannot free them.
+        layer_bytes += model.layer_parameters * element_bytes
+    return model.layers * layer_bytes
 
 
 def count_micro_batch_tokens(training: "Training") -> int:
@@ -192,6 +214,7 @@ def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
 def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudget, longest: int) -> "Training":
     """Replace `auto` sequence length and micro-batch size with the largest values that fit in memory.
 
+    Then resolve `auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the results.
     `longest` is the longest sequence, in tokens, that the data can provide.
     """
     capacity_bytes = budget.host if budget.device is None else budget.device
@@ -208,7 +231,16 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
         training = _select_first_fit(
             [_regroup_batches(training, micro_steps) for micro_steps in divisors], world_size, usable
         )
+    if training.activation_checkpointing is ActivationCheckpointing.AUTO:
+        choices = [ActivationCheckpointing.NEVER, ActivationCheckpointing.ALWAYS]
+        if training.rank_weights is not None and training.get_rank_weights() is None:
+            choices.remove(ActivationCheckpointing.NEVER)  # The largest micro-batch is not known before it is measured.
+        training = _select_first_fit([_with_checkpointing(training, choice) for choice in choices], world_size, usable)
     return training
+
+
+def _with_checkpointing(training: "Training", choice: ActivationCheckpointing) -> "Training":
+    return training.model_copy(update={"activation_checkpointing": choice})
 
 
 def _candidate_lengths(max_length: int) -> Iterator[int]:
@@ -232,6 +264,9 @@ def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget
         return training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
 
     suggestions = []
+    is_off = training.activation_checkpointing is ActivationCheckpointing.NEVER
+    if is_off and _fits(_with_checkpointing(training, ActivationCheckpointing.ALWAYS), world_size, budget):
+        suggestions.append("activationCheckpointing: auto")
     samples, length = training.get_micro_batch_size(), training.get_sequence_length()
     while samples > 1 and not _fits(sized(samples, length), world_size, budget):
         samples //= 2

@@ -14,7 +14,7 @@ from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, Accumulati
 from .deepspeed_config import ConfigMapKey, DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
 from .deepspeed_overrides import compute_overrides
 from .learning_rate import LearningRate, compute_learning_rate
-from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH
+from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH, ActivationCheckpointing
 from .model import AUX_LOSS_COEFFICIENTS, Model, Preset, size_in_cel
 
 Pattern = Annotated[str, Field(min_length=1, max_length=200)]
@@ -393,6 +393,10 @@ class Training(Schema):
     ] = 4
     """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
     accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory."""
+    activation_checkpointing: ActivationCheckpointing = ActivationCheckpointing.ALWAYS
+    """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
+    computation. With `never`, a rank keeps the activations and gathered weights of all layers. `auto` selects `never` at
+    each start if the memory estimate allows it. The setting does not affect the results or the checkpoints."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each sample
     is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data."""

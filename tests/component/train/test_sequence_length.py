@@ -36,7 +36,7 @@ def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext
             1, patch=partial(limit_memory_of_rank_1, int(RANKS * 1.01 * shortest / AUTO_MEMORY_FRACTION))
         )
         assert first.wait() == (0, 0), first.outputs()
-        assert f"micro-batch size 1 and sequence length {MIN_AUTO_SEQUENCE_LENGTH}\n" in first.output(0)
+        assert f"micro-batch size 1, sequence length {MIN_AUTO_SEQUENCE_LENGTH} and" in first.output(0)
         later = running.start(2, restore=CheckpointId(2, 1))
         assert later.wait() == (0, 0), later.outputs()
         losses = first.losses()

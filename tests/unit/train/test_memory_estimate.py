@@ -208,3 +208,33 @@ def test_large_moe_models_need_expert_parallelism() -> None:
     assert find_model_size_error(training(model={"preset": "DeepSeek-V3"}, expertParallel=8), 512) is None
     assert find_model_size_error(training(model={"preset": "DeepSeek-V3", "numHiddenLayers": 4}), 512) is None
     assert find_model_size_error(training(), 8) is None
+
+
+@pytest.mark.parametrize(
+    ("fields", "device", "expected"),
+    [
+        ({"activationCheckpointing": "auto"}, 96, "never"),
+        ({"activationCheckpointing": "auto"}, 40, "always"),
+        ({"activationCheckpointing": "auto", "microBatchSize": 2, "rankWeights": {"mode": "Auto"}}, 999, "always"),
+        ({"activationCheckpointing": "never"}, 40, "never"),
+        ({}, 999, "always"),
+    ],
+)
+def test_auto_turns_checkpointing_off_if_memory_allows(fields: dict[str, Any], device: int, expected: str) -> None:
+    resolved = resolve_auto_sizes(training(**{"microBatchSize": 1} | fields), 64, make_budget(device), 4096)
+    assert resolved.activation_checkpointing == expected
+
+
+@pytest.mark.parametrize("device", [24, 80, 999])
+def test_auto_checkpointing_does_not_change_the_automatic_sizes(device: int) -> None:
+    sizes = {"microBatchSize": "auto", "sequenceLength": "auto", "accumulation": {"steps": 8}}
+    auto, always = (
+        resolve_auto_sizes(training(activationCheckpointing=value, **sizes), 64, make_budget(device), 4096)
+        for value in ("auto", "always")
+    )
+    assert (auto.micro_batch_size, auto.sequence_length) == (always.micro_batch_size, always.sequence_length)
+
+
+def test_checkpointing_is_suggested_if_the_job_does_not_fit_without_it() -> None:
+    message = find_memory_error(training(activationCheckpointing="never", microBatchSize=1), 64, make_budget(40))
+    assert message and "it would fit with activationCheckpointing: auto" in message
