@@ -1223,11 +1223,12 @@ spec:
                       dtype:
                         type: string
                         description: The data type of the exported weights. Defaults to that of the pretrained model, or to
-                          bf16.
+                          bf16. `fp8` keeps the block format of a pretrained FP8 model, such as DeepSeek-R1.
                         enum:
                         - bf16
                         - fp16
                         - fp32
+                        - fp8
                   profile:
                     type: object
                     description: Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use

@@ -42,7 +42,9 @@ def add_checkpoint_option(parser: argparse._ActionsContainer) -> None:
 
 def add_export_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--dtype", choices=("bf16", "fp16", "fp32"), help="data type of the weights (default: as pretrained, or bf16)"
+        "--dtype",
+        choices=("bf16", "fp16", "fp32", "fp8"),
+        help="data type of the weights (default: as pretrained, or bf16)",
     )
     parser.add_argument(
         "--data",

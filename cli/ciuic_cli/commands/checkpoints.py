@@ -42,6 +42,7 @@ class Dtype(enum.StrEnum):
     BF16 = "bf16"
     FP16 = "fp16"
     FP32 = "fp32"
+    FP8 = "fp8"
 
 
 @app.command("save")

@@ -168,6 +168,7 @@ class ExportDtype(enum.StrEnum):
     BF16 = "bf16"
     FP16 = "fp16"
     FP32 = "fp32"
+    FP8 = "fp8"
 
 
 class ExportFormat(enum.StrEnum):
@@ -186,7 +187,8 @@ class Export(Schema):
     """The output of a job with `lora`. `Merged`, the default, is a complete model with the adapters added to its weights.
     `Adapter` is only the adapters, in the format of the peft library."""
     dtype: ExportDtype | None = None
-    """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16."""
+    """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16. `fp8` keeps the
+    block format of a pretrained FP8 model, such as DeepSeek-R1."""
 
 
 class Guards(Schema):

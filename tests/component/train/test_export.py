@@ -5,13 +5,14 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from ciuic.errors import ConfigurationError
@@ -25,10 +26,9 @@ from ciuic_trainer.commands.export import list_weights, read_model
 from ciuic_trainer.data.dataset import read_manifest
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.export.description import describe_model
-from ciuic_trainer.export.writer import Weight, write_model, write_weights
+from ciuic_trainer.export.writer import Weight, write_model
 from ciuic_trainer.model.build import build_transformers_config
-from ciuic_trainer.model.hf_names import FileTensor
-from ciuic_trainer.model.weight_files import INDEX
+from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles
 from ciuic_trainer.pretrained.folders import LocalFolder
 from tests.benchmarks import environments
 from tests.support.processes.ranks import single_rank_env
@@ -79,13 +79,14 @@ def test_tensors_are_stored_as_transformers_stores_them(tmp_path: Path, model_ty
     assert all(torch.equal(value, loaded.state_dict()[name]) for name, value in built.state_dict().items())
 
 
-def test_large_models_are_written_in_files_with_an_index(tmp_path: Path) -> None:
+def test_large_models_are_written_in_files_with_an_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     weights = as_weights({f"t{number}": torch.full((10,), float(number)) for number in range(5)})
-    parts = {weight.name: [FileTensor(weight.name, weight.shape)] for weight in weights}
-    assert write_weights(LocalFolder(tmp_path), weights, parts, max_file_bytes=80) == 200
+    with monkeypatch.context() as patch:
+        patch.setattr("ciuic_trainer.export.writer.MAX_FILE_BYTES", 80)
+        assert write_model(LocalFolder(tmp_path), describe_model(Model(), 64, None, None), weights, {}) == 200
     index = json.loads((tmp_path / INDEX).read_text())
     assert sorted(set(index["weight_map"].values())) == [f"model-0000{n}-of-00003.safetensors" for n in (1, 2, 3)]
-    assert {p.name for p in tmp_path.iterdir()} == {INDEX, *index["weight_map"].values()}
+    assert {p.name for p in tmp_path.glob("model*")} == {INDEX, *index["weight_map"].values()}
     for name, file in index["weight_map"].items():
         assert load_file(tmp_path / file)[name].tolist() == [float(name[1:])] * 10
     assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o644}
@@ -135,6 +136,73 @@ def test_new_model_has_the_fields_that_other_loaders_need(tmp_path: Path, data: 
     assert AutoTokenizer.from_pretrained(tmp_path).eos_token_id == config["eos_token_id"]
 
 
+def test_interrupted_export_keeps_its_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ciuic_trainer.export.writer.MAX_FILE_BYTES", 40)
+    description = describe_model(Model(), 64, None, None)
+
+    def export(digest: str, fail_at: int | None = None) -> list[int]:
+        loaded = []
+
+        def load(number: int) -> torch.Tensor:
+            if number == fail_at:
+                raise OSError("lost")
+            loaded.append(number)
+            return torch.zeros(10)
+
+        weights = [Weight(f"t{number}", (10,), torch.float32, partial(load, number)) for number in range(4)]
+        write_model(LocalFolder(tmp_path), description, weights, {"digest": digest})
+        return loaded
+
+    with pytest.raises(OSError, match="lost"):
+        export("a", fail_at=2)
+    assert not (tmp_path / "config.json").exists()
+    assert export("a") == [2, 3]
+    assert export("b") == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("dtype", [None, ExportDtype.FP8])
+@pytest.mark.parametrize("scale_format", [None, "ue8m0"])
+def test_export_is_the_source_with_the_trained_tensors_replaced(
+    tmp_path: Path, dtype: ExportDtype | None, scale_format: str | None
+) -> None:
+    trained, frozen, mtp = (
+        "model.layers.0.self_attn.q_proj.weight",
+        "model.norm.weight",
+        "model.layers.2.eh_proj.weight",
+    )
+    quantization = {"quant_method": "fp8", "weight_block_size": [3, 5], "scale_fmt": scale_format}
+    config = PUBLISHED | {"num_nextn_predict_layers": 1, "tie_word_embeddings": True}
+    (tmp_path / "config.json").write_text(json.dumps(config | {"quantization_config": quantization}))
+    stored = {frozen: torch.rand(8), "table": torch.arange(3), "lm_head.weight": torch.zeros(16, 8)}
+    for name in (trained, mtp):
+        stored |= {name: torch.ones(8, 8).to(torch.float8_e4m3fn), f"{name}_scale_inv": torch.full((3, 2), 2.0)}
+    save_file(stored, tmp_path / "model.safetensors")
+    values = ((torch.rand(8, 8) + 1) * torch.tensor([0.01] * 5 + [100.0] * 3)).half()
+    description = describe_model(Model(pretrained=str(tmp_path)), 64, tmp_path, dtype)
+    assert description.needs_source({trained: (8, 8)})
+    source, out = LocalWeightFiles("source", tmp_path), tmp_path / "out"
+    size_bytes = write_model(LocalFolder(out), description, as_weights({trained: values}), {}, source)
+
+    exported = load_file(out / "model.safetensors")
+    assert size_bytes == sum(tensor.nbytes for tensor in exported.values())
+    expected = {frozen: stored[frozen], "table": stored["table"], trained: values, mtp: torch.full((8, 8), 2.0).half()}
+    if dtype:
+        config["quantization_config"] = quantization
+        expected |= {name: stored[name] for name in (mtp, f"{mtp}_scale_inv")}
+        scales = exported.pop(f"{trained}_scale_inv")
+        assert exported[trained].dtype == torch.float8_e4m3fn
+        assert torch.equal(scales.log2(), scales.log2().round()) == bool(scale_format)
+        restored = exported.pop(trained).float() * torch.kron(scales, torch.ones(3, 5))[:8, :8]
+        torch.testing.assert_close(restored, expected.pop(trained).float(), rtol=1 / 16, atol=0)
+    torch.testing.assert_close(exported, expected, rtol=0, atol=0)
+    assert json.loads((out / "config.json").read_text()) == config
+
+
+def test_only_an_fp8_model_is_exported_in_fp8() -> None:
+    with pytest.raises(ConfigurationError, match="did not start from one; use bf16"):
+        describe_model(Model(), 64, None, ExportDtype.FP8)
+
+
 LOAD_WITH_TRANSFORMERS_4 = """
 import pathlib, sys, torch, transformers
 assert transformers.__version__.startswith("4.57.")
@@ -178,6 +246,7 @@ def test_files_of_the_pretrained_model_are_carried_over(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(name)
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED))
+    (tmp_path / INDEX).write_text('{"weight_map": {}}')
     description = describe_model(Model(pretrained=str(tmp_path)), 64, tmp_path, None)
     assert description.files == {name: name.encode() for name in kept}
     assert (description.config, description.dtype) == (PUBLISHED, torch.float16)

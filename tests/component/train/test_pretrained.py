@@ -110,7 +110,7 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
         new_pod = partial(use_mirror, mirror.url, tmp_path / "empty-cache")
         second = running.start(2, restore=CheckpointId(1, 1), patch=new_pod, data_dir=downloads)
         assert second.wait() == (0, 0), second.outputs()
-        assert [request for request in mirror.requests if commit not in request or "safetensors" in request] == []
+        assert [request for request in mirror.requests if commit not in request] == []
 
         commit_snapshot(running, CheckpointId(2, 2), tmp_path / "run")
         monkeypatch.setenv("HF_ENDPOINT", mirror.url)
@@ -125,9 +125,10 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
         assert (exported / name).read_bytes() == (published / name).read_bytes()
     config = json.loads((published / "config.json").read_text())
     del config["quantization_config"]
-    assert json.loads((exported / "config.json").read_text()) == config | {"num_nextn_predict_layers": 0}
+    assert json.loads((exported / "config.json").read_text()) == config
     torch.testing.assert_close(load_file(exported / "model.safetensors"), weights, rtol=0, atol=0)
     initial = load_file(dequantized / "model.safetensors")
+    assert torch.equal(weights.pop("model.layers.3.eh_proj.weight"), torch.zeros(4, 4))
     torch.testing.assert_close(weights, initial, rtol=0, atol=0.012)  # Two updates move a weight at most this far.
     assert not torch.equal(weights["lm_head.weight"], initial["lm_head.weight"])
 

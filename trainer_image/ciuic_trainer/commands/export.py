@@ -38,7 +38,7 @@ from ciuic_store.run_options import (
     open_run,
     select_checkpoint,
 )
-from ciuic_trainer.commands.inputs import fetch_pretrained, open_input
+from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.description import Description, describe_model
 from ciuic_trainer.export.writer import Weight, write_model
@@ -88,7 +88,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with hold_checkpoint(open_run(options), options.checkpoint, "export") as manifest:
             options.checkpoint = manifest.checkpoint
             export(options)
-    except (ExportError, StoreError, ShardFormatError) as error:
+    except (ExportError, StoreError, ShardFormatError, ConfigurationError) as error:
         sys.exit(f"error: {error}")
 
 
@@ -124,14 +124,17 @@ def export(options: argparse.Namespace) -> None:
             provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
             provenance["revision"] = metadata.pretrained_revision or revision
             weights = list(list_weights(shard, description.dtype))
-            written = write_model(LocalFolder(staging), description, weights, provenance)
+            source, shapes = None, {weight.name: weight.shape for weight in weights}
+            if model.pretrained and pretrained and description.needs_source(shapes):
+                source = open_source_weights(options, model.pretrained, pretrained)
+            written = write_model(LocalFolder(staging), description, weights, provenance, source)
         staging.chmod(0o755)
         staging.rename(directory)
     except BaseException:
         shutil.rmtree(staging, ignore_errors=True)
         raise
     parameters = sum(math.prod(shape) for group in shard.state["layout"] for _, shape in group)
-    dtype_name = str(description.dtype).removeprefix("torch.")
+    dtype_name = "fp8" if description.keeps_fp8 else str(description.dtype).removeprefix("torch.")
     print(
         f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {dtype_name}"
     )

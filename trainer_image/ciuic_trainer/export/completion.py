@@ -1,4 +1,4 @@
-"""Exports the model after the last step. The ranks send their master weights to rank 0, which writes the files."""
+"""Exports the model after the last step. The ranks gather their master weights, and one rank of each pod writes files."""
 
 import math
 from collections.abc import Iterator
@@ -13,17 +13,19 @@ from ciuic.engine.adapter import Engine, full_shape, partition_size
 from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.snapshots.snapshot import get_persistent_buffers
+from ciuic.snapshots.digest import reduce_digests
+from ciuic.snapshots.snapshot import compute_state_digests, get_persistent_buffers
 from ciuic_api.training.spec import Training
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.export.writer import Weight
 from ciuic_trainer.metrics.log import Log
+from ciuic_trainer.model.pretrained_config import read_stored_config
 from ciuic_trainer.preparation.job_data import JobData
 from ciuic_trainer.pretrained.folders import Folder, open_folder
 from ciuic_trainer.pretrained.source import Pretrained
 
-from .description import Description, describe_model, encode_json
-from .writer import PROVENANCE, read_exporting_job, write_file, write_model
+from .description import Description, describe_model, encode_json, require_dtype
+from .writer import PROVENANCE, Team, read_exporting_job, write_file, write_model
 
 FIELD = "training.export.path"
 GATHER_ELEMENTS = 2**25
@@ -42,6 +44,9 @@ class CompletionExport:
 
     def check_destination(self, restored: RunMetadata | None) -> None:
         """Check the destination before training, unless the restored run has done so. Raises ConfigurationError."""
+        if export := self._training.export:
+            source = self._pretrained
+            require_dtype(export.dtype, read_stored_config(source.spec.pretrained, source.directory) if source else {})
         if self.claim is not None and self._env.rank == 0 and (restored is None or restored.export_claim != self.claim):
             with self._claim_destination(self.claim[1]):
                 pass
@@ -54,20 +59,23 @@ class CompletionExport:
         model, directory = (pretrained.spec, pretrained.directory) if pretrained else (self._training.model, None)
         description = describe_model(model, self._training.get_sequence_length(), directory, export.dtype)
         weights = list(_list_weights(engine, description.dtype, device))
-        if self._env.rank == 0:
-            log.info(f"exporting the model to {export.path}")
-            if self._data.overrides_tokenizer or not description.has_tokenizer():
-                self._add_data_tokenizer(description, log)
-            description.add_stop_token(self._data.stop_token)
-            provenance = {"job": self._env.job, "step": step, "pretrained": model.pretrained}
-            provenance["revision"] = pretrained.revision if pretrained else None
-            with self._claim_destination(export.path) as folder:
-                size_bytes = write_model(folder, description, weights, provenance)
-            log.record("export", step=step, path=export.path, bytes=size_bytes)
-            log.info(f"exported step {step} to {export.path} ({size_bytes:,} bytes of weights)")
-        else:
-            for weight in weights:
-                weight.load()
+        env = self._env
+        log.info(f"exporting the model to {export.path}")
+        # Every rank plans the same files, so each needs the complete description.
+        if self._data.overrides_tokenizer or not description.has_tokenizer():
+            self._add_data_tokenizer(description, log)
+        description.add_stop_token(self._data.stop_token)
+        digest = reduce_digests(compute_state_digests(engine, ("parameters",)), device.torch)["parameters"]
+        provenance = {"job": env.job, "step": step, "pretrained": model.pretrained, "digest": f"{digest:016x}"}
+        provenance["revision"] = pretrained.revision if pretrained else None
+        source = None
+        if pretrained is not None and description.needs_source({weight.name: weight.shape for weight in weights}):
+            source = pretrained.open_weights()
+        team = Team(env.rank, env.world_size, can_write=env.local_rank == 0)
+        with self._claim_destination(export.path) as folder:
+            size_bytes = write_model(folder, description, weights, provenance, source, team)
+        log.record("export", step=step, path=export.path, bytes=size_bytes)
+        log.info(f"exported step {step} to {export.path} ({size_bytes:,} bytes of weights)")
         # A rank that exited early would look stuck or finished while rank 0 is still uploading.
         torch.distributed.barrier()
 
@@ -76,18 +84,22 @@ class CompletionExport:
         """Yield the destination if it is empty or belongs to this job. An empty one gets a file that names the job."""
         folder = open_folder(path, self._env, FIELD)
         try:
-            names = [name for name in folder.list_files() if not name.startswith(".")]
-            if not names:
-                write_file(folder, PROVENANCE, encode_json({"job": self._env.job}))
-            elif PROVENANCE not in names or read_exporting_job(folder) != self._env.job:
-                raise ConfigurationError(
-                    f"{FIELD}: {path} has files that this job did not export, such as {names[0]}; choose an empty location"
-                )
+            if self._env.rank == 0:
+                self._claim(folder, path)
             yield folder
         except OSError as error:
             raise ConfigurationError(
                 f"{FIELD}: {path} cannot be written: {error}; check the volume's permissions and free space"
             ) from error
+
+    def _claim(self, folder: Folder, path: str) -> None:
+        names = [name for name in folder.list_files() if not name.startswith(".")]
+        if not names:
+            write_file(folder, PROVENANCE, encode_json({"job": self._env.job}))
+        elif read_exporting_job(folder) != self._env.job:
+            raise ConfigurationError(
+                f"{FIELD}: {path} has files that this job did not export, such as {names[0]}; choose an empty location"
+            )
 
     def _add_data_tokenizer(self, description: Description, log: Log) -> None:
         path, end_token = self._data.first_directory, self._data.sources[0].manifest.end_token
@@ -102,22 +114,25 @@ def _list_weights(engine: Engine, dtype: torch.dtype, device: Device) -> Iterato
         for name, parameter in group.parameters.items():
             partition = group.master_weights.detach()[offset : offset + partition_size(parameter)]
             shape = full_shape(parameter)
-            yield Weight(name, shape, dtype, partial(_gather, partition, math.prod(shape), dtype, device))
+            gather = partial(_gather, partition, math.prod(shape), dtype, device)
+            yield Weight(name, shape, dtype, gather, partial(gather, keep=False))
             offset += len(partition)
     for name, buffer in get_persistent_buffers(engine).items():
         yield Weight(name.removeprefix("buffer."), tuple(buffer.shape), buffer.dtype, buffer.cpu)
 
 
-def _gather(partition: torch.Tensor, elements: int, dtype: torch.dtype, device: Device) -> torch.Tensor:
-    """Return a whole flattened parameter on the CPU of rank 0, and an empty tensor on the other ranks."""
+def _gather(
+    partition: torch.Tensor, elements: int, dtype: torch.dtype, device: Device, *, keep: bool = True
+) -> torch.Tensor:
+    """Return a whole flattened parameter on the CPU, or an empty tensor unless `keep`. All ranks must call this."""
     progress.heartbeat()
-    world_size, is_writer = torch.distributed.get_world_size(), torch.distributed.get_rank() == 0
-    whole = torch.empty(world_size, len(partition) if is_writer else 0, dtype=dtype)
+    world_size = torch.distributed.get_world_size()
+    whole = torch.empty(world_size, len(partition) if keep else 0, dtype=dtype)
     piece_size = max(1, GATHER_ELEMENTS // world_size)
     for start in range(0, len(partition), piece_size):
         piece = partition[start : start + piece_size].to(device.torch)
         pieces = torch.empty(world_size, len(piece), dtype=piece.dtype, device=device.torch)
         torch.distributed.all_gather(list(pieces), piece)
-        if is_writer:
+        if keep:
             whole[:, start : start + len(piece)] = pieces
     return whole.flatten()[:elements]

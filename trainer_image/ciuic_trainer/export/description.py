@@ -5,8 +5,8 @@ transformers 4 and inference servers misread.
 """
 
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
+from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import ExportDtype
 from ciuic_trainer.data.dataset import TOKENIZER, TOKENIZER_CONFIG, TOKENIZER_FILES
@@ -33,6 +34,7 @@ from ciuic_trainer.pretrained.model_files import read_model_files
 
 GENERATION_CONFIG = "generation_config.json"
 DTYPES = {ExportDtype.BF16: "bfloat16", ExportDtype.FP16: "float16", ExportDtype.FP32: "float32"}
+_MTP_FIELDS = ("num_nextn_predict_layers", "num_mtp_layers")
 _ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
 _ROPE_FIELDS = (*_ROPE_SCALARS, "rope_scaling", "rope_parameters")
 _TRAINING_ONLY_FIELDS = ("output_router_logits",)
@@ -47,6 +49,43 @@ class Description:
     dtype: torch.dtype
     model: Any
     """The model on the meta device, or None if building it would run the model's own code."""
+    source_dtype: torch.dtype | None = None
+    quantization: dict[str, Any] = field(default_factory=dict)
+    """The `quantization_config` of the source."""
+    source_names: Collection[str] | None = None
+    """The tensors in the index of the source, if it has one."""
+
+    @property
+    def keeps_fp8(self) -> bool:
+        return "quantization_config" in self.config
+
+    def get_block(self) -> tuple[int, int]:
+        """Return the rows and columns of the blocks that share one FP8 scale in the source."""
+        rows, columns = self.quantization["weight_block_size"]
+        return rows, columns
+
+    def needs_source(self, shapes: Mapping[str, Shape]) -> bool:
+        """Return whether an export of these trained tensors may need the weight files of the source, too."""
+        if self.model is None or self.keeps_fp8 or any(self.config.get(name) for name in _MTP_FIELDS):
+            return True
+        if self.model.state_dict().keys() - self.list_tied_names() - shapes.keys():
+            return True
+        names = {*shapes, *(part.name for parts in self.map_tensors(shapes).values() for part in parts)}
+        return any(name.removesuffix("_scale_inv") not in names for name in self.source_names or ())
+
+    def list_tied_names(self) -> set[str]:
+        """Return the second names of the parameters that have two, such as a tied `lm_head.weight`."""
+        if self.model is None:
+            return {"lm_head.weight"} if self.config.get("tie_word_embeddings") else set()
+        return dict(self.model.named_parameters(remove_duplicate=False)).keys() - dict(self.model.named_parameters())
+
+    def find_missing_prefix(self, stored: Collection[str]) -> str:
+        """Return the prefix of the base model if the source's tensor names omit it, as GPT-2's do."""
+        if self.model is None:
+            return ""
+        prefix, names = f"{self.model.base_model_prefix}.", dict(self.model.named_parameters())
+        is_omitted = not any(name in names for name in stored) and any(prefix + name in names for name in stored)
+        return prefix if is_omitted else ""
 
     def map_tensors(self, shapes: Mapping[str, Shape]) -> dict[str, list[FileTensor]]:
         """Return the stored tensors of each weight, with the names that published models of this type use."""
@@ -106,6 +145,7 @@ def describe_model(
     model: Model, sequence_length: int, pretrained: Path | None, dtype: ExportDtype | None
 ) -> Description:
     """Describe a trained model. `pretrained` is the directory with the files of its source. Raises ConfigurationError."""
+    source_names = None
     if pretrained is None:
         trained = build_transformers_config(model, sequence_length)
         config, files = _build_new_config(trained), {}
@@ -116,14 +156,29 @@ def describe_model(
             _build_changed_config(stored, get_overrides(model), trained),
             read_model_files(LocalFolder(pretrained)),
         )
+        source_names = json.loads(files[INDEX])["weight_map"] if INDEX in files else None
         files = {name: content for name, content in files.items() if name not in (INDEX, "config.json")}
     dtype_keys = [key for key in ("dtype", "torch_dtype") if config.get(key)]
     stored_dtype = next((config[key] for key in dtype_keys if config[key] in DTYPES.values()), "bfloat16")
-    dtype_name = DTYPES[dtype] if dtype else stored_dtype
+    dtype_name = DTYPES.get(dtype, stored_dtype) if dtype else stored_dtype
+    require_dtype(dtype, config)
+    quantization = config.get("quantization_config") or {}
+    if dtype != ExportDtype.FP8:
+        config.pop("quantization_config", None)
     config |= dict.fromkeys(dtype_keys or ("dtype", "torch_dtype"), dtype_name)
     with torch.device("meta"):
         built = AutoModelForCausalLM.from_config(trained) if trained is not None else None
-    return Description(config, files, getattr(torch, dtype_name), built)
+    return Description(
+        config, files, getattr(torch, dtype_name), built, getattr(torch, stored_dtype), quantization, source_names
+    )
+
+
+def require_dtype(dtype: ExportDtype | None, config: Mapping[str, Any]) -> None:
+    """Raise ConfigurationError if a model with this config.json cannot be exported in `dtype`."""
+    if dtype == ExportDtype.FP8 and not config.get("quantization_config"):
+        raise ConfigurationError(
+            "the export's dtype is fp8, which keeps the format of an FP8 model, but this job did not start from one; use bf16"
+        )
 
 
 def _build_new_config(config: Any) -> dict[str, Any]:
@@ -160,10 +215,7 @@ def _build_changed_config(stored: dict[str, Any], overrides: Mapping[str, Any], 
             changes |= _convert_rope_parameters(trained.rope_parameters)
             if "rope_parameters" in stored:
                 changes["rope_parameters"] = trained.rope_parameters
-    config = stored | changes
-    config.pop("quantization_config", None)
-    # The multi-token prediction layers are neither trained nor exported.
-    return config | {name: 0 for name in ("num_nextn_predict_layers", "num_mtp_layers") if name in config}
+    return stored | changes
 
 
 def _convert_rope_parameters(rope: Mapping[str, Any]) -> dict[str, Any]:

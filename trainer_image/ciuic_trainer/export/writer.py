@@ -1,99 +1,156 @@
-"""Writes a complete model to a folder. config.json comes last, so an interrupted export cannot be loaded.
+"""Writes a complete model to a folder, from one process or from several pods together.
 
-The weights are written as safetensors files. Only one file and one parameter are in memory at a time.
+Lifecycle
+---------
+1. Every rank computes the same plan, which assigns each tensor to a safetensors file.
+2. Rank 0 removes config.json and writes the small files. Weights stay only if an interrupted export had the same identity.
+3. The pods take turns to receive the missing files. Each writes its file in the background while the others receive theirs.
+4. Rank 0 writes config.json when all files exist, so an incomplete export cannot be loaded.
+
+A pod holds at most one file and one parameter in memory.
 """
 
+import hashlib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import uuid
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
-import torch
+import torch.distributed
 from safetensors.torch import save_file
 
-from ciuic_trainer.export.description import Description, encode_json
-from ciuic_trainer.model.hf_names import FileTensor
-from ciuic_trainer.model.weight_files import CONFIG, INDEX, SINGLE_FILE
+from ciuic_trainer.model.weight_files import CONFIG, INDEX, SINGLE_FILE, WeightFiles
 from ciuic_trainer.pretrained.folders import Folder
 
+from .description import Description, encode_json
+from .source_tensors import Entry, Tensors, Weight, list_entries
+
+__all__ = ["PROVENANCE", "Team", "Weight", "read_exporting_job", "write_file", "write_model"]
+
 MAX_FILE_BYTES = 5 * 10**9
-
-
-class Weight(NamedTuple):
-    """A parameter or buffer to export."""
-
-    name: str
-    shape: tuple[int, ...]
-    dtype: torch.dtype
-    load: Callable[[], torch.Tensor]
-    """Returns the values on the CPU, with the given dtype and any shape."""
-
-
-def write_weights(
-    folder: Folder,
-    weights: Sequence[Weight],
-    parts: Mapping[str, list[FileTensor]],
-    max_file_bytes: int = MAX_FILE_BYTES,
-) -> int:
-    """Load each weight once, in order, write them, and return their size in bytes.
-
-    `parts` gives the stored tensors of each weight. A file only exceeds `max_file_bytes` if one tensor does.
-    """
-    files: list[list[str]] = []
-    file_bytes = total_bytes = 0
-    for weight in weights:
-        for part in parts[weight.name]:
-            size_bytes = part.elements * weight.dtype.itemsize
-            if not files or file_bytes + size_bytes > max_file_bytes:
-                files.append([])
-                file_bytes = 0
-            files[-1].append(part.name)
-            file_bytes += size_bytes
-            total_bytes += size_bytes
-    tensors = _load_tensors(weights, parts)
-    weight_map: dict[str, str] = {}
-    for number, names in enumerate(files, start=1):
-        file = SINGLE_FILE if len(files) == 1 else f"model-{number:05d}-of-{len(files):05d}.safetensors"
-        folder.write(file, partial(save_file, dict(islice(tensors, len(names))), metadata={"format": "pt"}))
-        weight_map |= dict.fromkeys(names, file)
-    if len(files) > 1:
-        index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
-        folder.write(INDEX, lambda path: path.write_text(json.dumps(index, indent=2)))
-    return total_bytes
-
-
-def _load_tensors(
-    weights: Sequence[Weight], parts: Mapping[str, list[FileTensor]]
-) -> Iterator[tuple[str, torch.Tensor]]:
-    for weight in weights:
-        pieces = torch.split(weight.load().flatten(), [part.elements for part in parts[weight.name]])
-        for part, values in zip(parts[weight.name], pieces, strict=True):
-            yield part.name, values.reshape(part.shape)
-
-
 PROVENANCE = "ciuic_export.json"
 """This file records the job, step and pretrained model of an export."""
 
 
+@dataclass(frozen=True)
+class Team:
+    """The processes that write a model together. The default is one process without a process group."""
+
+    rank: int = 0
+    size: int = 1
+    can_write: bool = True
+    """This is true for one rank of each pod, including rank 0."""
+
+    def exchange(self, value: Any) -> list[Any]:
+        """Return the value of every rank. All ranks must call this."""
+        values = [value] * self.size
+        if self.size > 1:
+            torch.distributed.all_gather_object(values, value)
+        return values
+
+
+@dataclass
+class _Batch:
+    """Entries that one pod receives together. They have several files only if a single entry is too large for one."""
+
+    entries: list[Entry] = field(default_factory=list)
+    files: dict[str, list[str]] = field(default_factory=dict)
+
+
 def write_model(
-    folder: Folder, description: Description, weights: Sequence[Weight], provenance: Mapping[str, object]
+    folder: Folder,
+    description: Description,
+    weights: Sequence[Weight],
+    provenance: Mapping[str, object],
+    source: WeightFiles | None = None,
+    team: Team = Team(),
 ) -> int:
-    """Write a model, replacing any earlier one, and return the size of its weights in bytes."""
+    """Write `weights` and the other tensors of `source`, replacing any earlier model. Return their size in bytes.
+
+    If `provenance` has the `digest` of the trained values, the files of an interrupted export of those values are kept.
+    """
+    entries = list_entries(description, weights, source)
+    sizes = {name: size_bytes for entry in entries for name, size_bytes in entry.size_bytes.items()}
+    batches = _plan_files(entries)
+    weight_map = {name: file for batch in batches for file, names in batch.files.items() for name in names}
+    layout = hashlib.sha256(encode_json([weight_map, sizes, description.config])).hexdigest()[:16]
+    prepared = _prepare_folder(folder, description, {**provenance, "layout": layout}) if team.rank == 0 else None
+    existing, nonce = team.exchange(prepared)[0]
+    # A directory may be on a volume that other pods do not share.
+    sees_folder = team.can_write and (team.rank == 0 or _read_provenance(folder).get("nonce") == nonce)
+    writers = [rank for rank, is_writer in enumerate(team.exchange(sees_folder)) if is_writer]
+    _write_batches(folder, [batch for batch in batches if not batch.files.keys() <= existing], writers, team.rank)
+    team.exchange(None)
+    if team.rank == 0:
+        if len(set(weight_map.values())) > 1:
+            index = {"metadata": {"total_size": sum(sizes.values())}, "weight_map": weight_map}
+            write_file(folder, INDEX, encode_json(index))
+        write_file(folder, CONFIG, encode_json(description.config))
+    return sum(sizes.values())
+
+
+def _plan_files(entries: Sequence[Entry]) -> list[_Batch]:
+    """Assign the tensors to files in order. A file only exceeds MAX_FILE_BYTES if one tensor does."""
+    batches: list[_Batch] = []
+    files: list[tuple[_Batch, list[str]]] = []
+    batch_bytes = file_bytes = 0
+    for entry in entries:
+        if not batches or batch_bytes + sum(entry.size_bytes.values()) > MAX_FILE_BYTES:
+            batches.append(_Batch())
+            batch_bytes = 0
+        batches[-1].entries.append(entry)
+        for name, size_bytes in entry.size_bytes.items():
+            if not files or files[-1][0] is not batches[-1] or file_bytes + size_bytes > MAX_FILE_BYTES:
+                files.append((batches[-1], []))
+                file_bytes = 0
+            files[-1][1].append(name)
+            file_bytes += size_bytes
+            batch_bytes += size_bytes
+    for number, (batch, names) in enumerate(files, start=1):
+        batch.files[SINGLE_FILE if len(files) == 1 else f"model-{number:05d}-of-{len(files):05d}.safetensors"] = names
+    return batches
+
+
+def _prepare_folder(folder: Folder, description: Description, provenance: dict[str, object]) -> tuple[set[str], str]:
+    """Write the small files. Return the weight files that can stay, and a random value that identifies the folder."""
     existing = folder.list_files()
-    old_weights = [name for name in existing if name.endswith(".safetensors") and "/" not in name]
-    for name in (*(name for name in (CONFIG, INDEX) if name in existing), *old_weights):
+    previous = _read_provenance(folder)
+    previous.pop("nonce", None)
+    weights = {name for name in existing if name.endswith(".safetensors") and "/" not in name}
+    kept = weights if "digest" in provenance and previous == provenance else set()
+    for name in (*(name for name in (CONFIG, INDEX) if name in existing), *sorted(weights - kept)):
         folder.delete(name)
-    write_file(folder, PROVENANCE, encode_json(provenance))
+    nonce = uuid.uuid4().hex
+    write_file(folder, PROVENANCE, encode_json(provenance | {"nonce": nonce}))
     for name, content in description.files.items():
         if name != PROVENANCE:
             write_file(folder, name, content)
-    size_bytes = write_weights(
-        folder, weights, description.map_tensors({weight.name: weight.shape for weight in weights})
-    )
-    write_file(folder, CONFIG, encode_json(description.config))
-    return size_bytes
+    return kept, nonce
+
+
+def _write_batches(folder: Folder, batches: Sequence[_Batch], writers: Sequence[int], rank: int) -> None:
+    with ThreadPoolExecutor(1, "export") as pool:
+        writing: Future[None] | None = None
+        for number, batch in enumerate(batches):
+            if writers[number % len(writers)] != rank:
+                for entry in batch.entries:
+                    entry.skip()
+                continue
+            if writing is not None:
+                writing.result()
+            tensors = {name: tensor for entry in batch.entries for name, tensor in entry.load().items()}
+            writing = pool.submit(_save_files, folder, batch.files, tensors)
+        if writing is not None:
+            writing.result()
+
+
+def _save_files(folder: Folder, files: Mapping[str, list[str]], tensors: Tensors) -> None:
+    for file, names in files.items():
+        folder.write(file, partial(save_file, {name: tensors.pop(name) for name in names}, metadata={"format": "pt"}))
 
 
 def write_file(folder: Folder, name: str, content: bytes) -> None:
@@ -102,7 +159,11 @@ def write_file(folder: Folder, name: str, content: bytes) -> None:
 
 def read_exporting_job(folder: Folder) -> object:
     """Return the job that the provenance file in a folder names, or None if the file is malformed."""
+    return _read_provenance(folder).get("job")
+
+
+def _read_provenance(folder: Folder) -> dict[str, Any]:
     try:
-        return json.loads(folder.read([PROVENANCE])[0])["job"]
-    except (ValueError, KeyError, TypeError):
-        return None
+        return dict(json.loads(folder.read([PROVENANCE])[0])) if PROVENANCE in folder.list_files() else {}
+    except (ValueError, TypeError):
+        return {}
