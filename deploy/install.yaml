@@ -226,6 +226,9 @@ spec:
                 - message: training.lora and training.freeze need a model to start from; set training.model.pretrained, or
                     remove them
                   rule: has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)
+                - message: training.model.trainableParameters has no effect without training.lora or training.freeze; remove
+                    it
+                  rule: has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)
                 - message: training.export.format has no effect without training.lora; remove it
                   rule: has(self.lora) || !has(self.export) || !has(self.export.format)
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode

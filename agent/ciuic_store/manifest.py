@@ -132,6 +132,8 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """An export looks for the tokenizer in these paths by default. They are never compared, so the data may move."""
     pretrained_revision: str | None = None
     """The commit of the pretrained model on the Hugging Face Hub, or otherwise the digest of its config.json."""
+    frozen_digest: str | None = None
+    """The dtype and digest of the weights that are not trained, which every start reads from the pretrained model."""
     overrides_tokenizer: bool = False
     """Whether an export needs the tokenizer and chat template of the data instead of the pretrained model's."""
     stop_token: int | None = None

@@ -46,13 +46,15 @@ from ciuic_trainer.model.expert_parallel import distribute_experts
 from ciuic_trainer.model.init import initialize_weights, verify_initialization
 from ciuic_trainer.model.precision import PrecisionChoice, compute_in_fp8, compute_in_fp32, select_layers
 from ciuic_trainer.model.pretrained import load_pretrained_weights
+from ciuic_trainer.model.trainable import add_adapters, freeze_parameters, select_adapted_layers
 from ciuic_trainer.optim.param_groups import build_parameter_groups
 from ciuic_trainer.pretrained.source import Pretrained
 
 
 def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
     """Build the DeepSpeed configuration. The trainer, not DeepSpeed, controls gradient accumulation and the learning rate."""
-    bucket = min(BUCKET_ELEMENTS, training.model.dimensions().parameters)
+    parameters = training.model.dimensions().parameters
+    bucket = min(BUCKET_ELEMENTS, parameters)
     settings = training.deepspeed_config().settings
     return {
         **settings.model_dump(include={"steps_per_print", "wall_clock_breakdown"}, exclude_none=True),
@@ -69,7 +71,7 @@ def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Devic
         "zero_optimization": {
             "stage": 3,
             "overlap_comm": not device.is_cpu,
-            "reduce_bucket_size": bucket,
+            "reduce_bucket_size": min(bucket, training.count_trainable_parameters(parameters)),
             "stage3_prefetch_bucket_size": bucket if not device.is_cpu else 0,
             "stage3_param_persistence_threshold": 0,  # Shard all parameters, including small ones.
             "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # The default keeps up to 1e9 elements gathered.
@@ -97,7 +99,7 @@ def build_engine(
 ) -> Engine:
     """Build the model and its DeepSpeed engine. All ranks must call this. Raises ConfigurationError.
 
-    If `fresh` is false, the weights are placeholders that the caller must overwrite from a checkpoint.
+    If `fresh` is false, the trained weights are placeholders that the caller must overwrite from a checkpoint.
     """
     import_lazy_modules()
     dtype = precision.dtype
@@ -113,7 +115,7 @@ def build_engine(
         model = build_model(model_config)
     for name, parameter in model.named_parameters():
         # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
-        if not parameter.requires_grad and (pretrained is not None or len(gathered_shape(parameter)) > 1):
+        if not parameter.requires_grad and pretrained is None and len(gathered_shape(parameter)) > 1:
             raise ConfigurationError(
                 f"training.model: {name} is not trained, so checkpoints would not include it; choose another model_type"
             )
@@ -122,6 +124,10 @@ def build_engine(
             distribute_experts(model, training.expert_parallel)
     if training.activation_checkpointing is ActivationCheckpointing.NEVER:
         model.activation_checkpointing_disable()
+    freeze_parameters(model, training.freeze)
+    adapted_layers = select_adapted_layers(model, training.lora) if training.lora else []
+    if pretrained is not None and (adapted_layers or not all(weight.requires_grad for weight in model.parameters())):
+        fresh = True  # Checkpoints do not contain frozen weights.
     deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
     reset_buffers(model, device.torch)
     for buffer in model.buffers():  # Different processors may round the initial values differently.
@@ -139,6 +145,8 @@ def build_engine(
             sequence_length=training.get_sequence_length(),
             emulate=device.is_cpu,
         )
+    if training.lora is not None:
+        add_adapters(model, training.lora, adapted_layers, training.seed)
     return _initialize_engine(model, training, device, config)
 
 

@@ -29,7 +29,6 @@ import torch
 import torch.distributed
 
 from ciuic import progress
-from ciuic.engine.adapter import full_shape
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.progress import Phase, ProgressWriter
@@ -60,6 +59,7 @@ from ciuic_trainer.metrics.mfu import UsageMeter
 from ciuic_trainer.metrics.profiling import Profiler
 from ciuic_trainer.model.moe_balance import ExpertBalance
 from ciuic_trainer.model.precision import choose_precision, compile_fp8, get_effective_precision
+from ciuic_trainer.model.trainable import compute_frozen_digest, count_parameters, verify_frozen_digest
 from ciuic_trainer.optim.dynamic_accumulation import (
     GpuLoad,
     LoadMonitor,
@@ -134,6 +134,7 @@ class Trainer:
 
         self._setup_data()
         self._setup_model()
+        self._verify_frozen_weights(restored)
         self._setup_stepper(stop_requested)
         self._setup_monitoring()
         self._setup_checkpoints()
@@ -274,7 +275,7 @@ class Trainer:
             self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
         module = self.engine.module
         self.precision = get_effective_precision(precision, module)
-        self.parameter_count = sum(math.prod(full_shape(parameter)) for parameter in module.parameters())
+        self.parameter_count, self.trainable_count = count_parameters(module)
         if self.parameter_count > model.dimensions().parameters:
             raise ConfigurationError(
                 f"training.model.parameters is {model.dimensions().parameters}, but the model has more; set it to"
@@ -287,6 +288,16 @@ class Trainer:
         else:
             document_mask.join_documents(module)
         self.kernels = enable_kernels(self.engine, self.training, self.device, self.precision.dtype)
+
+    def _verify_frozen_weights(self, restored: RunMetadata | None) -> None:
+        """Check that the frozen weights are those with which the checkpoint was written. Raises ConfigurationError."""
+        self.frozen_digest = None
+        if self.pretrained is None:
+            return
+        self.frozen_digest = compute_frozen_digest(self.engine.module, self.device.torch)
+        source = self.model_spec.pretrained
+        if restored is not None and not verify_frozen_digest(restored.frozen_digest, self.frozen_digest, source):
+            self.log.info(f"model: the precision has changed, so {source} is not compared with the checkpoint")
 
     def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
         balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
@@ -330,6 +341,7 @@ class Trainer:
             overrides_tokenizer=self.data.overrides_tokenizer,
             stop_token=self.data.stop_token,
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
+            frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
         )
         self.checkpoints = CheckpointManager(
@@ -450,6 +462,7 @@ class Trainer:
             restored=str(env.restore) if env.restore else None,
             world_size=env.world_size,
             parameters=self.parameter_count,
+            trainable_parameters=self.trainable_count,
             precision=self.precision.name,
             peak_flops=self.usage.peak_flops,
             experts=self.engine.model_config._experts_implementation,
@@ -463,6 +476,9 @@ class Trainer:
         origin = f"continues after step {step} ({env.restore})" if env.restore else "starts at step 0"
         ranks = f"{env.world_size} {self.device.torch.type} ranks"
         self.log.info(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
+        if self.trainable_count != self.parameter_count:
+            kind = "adapter parameters" if self.training.lora else "parameters"
+            self.log.info(f"model: {self.trainable_count:,} {kind} are trained, and the rest is frozen")
         profile = self.training.profile
         if profile is not None and profile.from_step <= step:
             self.log.info(

@@ -69,7 +69,10 @@ class Engine:
         self._local_sums: dict[Parameter, torch.Tensor] | None = None
         """The fp32 gradient sums of the current step that are not yet reduced, or None if every micro-step reduces."""
         self._is_last_micro_step = True
-        self._zero.invalidate_secondary_tensor()  # hpZ copied the weights before they were initialized.
+        # hpZ copied the weights before they were initialized. DeepSpeed's own method skips frozen parameters.
+        for parameter in self.module.parameters():
+            if getattr(parameter, "ds_secondary_tensor", None) is not None:
+                _internals(parameter).ds_secondary_tensor = None
 
     @property
     def model_config(self) -> PreTrainedConfig:
@@ -248,6 +251,9 @@ class Engine:
             flat.data = move(flat)
             self._zero._unflatten_partitioned_parameters(index)
         self._zero.param_groups_fp16_flat_cpu_memory.clear()
+        for parameter in self.module.parameters():
+            if not parameter.requires_grad:
+                local_partition(parameter).data = move(local_partition(parameter))
 
 
 def is_engine(candidate: object) -> bool:
@@ -283,6 +289,13 @@ def local_partition(parameter: Parameter) -> torch.Tensor:
 def partition_size(parameter: Parameter) -> int:
     """Return the number of elements in each rank's partition of a parameter, including padding."""
     return int(_internals(parameter).ds_tensor.ds_numel)
+
+
+def partition_new_parameters(model: torch.nn.Module) -> None:
+    """Partition the parameters that were added to a partitioned model. Every rank gets the values of rank 0."""
+    parameters = list(model.parameters())
+    partitioned = next(parameter for parameter in parameters if hasattr(parameter, "ds_id"))
+    _internals(partitioned).convert_to_zero_parameters(parameters)
 
 
 def _internals(parameter: Parameter) -> Any:

@@ -304,8 +304,12 @@ class Launcher:
     def describe_standby(self, variables: Mapping[str, str], directory: Path) -> tuple[list[str], dict[str, str]]:
         """Return the command and the environment of the parent of the built-in trainer's ranks."""
         environ = {**self.build_environ(), **variables, fork_points.STANDBY_ENV: str(directory)}
-        is_fp8 = (self._config.training or {}).get("precision") == "fp8"
-        return [*self._build_command(environ), *(["torchao.float8"] if is_fp8 else [])], environ
+        training, modules = self._config.training or {}, []
+        if training.get("precision") == "fp8":
+            modules.append("torchao.float8")
+        if training.get("lora") is not None:
+            modules += ["peft", "torchao.utils"]  # peft imports torchao when it adds the first adapter.
+        return [*self._build_command(environ), *modules], environ
 
     def list_variables(self) -> tuple[Variable, ...]:
         """Return the tuning variables of the ranks with their reasons. A value in the container's environment wins."""

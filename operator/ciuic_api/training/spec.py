@@ -299,6 +299,10 @@ class Training(Schema):
                 "training.lora and training.freeze need a model to start from; set training.model.pretrained, or remove them",
             ),
             cel(
+                "has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)",
+                "training.model.trainableParameters has no effect without training.lora or training.freeze; remove it",
+            ),
+            cel(
                 "has(self.lora) || !has(self.export) || !has(self.export.format)",
                 "training.export.format has no effect without training.lora; remove it",
             ),

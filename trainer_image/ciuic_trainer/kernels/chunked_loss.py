@@ -46,7 +46,7 @@ def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> to
         return cross_entropy(model(**inputs).logits.float().flatten(0, 1), labels.flatten(), reduction="sum")
 
     def compute_losses(hidden: torch.Tensor) -> torch.Tensor:
-        parameters = chunked.head.parameters()
+        parameters = [parameter for parameter in chunked.head.parameters() if parameter.requires_grad]
         losses: torch.Tensor = _TokenLosses.apply(chunked, hidden.flatten(0, 1), labels.flatten(), *parameters)
         return losses.view(*labels.shape, 1)
 

@@ -53,4 +53,6 @@ def tokens_per_second_at_peak(training: Training, peak_flops: float | None, worl
     """Return the job's tokens per second at 100% MFU, or None if the FLOPs of the device or the model are unknown."""
     if peak_flops is None or training.model.config is not None:
         return None
+    if training.lora is not None or training.freeze is not None:
+        return None  # The FLOPs per token include a gradient for every weight.
     return world_size * peak_flops / training.model.architecture().flops_per_token(training.get_sequence_length())

@@ -26,7 +26,11 @@ def find_nonfinite_weight(module: Any, device: torch.device) -> str | None:
 @torch.no_grad()
 def find_nonfinite_gradient(engine: Engine, device: torch.device) -> str | None:
     """Return the name of the first parameter with a non-finite gradient. Call this between backward pass and update."""
-    gradients = {name: engine.local_gradient(parameter) for name, parameter in engine.module.named_parameters()}
+    gradients = {
+        name: engine.local_gradient(parameter)
+        for name, parameter in engine.module.named_parameters()
+        if parameter.requires_grad
+    }
     return _find_first_flagged(
         list(gradients), [not bool(gradient.isfinite().all()) for gradient in gradients.values()], device
     )

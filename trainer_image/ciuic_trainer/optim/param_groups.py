@@ -37,7 +37,8 @@ def build_parameter_groups(model: Any, training: Training) -> list[dict[str, Any
             members = [
                 parameter
                 for path, parameter in parameters.items()
-                if layer_group.first <= layer[path] <= layer_group.last
+                if parameter.requires_grad
+                and layer_group.first <= layer[path] <= layer_group.last
                 and (len(gathered_shape(parameter)) > 1) == is_matrix
             ]
             warmup = compute_warmup_steps(training.learning_rate, layer_group, layers)

@@ -21,6 +21,7 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.data import remote_files
 from ciuic_trainer.model.pretrained import BlockSize
 from ciuic_trainer.model.pretrained_config import load_pretrained_config, read_stored_config
+from ciuic_trainer.model.trainable import plan_trainable_parameters
 from ciuic_trainer.model.weight_files import FIELD, LocalWeightFiles, RemoteWeightFiles, WeightFiles, list_weight_files
 from ciuic_trainer.pretrained import hub
 from ciuic_trainer.pretrained.folders import open_folder
@@ -36,7 +37,7 @@ class Pretrained:
     revision: str
     """The commit on the Hugging Face Hub, or otherwise the digest of config.json."""
     open_weights: Callable[[], WeightFiles]
-    """Makes the weights readable, which may involve a download. A run that resumes does not need them."""
+    """Makes the weights readable, which may involve a download. A run that resumes needs them only if some are frozen."""
 
     def read_block_size(self) -> BlockSize | None:
         """Return the FP8 block size, or None for unquantized weights. Raises ConfigurationError for other quantizations."""
@@ -119,7 +120,8 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
     pretrained.read_block_size()  # Reject other quantizations before the weights are downloaded.
     config = load_pretrained_config(spec, pretrained.directory)
     with torch.device("meta"):
-        parameters = sum(weight.numel() for weight in AutoModelForCausalLM.from_config(deepcopy(config)).parameters())
+        built = AutoModelForCausalLM.from_config(deepcopy(config))
+    parameters = sum(weight.numel() for weight in built.parameters())
     if spec.parameters is not None and spec.parameters < parameters:
         raise ConfigurationError(
             f"training.model.parameters is {spec.parameters}, but {spec.pretrained} has more; set it to {parameters} or"
@@ -128,9 +130,20 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
     model = _describe_deepseek(spec, config, parameters) or _describe_other(spec, config, parameters)
     _check_settings(training, model, config)
     updates: dict[str, Any] = {"model": model}
+    if training.lora or training.freeze:
+        updates["model"] = model.model_copy(update={"trainable_parameters": _count_trainable(training, built)})
     if training.aux_loss_coefficient is None and spec.preset is None and config.model_type in MODEL_TYPES.values():
         updates["aux_loss_coefficient"] = getattr(config, "aux_loss_alpha", None)
     return training.model_copy(update=updates)
+
+
+def _count_trainable(training: Training, built: Any) -> int:
+    count, stated = plan_trainable_parameters(built, training), training.model.trainable_parameters
+    if stated is not None and stated < count:
+        raise ConfigurationError(
+            f"training.model.trainableParameters is {stated}, but the job trains more; set it to {count} or remove it"
+        )
+    return count
 
 
 def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | None:

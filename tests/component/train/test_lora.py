@@ -1,0 +1,227 @@
+"""Trains LoRA adapters and partly frozen models with real ranks, and compares them with a plain peft loop."""
+
+import shutil
+from collections.abc import Iterator
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_agent.checkpoints import snapshots
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.factory import open_store, parse_url
+from ciuic_store.repository import CheckpointRepository
+from tests.component.train.jobs import commit_snapshot
+from tests.support.processes.ranks import Attempt, Job, call, job
+
+STEPS = 4
+MIDDLE = CheckpointId(2, 1)
+LORA = {"rank": 4, "alpha": 12}
+
+
+def write_model(directory: Path, seed: int = 0) -> None:
+    """Save the Tiny preset, which is a DeepSeek-V3, as a pretrained model."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    from ciuic_api.training.model import Model
+    from ciuic_trainer.model.build import build_transformers_config
+
+    torch.manual_seed(seed)
+    AutoModelForCausalLM.from_config(build_transformers_config(Model(), 64)).save_pretrained(directory)
+
+
+def describe_training(model: Path, data: Path, **changes: Any) -> dict[str, Any]:
+    return {
+        "steps": STEPS,
+        "model": {"pretrained": str(model), "biasUpdateRate": 0},
+        "lora": LORA,
+        "data": {"path": str(data)},
+        "sequenceLength": 16,
+        "microBatchSize": 2,
+        "documentMasking": False,
+        "auxLossCoefficient": 0,
+        "learningRate": {"peak": 0.01, "warmupSteps": 1},
+        "eval": {"everySteps": 0},
+    } | changes
+
+
+def run(running: Job, number: int = 1, restore: CheckpointId | None = None) -> Attempt:
+    attempt = running.start(number, restore=restore)
+    assert attempt.wait() == (0,) * running.world_size, attempt.outputs()
+    return attempt
+
+
+def train_with_peft(training: Training) -> tuple[list[float], int]:
+    """Return the losses of a plain loop on the batches of two ranks, and its number of trained parameters."""
+    import torch
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    from ciuic_trainer.data.batch import Batch
+    from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+    from ciuic_trainer.data.mixture import Mixture
+    from ciuic_trainer.data.sampler import build_sample_order
+    from ciuic_trainer.data.sources import LocalFiles
+
+    model: Any = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    if training.lora is None:
+        for name, parameter in model.named_parameters():
+            parameter.requires_grad_(not any(f"{pattern}." in name for pattern in training.freeze or ()))
+    else:
+        layers = [name for name, _ in model.named_modules() if "_proj" in name]
+        torch.manual_seed(training.seed)
+        model = get_peft_model(model, LoraConfig(r=LORA["rank"], lora_alpha=LORA["alpha"], target_modules=layers))
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    groups = [
+        {"params": [parameter for parameter in trained if parameter.dim() > 1], "weight_decay": training.weight_decay},
+        {"params": [parameter for parameter in trained if parameter.dim() == 1], "weight_decay": 0},
+    ]
+    optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.95))
+    split = TokenSplit([LocalFiles(Path(training.data.path))], Split.TRAIN, training.get_sequence_length())
+    order, losses = build_sample_order(split.sizes, training.seed, Mixture()), []
+    for step in range(STEPS):
+        batch = Batch.from_samples(read_batch(split, order, 4 * step, 4), flagged=False)
+        logits = model(input_ids=batch.model_inputs()["input_ids"]).logits
+        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch.labels.flatten())
+        loss.backward()  # type: ignore[no-untyped-call]
+        torch.nn.utils.clip_grad_norm_(trained, training.gradient_clipping)
+        for group in optimizer.param_groups:
+            group["lr"] = training.compute_learning_rate(step + 1, 1)
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(loss.item())
+    return losses, sum(parameter.numel() for parameter in trained)
+
+
+@pytest.fixture(scope="module")
+def model(context: ForkServerContext, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("pretrained")
+    call(context, write_model, directory)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def finished(
+    context: ForkServerContext, model: Path, data: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[Job, Attempt]]:
+    directory = tmp_path_factory.mktemp("lora")
+    shutil.copytree(model, directory / "model")
+    with job(context, directory / "job", describe_training(directory / "model", data), memory_every=2) as running:
+        attempt = run(running)
+        commit_snapshot(running, MIDDLE, directory / "run")
+        yield running, attempt
+
+
+def test_losses_match_a_plain_peft_loop(context: ForkServerContext, finished: tuple[Job, Attempt]) -> None:
+    running, attempt = finished
+    losses, trained = call(context, train_with_peft, running.training)
+    assert list(attempt.losses().values()) == pytest.approx(losses, abs=1e-5)
+    (start,) = attempt.records("start")
+    assert start["trainable_parameters"] == trained <= running.training.count_trainable_parameters(start["parameters"])
+    assert attempt.records("checkpoint")[0]["bytes"] < 12 * start["parameters"] / 2 / 4, "only adapters are saved"
+
+
+def test_resumes_with_another_world_size(
+    context: ForkServerContext, finished: tuple[Job, Attempt], tmp_path: Path
+) -> None:
+    written, first = finished
+    config = parse_url(str(written.directory.parent / "run"))
+    key = build_compatibility_key(written.training)
+    store = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key)
+    fields = written.training.to_json() | {"microBatchSize": 4}
+    with job(context, tmp_path, fields, world_size=1, memory_every=2) as running:
+        snapshots.fetch_checkpoint({0: running.tier(0)}, MIDDLE, store, lambda: True)
+        losses = run(running, 2, MIDDLE).losses()
+    assert losses == pytest.approx({step: first.losses()[step] for step in (3, 4)}, abs=1e-5)
+
+
+def test_resume_with_dropout_is_exact_and_needs_the_same_weights(
+    context: ForkServerContext, model: Path, data: Path, tmp_path: Path
+) -> None:
+    source = shutil.copytree(model, tmp_path / "model")
+    fields = describe_training(source, data, lora=LORA | {"dropout": 0.2})
+    with job(context, tmp_path, fields, world_size=1, memory_every=2) as running:
+        first, resumed = run(running), run(running, 2, MIDDLE)
+        assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+        digests = [attempt.records("checkpoint")[-1]["parameters_digest"] for attempt in (first, resumed)]
+        assert digests[0] == digests[1]
+
+        call(context, write_model, source, 1)
+        refused = running.start(3, restore=CheckpointId(STEPS, 2))
+        assert refused.wait() == (1,)
+        assert f"the weights in {source} have changed since the checkpoint was written" in refused.output(0)
+
+
+def limit_logits() -> None:
+    from ciuic_api.training import memory_estimate
+
+    memory_estimate.MAX_LOGITS_PER_CHUNK = 8 * 1024
+
+
+def set_zero(**settings: Any) -> dict[str, Any]:
+    return {"deepspeed": {"zero_optimization": {"stage": 3} | settings}}
+
+
+VARIANTS: dict[str, dict[str, Any]] = {
+    "frozen parts": {"lora": None, "freeze": ["embed_tokens", "lm_head", "layers.0", "mlp.experts"]},
+    "expert parallelism": {"expertParallel": 2},
+    "stage 1": set_zero(stage=1) | {"microBatchSize": 1, "accumulation": {"steps": 2}},
+    "hpZ": set_zero(zero_hpz_partition_size=2),
+    "offload": set_zero(offload_param={"device": "nvme", "nvme_path": "/tmp"}, offload_optimizer={"device": "cpu"}),
+}
+
+
+@pytest.mark.suite("trainer")
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_variant_matches_a_plain_loop_and_resumes(
+    context: ForkServerContext, model: Path, data: Path, tmp_path: Path, variant: str
+) -> None:
+    fields = describe_training(model, data, **VARIANTS[variant])
+    with job(context, tmp_path, fields, memory_every=2, patch=limit_logits) as running:
+        first, resumed = run(running), run(running, 2, MIDDLE)
+    assert "chunked loss" in first.records("start")[0]["kernels"]
+    losses, trained = call(context, train_with_peft, running.training)
+    assert list(first.losses().values()) == pytest.approx(losses, abs=1e-4)
+    assert first.records("start")[0]["trainable_parameters"] == trained
+    assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+
+
+def plan(cases: list[dict[str, Any]]) -> list[int | str]:
+    """Return the number of trained parameters in the Tiny model, or the error, for each set of training fields."""
+    from transformers import AutoModelForCausalLM
+
+    from ciuic.errors import ConfigurationError
+    from ciuic_trainer.model.build import build_transformers_config
+    from ciuic_trainer.model.trainable import plan_trainable_parameters
+
+    results: list[int | str] = []
+    for training in map(Training.model_validate, cases):
+        built = AutoModelForCausalLM.from_config(build_transformers_config(training.model, 64))
+        try:
+            results.append(plan_trainable_parameters(built, training))
+        except ConfigurationError as error:
+            results.append(str(error))
+    return results
+
+
+def test_patterns_select_whole_name_components(context: ForkServerContext) -> None:
+    output_projection = {"rank": 2, "targetModules": ["o_proj"]}
+    cases = [
+        {"lora": output_projection},
+        {"lora": output_projection, "freeze": ["layers.[01]"]},
+        {"freeze": ["model"]},
+        {"freeze": ["embed"]},
+        {"freeze": ["*"]},
+        {"lora": {"targetModules": ["experts"]}},
+        {"lora": output_projection, "freeze": ["self_attn"]},
+    ]
+    adapted, partly_adapted, head, typo, everything, experts, frozen = call(context, plan, cases)
+    assert (adapted, partly_adapted, head) == (3 * 2 * 128, 2 * 128, 1024 * 64)
+    assert "'embed' matches no parameter" in typo and "model.layers.*.self_attn.o_proj.weight" in typo
+    assert "nothing is trained" in everything
+    assert "'experts' matches no linear layer that can have an adapter" in experts
+    assert "matches only frozen layers" in frozen

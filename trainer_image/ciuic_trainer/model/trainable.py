@@ -1,0 +1,163 @@
+"""Selects the parameters that are trained: all of them, all but those in `training.freeze`, or LoRA adapters.
+
+Lifecycle
+---------
+1. `freeze_parameters` clears `requires_grad` by name, and `select_adapted_layers` chooses the layers for adapters.
+2. The pretrained weights are loaded under their published names.
+3. `add_adapters` lets peft wrap the chosen layers, which freezes every other parameter.
+
+Invariants
+----------
+- `requires_grad` alone says what is trained. Only those parameters are in the optimizer, and therefore in checkpoints.
+- Every start reads the frozen weights from the source again. Checkpoints store their digest, so a run never resumes on
+  other weights.
+- The initial adapters depend only on the seed, so every world size starts from the same model.
+"""
+
+import math
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+import torch
+from transformers.modeling_layers import GradientCheckpointingLayer
+
+from ciuic.engine.adapter import full_shape, local_partition, partition_new_parameters, partition_range
+from ciuic.errors import ConfigurationError
+from ciuic.snapshots.digest import Segment, compute_digest, reduce_digests
+from ciuic_api.training.spec import Lora, Training
+
+from .precision import PLAIN_LINEAR_CLASSES, ROUTERS
+
+_ADAPTER_SUFFIXES = (".lora_A.default.weight", ".lora_B.default.weight")
+_DIGEST_ELEMENTS = 2**24
+"""Frozen weights are converted to fp32 in pieces of this size."""
+_MAX_LISTED_NAMES = 16
+
+
+def freeze_parameters(model: Any, patterns: Sequence[str] | None) -> None:
+    """Freeze the parameters that match `training.freeze`. Raises ConfigurationError if a pattern matches none, or all do."""
+    parameters = dict(model.named_parameters(remove_duplicate=False))  # A tied weight has two names.
+    for name in _match_names(list(parameters), patterns or (), "training.freeze", "parameter"):
+        parameters[name].requires_grad_(False)
+    if not any(parameter.requires_grad for parameter in parameters.values()):
+        raise ConfigurationError("training.freeze matches every parameter, so nothing is trained; remove a pattern")
+
+
+def select_adapted_layers(model: Any, lora: Lora) -> list[str]:
+    """Return the names of the linear layers that get an adapter. Raises ConfigurationError if there are none."""
+    layers = {
+        name: module
+        for prefix, layer in model.named_modules()
+        if isinstance(layer, GradientCheckpointingLayer)
+        for name, module in layer.named_modules(prefix=prefix)
+        if type(module).__name__ in PLAIN_LINEAR_CLASSES and not {*ROUTERS, "experts"} & {*name.split(".")}
+    }
+    if not layers:
+        raise ConfigurationError(
+            f"training.lora: the decoder layers of {model.config.model_type} have no plain linear layers; remove it"
+        )
+    field = "training.lora.targetModules"
+    targets = _match_names(list(layers), lora.target_modules or ("*",), field, "linear layer that can have an adapter")
+    selected = [name for name, layer in layers.items() if name in targets and layer.weight.requires_grad]
+    if not selected:
+        raise ConfigurationError(f"{field} matches only frozen layers; change it or training.freeze")
+    return selected
+
+
+def _match_names(names: Sequence[str], patterns: Iterable[str], field: str, kind: str) -> set[str]:
+    """Return the dotted names in which a pattern matches whole components. Every pattern must match at least one."""
+    selected: set[str] = set()
+    for pattern in patterns:
+        matching = {name for name in names if fnmatchcase(f".{name}.", f"*.{pattern}.*")}
+        if not matching:
+            kinds = dict.fromkeys(".".join("*" if part.isdecimal() else part for part in n.split(".")) for n in names)
+            raise ConfigurationError(
+                f"{field}: {pattern!r} matches no {kind}; use a part of a name such as"
+                f" {', '.join(list(kinds)[:_MAX_LISTED_NAMES])}"
+            )
+        selected |= matching
+    return selected
+
+
+def plan_trainable_parameters(model: Any, training: Training) -> int:
+    """Return the number of parameters that a job trains in an unpartitioned model. Raises ConfigurationError."""
+    freeze_parameters(model, training.freeze)
+    if training.lora is None:
+        return sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+    layers = map(model.get_submodule, select_adapted_layers(model, training.lora))
+    return sum(training.lora.rank * (layer.in_features + layer.out_features) for layer in layers)
+
+
+def build_peft_config(lora: Lora, layers: Sequence[str]) -> Any:
+    """Return the peft configuration that adapts exactly the named layers."""
+    from peft import LoraConfig
+
+    return LoraConfig(
+        task_type="CAUSAL_LM",
+        r=lora.rank,
+        lora_alpha=lora.get_alpha(),
+        lora_dropout=lora.dropout,
+        target_modules=list(layers),
+    )
+
+
+def add_adapters(model: Any, lora: Lora, layers: Sequence[str], seed: int) -> None:
+    """Add partitioned adapters to the named layers of a partitioned model, and freeze all its other parameters."""
+    from peft import inject_adapter_in_model
+
+    with torch.random.fork_rng(devices=()):
+        torch.default_generator.manual_seed(seed)
+        inject_adapter_in_model(build_peft_config(lora, layers), model)
+    partition_new_parameters(model)
+
+
+def find_adapted_layer(parameter_name: str) -> str | None:
+    """Return the name of the layer that an adapter's parameter belongs to, or None for any other parameter."""
+    suffix = next((suffix for suffix in _ADAPTER_SUFFIXES if parameter_name.endswith(suffix)), None)
+    return parameter_name.removesuffix(suffix) if suffix else None
+
+
+def name_adapter_parameters(layer: str) -> tuple[str, str]:
+    """Return the names of a layer's adapter matrices: A of shape (rank, inputs), and B of shape (outputs, rank)."""
+    return layer + _ADAPTER_SUFFIXES[0], layer + _ADAPTER_SUFFIXES[1]
+
+
+def count_parameters(model: Any) -> tuple[int, int]:
+    """Return the parameters of a partitioned model without its adapters, and the number of trained parameters."""
+    total = trained = 0
+    for name, parameter in model.named_parameters():
+        elements = math.prod(full_shape(parameter))
+        total += elements if find_adapted_layer(name) is None else 0
+        trained += elements if parameter.requires_grad else 0
+    return total, trained
+
+
+def compute_frozen_digest(model: Any, device: torch.device) -> str | None:
+    """Return the dtype and digest of the frozen weights, or None if there are none. All ranks must call this."""
+    frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
+    if not frozen:
+        return None
+    digest = 0
+    for name, parameter in frozen.items():
+        start, length = partition_range(parameter)
+        for offset in range(0, length, _DIGEST_ELEMENTS):
+            values = local_partition(parameter)[offset : min(offset + _DIGEST_ELEMENTS, length)].float()
+            digest += compute_digest(values, [Segment(name, 0, start + offset, len(values))])
+    total = reduce_digests({"frozen": digest % 2**64}, device)["frozen"]
+    return f"{str(next(iter(frozen.values())).dtype).removeprefix('torch.')}:{total:016x}"
+
+
+def verify_frozen_digest(saved: str | None, current: str | None, source: str | None) -> bool:
+    """Return whether two digests are comparable, which needs the same dtype. Raises ConfigurationError if they differ."""
+    if saved is None or current is None:
+        return saved == current
+    if saved.partition(":")[0] != current.partition(":")[0]:
+        return False
+    if saved != current:
+        raise ConfigurationError(
+            f"training.model.pretrained: the weights in {source} have changed since the checkpoint was written ({saved},"
+            f" now {current}), and the checkpoint has only the trained parameters; restore the files, or start again with"
+            " another checkpoint.run"
+        )
+    return True
