@@ -280,7 +280,7 @@ class Reason(enum.StrEnum):
     MEMORY_TIER_TOO_SMALL = Entry(
         "MemoryTierTooSmall",
         Severity.CRITICAL,
-        Text("The checkpoint shards do not fit in the memory tier.", "内存层容量不足以保存检查点分片。"),
+        Text("The snapshots fit neither in the memory tier nor on the disk.", "内存层和磁盘都不足以保存快照。"),
         remedy=Text("Raise or remove checkpoint.memory.sizeLimit.", "请调大或删除 checkpoint.memory.sizeLimit。"),
         command=_APPLY,
         blocks=True,
@@ -1072,6 +1072,20 @@ class Reason(enum.StrEnum):
         Text("The devices do not support the requested precision.", "设备不支持指定的训练精度。"),
         effect=Text("Training continues in another precision.", "任务改用其他精度继续训练。"),
         remedy=Text("Suspend the job if that is not acceptable.", "如不可接受，请暂停任务。"),
+        alert=Alerting.ONCE,
+    )
+    SNAPSHOT_MEMORY_LOW = Entry(
+        "SnapshotMemoryLow",
+        Severity.WARNING,
+        Text("The pods have too little memory for three snapshots.", "Pod 的内存不足以保存三份快照。"),
+        effect=Text(
+            "The job keeps two, or keeps them on disk, which is slower.",
+            "任务只保留两份快照，或将快照保存在磁盘上（速度较慢）。",
+        ),
+        remedy=Text(
+            "If snapshots are too slow or often skipped, give the pods more memory.",
+            "如果快照太慢或经常被跳过，请为 Pod 分配更多内存。",
+        ),
         alert=Alerting.ONCE,
     )
     RECORDS_TOO_LONG = Entry(

@@ -50,7 +50,14 @@ def test_configuration_error_is_reported(case: str, apply: Apply, run_name: str)
 
 
 def test_memory_tier_that_is_too_small_is_reported(apply: Apply, run_name: str) -> None:
-    job = apply(tiny("tiny", run_name, checkpoint={"memory": {"sizeLimit": "1Mi"}}))
+    job = apply(
+        tiny(
+            "tiny",
+            run_name,
+            checkpoint={"memory": {"sizeLimit": "1Mi"}},
+            resources={"limits": {"ephemeral-storage": "1Mi"}},
+        )
+    )
     message = job.wait_reason("MemoryTierTooSmall")["message"]
     assert "sizeLimit" in message and "1 MiB" in message, message
     assert_no_restart_loop(job)

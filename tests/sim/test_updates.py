@@ -76,7 +76,11 @@ def test_invalid_edit_neither_stops_training_nor_reaches_a_pod() -> None:
 def test_edit_that_is_invalid_outside_the_pod_template_is_never_applied(interruption: str) -> None:
     cluster = start_training(spare_nodes=0, upload_seconds=1)
     checkpoint = cluster.spec.to_json()["checkpoint"]
-    cluster.edit(image="wrong", checkpoint=checkpoint | {"memory": {"sizeLimit": "1Mi"}})
+    cluster.edit(
+        image="wrong",
+        checkpoint=checkpoint | {"memory": {"sizeLimit": "1Mi"}},
+        resources={"limits": {"ephemeral-storage": "1Mi"}},
+    )
     if interruption == "lost pod":
         delete_pod(cluster, 1)
     else:
@@ -88,7 +92,7 @@ def test_edit_that_is_invalid_outside_the_pod_template_is_never_applied(interrup
     )
     advance_clock(cluster, 5)
     assert "wrong" not in cluster.pod_images.values()
-    cluster.edit(image="new", checkpoint=checkpoint)
+    cluster.edit(image="new", checkpoint=checkpoint, resources=None)
     wait_for_image(cluster, "new")
 
 

@@ -1,29 +1,20 @@
-"""Chooses the micro-batch size and sequence length for `auto` settings, and checks that training fits in memory."""
+"""Chooses the micro-batch size and sequence length for `auto` settings, and checks that training and snapshots fit in memory."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
-from ciuic.engine.device import Device
+from ciuic import progress
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.snapshots.memory_tier import BUFFERS
-from ciuic_api.training.memory_estimate import find_memory_error, resolve_auto_sizes
+from ciuic.snapshots.memory_tier import REPLICAS, MemoryTier
+from ciuic_api.training.memory_estimate import MemoryBudget, find_memory_error, resolve_auto_sizes
+from ciuic_api.training.snapshot_layout import REPLICA_BUFFERS, SnapshotLayout
 from ciuic_api.training.spec import Training
 from ciuic_trainer.checkpoints.state import read_run_metadata
 from ciuic_trainer.data.dataset import Split, TokenFiles, max_sequence_length
-from ciuic_trainer.rank_setup import measure_available_memory
-
-SNAPSHOT_BYTES_PER_PARAMETER = 12
 
 
-def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEnv, device: Device) -> Training:
-    """Replace `auto` sizes with values that fit in memory, or raise ConfigurationError. All ranks must call this."""
-    takes_snapshots = env.checkpoint_every_steps or env.memory_every_steps
-    if training.model.pretrained and takes_snapshots and not env.memory_tier_bytes:
-        # The operator does not know the size of a pretrained model, so it has reserved no memory for snapshots.
-        shard_bytes = SNAPSHOT_BYTES_PER_PARAMETER * training.model.dimensions().parameters // env.world_size
-        env = replace(env, memory_tier_bytes=BUFFERS * shard_bytes * env.local_world_size)
-    available = measure_available_memory(device, env)
+def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEnv, available: MemoryBudget) -> Training:
+    """Replace `auto` sizes with values that fit in memory, or raise ConfigurationError."""
     # The data cursor in a checkpoint is only valid for the same sequence length.
     if training.sequence_length == "auto" and env.restore is not None:
         saved_length = read_run_metadata(env, env.restore).sequence_length
@@ -40,3 +31,11 @@ def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEn
     if message := find_memory_error(training, env.world_size, available):
         raise ConfigurationError(message)
     return training
+
+
+def move_snapshots_to_disk(env: RankEnv, layout: SnapshotLayout) -> None:
+    """Move this rank's buffers and its share of the pod's replicas to the disk, before training needs their memory."""
+    assert env.snapshot_disk_dir is not None
+    replicas = sorted(env.memory_tier_dir.with_name(REPLICAS).glob("rank-*"))[env.local_rank :: env.local_world_size]
+    for directory, buffers in {env.memory_tier_dir: layout.buffers, **dict.fromkeys(replicas, REPLICA_BUFFERS)}.items():
+        MemoryTier(directory, env.rank, env.world_size, buffers).move_to_disk(env.snapshot_disk_dir, progress.heartbeat)

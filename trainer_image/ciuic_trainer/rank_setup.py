@@ -6,7 +6,9 @@ A vendor's PyTorch plugin is imported only when the job uses that vendor.
 import importlib
 import os
 import random
+import shutil
 import sys
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -21,25 +23,46 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.training.memory_estimate import MemoryBudget
+from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES, SnapshotSpace
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90 minutes."""
+DISK_MARGIN_FRACTION = 0.2
+"""Snapshots leave this share of the disk free. The kubelet evicts pods when less than 15% of the node's disk is free."""
 
 
 def measure_available_memory(device: Device, env: RankEnv) -> MemoryBudget:
-    """Return the host and device bytes available per rank, as the minimum over all ranks. All ranks must call this."""
-    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    limit = cgroup_memory.read_memory_stats().limit_bytes
-    container = min(physical, limit or physical) - env.memory_tier_bytes
-    host = max(0, container) // env.local_world_size
+    """Return the host, device and disk bytes available per rank, as the minimum over all ranks. All ranks must call this."""
+    host = cgroup_memory.measure_capacity_bytes(env.memory_limit_bytes) // env.local_world_size
+    disk = _measure_snapshot_disk(env) // env.local_world_size
     minimum_bytes = torch.tensor(
-        [host, host if device.is_cpu else device.module.mem_get_info()[1]], device=device.torch
+        [host, host if device.is_cpu else device.module.mem_get_info()[1], disk], device=device.torch
     )
     torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
-    on_host, on_device = minimum_bytes.tolist()
-    return MemoryBudget(
-        host=on_host, device=None if device.is_cpu else on_device, dense_mask=not device.has_varlen_attention
+    on_host, on_device, on_disk = minimum_bytes.tolist()
+    snapshots = SnapshotSpace(
+        has_peer=env.memory_peers > 0,
+        volume_bytes=env.memory_tier_bytes // env.local_world_size if env.memory_tier_bytes else None,
+        disk_bytes=on_disk,
     )
+    return MemoryBudget(
+        host=on_host,
+        device=None if device.is_cpu else on_device,
+        dense_mask=not device.has_varlen_attention,
+        snapshots=snapshots if env.checkpoint_every_steps or env.memory_every_steps else None,
+    )
+
+
+def _measure_snapshot_disk(env: RankEnv) -> int:
+    """Return the bytes of disk that the pod's snapshots can use, including those that they use already."""
+    if env.snapshot_disk_dir is None:
+        return 0
+    usage = shutil.disk_usage(env.snapshot_disk_dir.parent)
+    room_bytes = max(0, usage.free - int(DISK_MARGIN_FRACTION * usage.total))
+    for path in env.snapshot_disk_dir.glob("*"):
+        with suppress(FileNotFoundError):
+            room_bytes += path.stat().st_blocks * 512 + SHARD_OVERHEAD_BYTES  # The estimate of a shard includes this.
+    return min(room_bytes, env.disk_limit_bytes or room_bytes)
 
 
 DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "HCCL_DETERMINISTIC": "true"}

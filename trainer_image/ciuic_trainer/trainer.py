@@ -33,12 +33,14 @@ from ciuic.errors import ConfigurationError
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.units import format_bytes
 from ciuic.snapshots.async_writer import verify_restored_shard
 from ciuic.snapshots.digest import reduce_digests
 from ciuic.snapshots.snapshot import compute_state_digests
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.training.memory_estimate import estimate_memory
+from ciuic_api.training.memory_estimate import Estimate
+from ciuic_api.training.snapshot_layout import BUFFERS
 from ciuic_api.training.spec import RankWeightsMode, Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
@@ -74,10 +76,10 @@ from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, re
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
 from ciuic_trainer.preparation.job_data import JobData
 from ciuic_trainer.pretrained.source import open_pretrained, resolve_model
-from ciuic_trainer.rank_setup import join_process_group, open_device, seed_everything
+from ciuic_trainer.rank_setup import join_process_group, measure_available_memory, open_device, seed_everything
 
 from .anomaly_monitor import AnomalyMonitor
-from .auto_size import fit_to_memory
+from .auto_size import fit_to_memory, move_snapshots_to_disk
 from .device_speed import measure_rank_speeds
 from .engine_builder import build_engine
 from .kernels.selection import enable_kernels
@@ -127,8 +129,7 @@ class Trainer:
         if training.eval.every_steps and not any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources):
             self.log.info("data: no records are held out, so the model is not evaluated")
             training = training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
-        self.training = fit_to_memory(training, self.sources, env, self.device)
-        self._log_memory_estimate()
+        self._setup_memory(training)
         self.export = CompletionExport(self.training, self.pretrained, self.data, env)
         self.export.check_destination(restored)
 
@@ -233,6 +234,27 @@ class Trainer:
             self.pretrained = open_pretrained(training.model, self.env, saved_revision)
         self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
         return resolve_model(training, self.pretrained)
+
+    def _setup_memory(self, training: Training) -> None:
+        """Resolve the `auto` settings and place the snapshots. This must happen before the model takes any memory."""
+        env, budget = self.env, measure_available_memory(self.device, self.env)
+        self.training: Training = fit_to_memory(training, self.sources, env, budget)
+        needed = budget.estimate(self.training, env.world_size)
+        self._log_memory_estimate(needed)
+        layout = budget.place_snapshots(needed)
+        self.snapshot_buffers: int = layout.buffers if layout else BUFFERS
+        if layout is None:
+            return
+        host_bytes = budget.sum_host_bytes(needed) + layout.memory_bytes
+        self.log.info(
+            f"host memory: about {format_bytes(host_bytes)} of {format_bytes(budget.host)} per rank, with {layout}"
+        )
+        if env.rank == 0 and (shortage := budget.describe_snapshot_shortage(needed)):
+            self._warn(WarningReason.SNAPSHOT_MEMORY_LOW, shortage)
+        if layout.is_on_disk:
+            with progress.phase(Phase.RESTORE):
+                move_snapshots_to_disk(env, layout)
+                torch.distributed.barrier()  # The other ranks of the pod may still be freeing memory.
 
     def _setup_data(self) -> None:
         training = self.training
@@ -344,8 +366,15 @@ class Trainer:
             frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
         )
-        self.checkpoints = CheckpointManager(
-            self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.log
+        self.checkpoints: CheckpointManager = CheckpointManager(
+            self.env,
+            self.training,
+            self.engine,
+            self.device,
+            self.metadata,
+            self.sender,
+            self.log,
+            self.snapshot_buffers,
         )
 
     # --- Loop ---
@@ -442,11 +471,8 @@ class Trainer:
         self.log.record("warning", reason=reason, message=message)
         self.log.info(message)
 
-    def _log_memory_estimate(self) -> None:
+    def _log_memory_estimate(self, memory: Estimate) -> None:
         training = self.training
-        memory = estimate_memory(
-            training, self.env.world_size, cpu=self.device.is_cpu, dense_mask=not self.device.has_varlen_attention
-        )
         self.log.info(
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
             f" sequence length {training.get_sequence_length()} and activationCheckpointing: {training.activation_checkpointing}"

@@ -17,6 +17,10 @@ PROGRESS_FILE = "CIUIC_PROGRESS_FILE"
 MESSAGES_SOCKET = "CIUIC_MESSAGES_SOCKET"
 MEMORY_TIER_DIR = "CIUIC_MEMORY_TIER_DIR"
 MEMORY_TIER_BYTES = "CIUIC_MEMORY_TIER_BYTES"
+MEMORY_PEERS = "CIUIC_MEMORY_PEERS"
+MEMORY_LIMIT_BYTES = "CIUIC_MEMORY_LIMIT_BYTES"
+DISK_LIMIT_BYTES = "CIUIC_DISK_LIMIT_BYTES"
+SNAPSHOT_DISK_DIR = "CIUIC_SNAPSHOT_DISK_DIR"
 TRAINING_FILE = "CIUIC_TRAINING_FILE"
 RESTORE = "CIUIC_RESTORE"
 SKIPPED_SAMPLES = "CIUIC_SKIPPED_SAMPLES"
@@ -57,6 +61,14 @@ class RankEnv:
     """The directory that holds this rank's in-memory snapshot buffers."""
     memory_tier_bytes: int = 0
     """The size of the snapshot volume that all ranks of the pod share. It counts toward the container's memory limit."""
+    memory_peers: int = 0
+    """The number of other pods whose snapshots this pod also holds."""
+    memory_limit_bytes: int = 0
+    """The memory limit of the whole pod, which the container's cgroup does not show, or 0 if there is none."""
+    disk_limit_bytes: int = 0
+    """The container's ephemeral-storage limit, or 0 if there is none."""
+    snapshot_disk_dir: Path | None = None
+    """The directory for the built-in trainer's snapshots if memory is short, or None if the pod has no disk volume."""
     training_file: Path | None = None
     """The JSON file with `spec.training`, including defaults, or None for a custom script."""
     restore: CheckpointId | None = None
@@ -132,6 +144,11 @@ class RankEnv:
             env[TRAINING_FILE] = str(self.training_file)
             env[DATASET_DIR] = str(self.dataset_dir)
             env[HAS_STORE] = str(int(self.has_store))
+            env[MEMORY_PEERS] = str(self.memory_peers)
+            env[MEMORY_LIMIT_BYTES] = str(self.memory_limit_bytes)
+            env[DISK_LIMIT_BYTES] = str(self.disk_limit_bytes)
+        if self.snapshot_disk_dir is not None:
+            env[SNAPSHOT_DISK_DIR] = str(self.snapshot_disk_dir)
         if self.data_dir is not None:
             env[DATA_DIR] = str(self.data_dir)
         if self.restore is not None:
@@ -169,6 +186,10 @@ class RankEnv:
             messages_socket=Path(text(MESSAGES_SOCKET)),
             memory_tier_dir=Path(text(MEMORY_TIER_DIR)),
             memory_tier_bytes=number(MEMORY_TIER_BYTES),
+            memory_peers=number(MEMORY_PEERS) if MEMORY_PEERS in environ else 0,
+            memory_limit_bytes=number(MEMORY_LIMIT_BYTES) if MEMORY_LIMIT_BYTES in environ else 0,
+            disk_limit_bytes=number(DISK_LIMIT_BYTES) if DISK_LIMIT_BYTES in environ else 0,
+            snapshot_disk_dir=Path(environ[SNAPSHOT_DISK_DIR]) if SNAPSHOT_DISK_DIR in environ else None,
             training_file=Path(environ[TRAINING_FILE]) if TRAINING_FILE in environ else None,
             restore=_read_restore(environ),
             skips=parse_skips(environ.get(SKIPPED_SAMPLES, "[]")),

@@ -24,11 +24,12 @@ from typing import NamedTuple
 import torch
 import torch.distributed
 
+from ciuic import progress
 from ciuic.errors import DamagedError, RestoreError
 from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId, RestoreFailure
-from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier, Reservation, ShardCorrupt
+from ciuic.snapshots.memory_tier import BUFFERS, HEADER_BYTES, MemoryTier, Reservation, ShardCorrupt
 from ciuic.snapshots.shard_format import Shard, ShardIdentity, ShardLayout, build_layout, parse_shard
 from ciuic.snapshots.snapshot import Snapshot
 
@@ -86,6 +87,8 @@ class MappedBuffers:
 
     def start_mapping(self) -> None:
         """Begin to map and pin the buffers that are new or have grown, unless that is already in progress."""
+        if self._tier.is_on_disk():  # The kernel must be free to drop these pages.
+            return
         if self._thread is None or not self._thread.is_alive():
             self._thread = threading.Thread(target=self._map_buffers, name="pinning", daemon=True)
             self._thread.start()
@@ -176,6 +179,7 @@ class SnapshotWriter:
         sender: Sender,
         on_skipped: Callable[[int, str, str], None],
         phase: Callable[[], AbstractContextManager[None]],
+        buffers: int = BUFFERS,
     ) -> None:
         """Create a snapshot writer for this rank.
 
@@ -187,7 +191,7 @@ class SnapshotWriter:
         self._sender = sender
         self._on_skipped = on_skipped
         self._phase = phase
-        self._tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
+        self._tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size, buffers)
         self._mapped = MappedBuffers(self._tier, device)
         self._commit_task = BackgroundTask("commit")
 
@@ -291,9 +295,12 @@ class SnapshotWriter:
         payload = self._mapped.payload(reservation)[: shard.total_bytes]
         reservation.write(memoryview(shard.header), 0)
         start = len(shard.header)
+        is_on_disk = self._tier.is_on_disk()
         for spec in shard.specs:
             payload[start : start + spec.size_bytes].copy_(state.raw(spec))
             start += spec.size_bytes
+            if is_on_disk:  # A slow disk is not a hang.
+                progress.heartbeat()
         return payload
 
     def _commit(self, pending: PendingSnapshot, checkpoint: CheckpointId, payload: torch.Tensor) -> None:

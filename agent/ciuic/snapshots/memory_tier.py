@@ -10,6 +10,9 @@ all-reduces the results of `reserve` and `upload_pending`, and takes or uploads 
 
 A restart verifies a snapshot once. The agent and the rank both call `verify`: the first computes the checksum and records the
 result in the buffer's header, and the second waits for that result. A corrupt snapshot is no longer listed.
+
+If memory is short, the built-in trainer moves the buffers to the pod's disk. Each is then a symbolic link, so readers and writers
+work as before. The links vanish with the memory volume, so a file that a reboot has left incomplete is never read.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ import errno
 import fcntl
 import mmap
 import os
+import shutil
 import struct
+import uuid
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,7 +38,10 @@ BUFFERS = 3
 HEADER_BYTES = 4096
 GROWTH_BYTES = 64 * 1024
 """Buffers are allocated with this much extra space, because the length of a shard's JSON header varies between steps."""
+REPLICAS = "replicas"
+"""This directory next to the tiers of a pod's ranks has the tiers for the snapshots of a peer."""
 
+_COPY_BYTES = 16 * 1024**2
 _MAGIC = b"CIUICMT1"
 _FIELDS = struct.Struct("<8sQQIIQII")
 """A buffer header holds: magic, step, attempt, rank, world size, payload size, payload CRC-32 and the upload flag."""
@@ -201,6 +209,32 @@ class MemoryTier:
     def list_buffer_files(self) -> list[Path]:
         return [path for path in self._paths if path.exists()]
 
+    def is_on_disk(self) -> bool:
+        return self._paths[0].is_symlink()
+
+    def move_to_disk(self, disk_dir: Path, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Move the buffers to `disk_dir`, and create the missing ones there. Raises OSError if the disk is full.
+
+        Every snapshot stays readable throughout, and also if the process dies.
+        """
+        disk_dir.mkdir(parents=True, exist_ok=True)
+        with self._lock_directory():
+            for number, path in enumerate(self._paths):
+                if path.is_symlink() or (number >= self._max_buffers and not path.exists()):
+                    continue
+                link = path.with_suffix(".moving")
+                if not link.is_symlink():  # The link comes first, so that `delete_tiers` finds every file.
+                    link.symlink_to(disk_dir / uuid.uuid4().hex)
+                path.touch(0o600)
+                link.resolve().touch(0o600)
+                with path.open("rb") as source, link.open("wb") as target:
+                    fcntl.flock(source, fcntl.LOCK_SH)
+                    while piece := source.read(_COPY_BYTES):
+                        target.write(piece)
+                        on_progress()
+                    target.flush()
+                    link.replace(path)
+
     def prepare(self, payload_bytes: int, ranks: int) -> int:
         """Allocate the snapshot buffers and return their number. Raises MemoryTierFull if fewer than two fit.
 
@@ -213,6 +247,8 @@ class MemoryTier:
         buffers = (
             self._max_buffers if volume.f_blocks * volume.f_frsize >= BUFFERS * ranks * buffer_bytes else BUFFERS - 1
         )
+        if self.is_on_disk():
+            buffers = len(self.list_buffer_files())
         for number in range(buffers):
             descriptor = os.open(self._paths[number], os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
@@ -220,7 +256,8 @@ class MemoryTier:
             except MemoryTierFull:
                 if number < 2:
                     raise
-                self._paths[number].unlink()
+                self._paths[number].resolve().unlink()
+                self._paths[number].unlink(missing_ok=True)
                 return number
             finally:
                 os.close(descriptor)
@@ -366,7 +403,7 @@ class MemoryTier:
 
         Raises SnapshotNotFoundError if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
         """
-        with self._lock_verification():
+        with self._lock_directory():
             for path in self.list_buffer_files():
                 with path.open("rb", buffering=0) as file:
                     if _read_verdict(file.fileno()) == _VERDICT.pack(attempt, False):
@@ -381,8 +418,8 @@ class MemoryTier:
             raise self._describe_corruption(checkpoint)
 
     @contextmanager
-    def _lock_verification(self) -> Iterator[None]:
-        """Wait until no other process verifies this rank's snapshot. The lock is released if that process dies."""
+    def _lock_directory(self) -> Iterator[None]:
+        """Wait until no other process verifies or moves these buffers. The lock is released if that process dies."""
         self._directory.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -419,6 +456,14 @@ class MemoryTier:
     def _matches_rank(self, header: SnapshotHeader) -> bool:
         """Return whether a snapshot was written for this rank and world size. Any other shard holds different partitions."""
         return (header.rank, header.world_size) == (self._rank, self.world_size)
+
+
+def delete_tiers(directory: Path) -> None:
+    """Delete all tiers in or below a directory, including their buffers on disk."""
+    for path in directory.rglob("buffer-*"):
+        if path.is_symlink():
+            path.resolve().unlink(missing_ok=True)
+    shutil.rmtree(directory)
 
 
 def _peek_header(path: Path) -> SnapshotHeader | None:
@@ -482,5 +527,5 @@ def _allocate(descriptor: int, size_bytes: int) -> None:
         free, total = volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize
         raise MemoryTierFull(
             f"a memory-tier buffer needs {size_bytes} bytes, the volume has {free} of {total} free:"
-            " raise spec.checkpoint.memory.sizeLimit"
+            " raise spec.checkpoint.memory.sizeLimit, or free the node's disk if the snapshots are there"
         ) from error

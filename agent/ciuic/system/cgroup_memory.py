@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -64,6 +65,12 @@ def read_memory_stats(root: Path = ROOT) -> MemoryStats:
                 stalled=_parse_pressure(_read(root / pressure)) if pressure else 0.0,
             )
     return MemoryStats()
+
+
+def measure_capacity_bytes(pod_limit_bytes: int) -> int:
+    """Return the lowest of the node's memory, the container's limit and the pod's limit, which is 0 if there is none."""
+    physical_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min(filter(None, (physical_bytes, read_memory_stats().limit_bytes, pod_limit_bytes)))
 
 
 @dataclass(frozen=True)

@@ -21,13 +21,14 @@ from ciuic.ipc.checkpoint_directory import RESUME_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
-from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic.system import numa
+from ciuic.snapshots.memory_tier import BUFFERS, REPLICAS, MemoryTier, delete_tiers
+from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
 from ciuic_agent.ranks import shell
+from ciuic_api.training.snapshot_layout import MIN_BUFFERS, REPLICA_BUFFERS, SnapshotSpace, choose_snapshot_layout
+from ciuic_api.wire.agent_config import DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
-from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
@@ -61,6 +62,26 @@ def find_interface_name(address: str) -> str | None:
     )
 
 
+class TrainerTier(MemoryTier):
+    """A tier of the built-in trainer, as the agent uses it for downloads and replicas.
+
+    The trainer chooses the layout, but a download can come first. So the agent allocates only the buffers that it writes,
+    and uses the disk if the trainer has chosen it or will have to.
+    """
+
+    def __init__(self, directory: Path, rank: int, launcher: "Launcher") -> None:
+        super().__init__(directory, rank, launcher.world_size, MIN_BUFFERS)
+        self._launcher = launcher
+
+    def prepare(self, payload_bytes: int, ranks: int) -> int:
+        if disk_dir := self._launcher.find_snapshot_disk(payload_bytes):
+            self.move_to_disk(disk_dir)
+        self._directory.mkdir(parents=True, exist_ok=True)
+        for path in self._paths[:MIN_BUFFERS]:
+            path.touch(0o600)
+        return MIN_BUFFERS
+
+
 class Launcher:
     """Prepares the directories, environment and rendezvous socket for this pod's ranks."""
 
@@ -86,6 +107,10 @@ class Launcher:
         self.nodes = int(self._nodes_file.readlink().name) if self._nodes_file.is_symlink() else config.nodes
         """The number of pods for which the snapshots in this pod are written. It changes only in an elastic job."""
         scratch_dir.mkdir(parents=True, exist_ok=True)
+        disk = memory_dir.with_name(Path(DISK_PATH).name)
+        self._snapshot_disk_dir = disk / "snapshots" if config.training is not None and disk.is_dir() else None
+        if self._snapshot_disk_dir is not None and not any(memory_dir.rglob("buffer-*")):
+            shutil.rmtree(self._snapshot_disk_dir, ignore_errors=True)  # A reboot empties only the memory volume.
 
     @property
     def memory_dir(self) -> Path:
@@ -105,7 +130,7 @@ class Launcher:
 
         This only renames them, since freeing a large tier takes seconds. Call `free_dropped_tiers` afterward.
         """
-        for directory in (*self._memory_dir.glob("rank-*"), *self._memory_dir.glob("replicas")):
+        for directory in (*self._memory_dir.glob("rank-*"), *self._memory_dir.glob(REPLICAS)):
             with suppress(FileNotFoundError):
                 directory.rename(self._memory_dir / f"dropped-{uuid.uuid4().hex}")
         # The size must survive a container restart, as the snapshots do.
@@ -119,7 +144,8 @@ class Launcher:
     def free_dropped_tiers(self) -> None:
         """Free the memory of the tiers that a resize has dropped, also before a container restart. This blocks."""
         for directory in self._memory_dir.glob("dropped-*"):
-            shutil.rmtree(directory, ignore_errors=True)
+            with suppress(OSError):
+                delete_tiers(directory)
 
     @property
     def _uses_startup_hook(self) -> bool:
@@ -127,25 +153,39 @@ class Launcher:
 
     def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
-        return {
-            number: MemoryTier(self._memory_dir / f"rank-{number:05d}", number, self.world_size)
-            for number in self._list_ranks(slot)
-        }
+        return {number: self._open_tier(self._memory_dir, number, BUFFERS) for number in self._list_ranks(slot)}
 
     def delete_other_tiers(self, slot: int) -> None:
         """Free the memory tiers of all ranks that are not in this slot. A spare keeps none."""
         retained = {f"rank-{number:05d}" for number in self._list_ranks(slot)}
         for directory in self._memory_dir.glob("rank-*"):
             if directory.name not in retained:
-                shutil.rmtree(directory)
+                delete_tiers(directory)
 
     def get_replica_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
-        directory = self._memory_dir / "replicas"
         return {
-            number: MemoryTier(directory / f"rank-{number:05d}", number, self.world_size, max_buffers=2)
+            number: self._open_tier(self._memory_dir / REPLICAS, number, REPLICA_BUFFERS)
             for number in self._list_ranks(slot)
         }
+
+    def _open_tier(self, parent: Path, rank: int, buffers: int) -> MemoryTier:
+        directory = parent / f"rank-{rank:05d}"
+        if self._config.training is not None:
+            return TrainerTier(directory, rank, self)
+        return MemoryTier(directory, rank, self.world_size, buffers)
+
+    def find_snapshot_disk(self, shard_bytes: int) -> Path | None:
+        """Return the directory on disk if the trainer's snapshots are there, or if shards of this size cannot be in memory."""
+        config = self._config
+        if any(path.is_symlink() for path in self._memory_dir.glob("rank-*/buffer-0")):
+            return self._snapshot_disk_dir
+        layout = choose_snapshot_layout(
+            shard_bytes * config.ranks_per_node,
+            cgroup_memory.measure_capacity_bytes(config.memory_limit_bytes),
+            SnapshotSpace(has_peer=config.memory_peers > 0, volume_bytes=config.memory_tier_bytes or None),
+        )
+        return self._snapshot_disk_dir if layout is not None and layout.is_on_disk else None
 
     def _list_ranks(self, slot: int) -> range:
         first = slot * self._config.ranks_per_node
@@ -239,6 +279,10 @@ class Launcher:
                 messages_socket=self.socket_path,
                 memory_tier_dir=self._memory_dir / f"rank-{number:05d}",
                 memory_tier_bytes=self._config.memory_tier_bytes,
+                memory_peers=self._config.memory_peers,
+                memory_limit_bytes=self._config.memory_limit_bytes,
+                disk_limit_bytes=self._config.disk_limit_bytes,
+                snapshot_disk_dir=self._snapshot_disk_dir,
                 training_file=training,
                 restore=directive.restore.checkpoint if directive.restore else None,
                 skips=link.skipped_samples,

@@ -1600,7 +1600,8 @@ spec:
                       sizeLimit:
                         type: string
                         description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
-                          of 3 snapshots per rank, or 5 with `peers`. A `command` in the mode `Snapshots` must set it.
+                          of 3 snapshots per rank, or 5 with `peers`. With less, the built-in trainer keeps 2 snapshots or
+                          uses the pod's disk. A `command` in the mode `Snapshots` must set it.
                         pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                   keep:
@@ -2173,7 +2174,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 44
+                      maxItems: 45
                       items:
                         type: string
                         enum:
@@ -2213,6 +2214,7 @@ spec:
                         - PreflightWarning
                         - StepsSkipped
                         - PrecisionUnavailable
+                        - SnapshotMemoryLow
                         - RecordsTooLong
                         - SpecIgnored
                         - UnknownField
@@ -3187,7 +3189,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 38
+                maxItems: 39
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.

@@ -61,7 +61,8 @@ class MemoryTier(Schema):
     crash."""
     size_limit: Quantity | None = None
     """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. A `command` in the mode `Snapshots` must set it."""
+    with `peers`. With less, the built-in trainer keeps 2 snapshots or uses the pod's disk. A `command` in the mode
+    `Snapshots` must set it."""
 
 
 class AutomaticSaves(Schema):

@@ -5,13 +5,21 @@ The estimate models ZeRO-3. It excludes the internal buffers of collective and v
 
 import enum
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from ciuic.protocol.units import format_bytes
 
 from .accumulation import AccumulationMode
 from .deepspeed_config import DeepSpeed, OffloadDevice, Precision
+from .snapshot_layout import (
+    STATE_BYTES,
+    SnapshotLayout,
+    SnapshotSpace,
+    choose_snapshot_layout,
+    describe_snapshot_shortage,
+    estimate_shard_bytes,
+)
 
 if TYPE_CHECKING:
     from .spec import Training
@@ -21,8 +29,10 @@ BUCKET_ELEMENTS = 200_000_000
 MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM = 30e9
 """The largest MoE parameter count allowed without expert parallelism. Above it, gathering a layer takes longer than
 computing it."""
-MASTER_BYTES = 12
-"""The optimizer state per parameter in bytes: an fp32 master weight and two moments."""
+PROCESS_BYTES = 2 * 2**30
+"""The assumed host memory of a rank's process with the libraries of an accelerator. It has not been measured on GPUs."""
+LOADING_BYTES = 12
+"""The host memory per element of the weight partition that is being loaded. FP8 values are scaled in three fp32 tensors."""
 GRADIENT_BYTES = 4
 MAX_LOGITS_PER_CHUNK = 2**28
 """A micro-batch with more logits than this computes its loss in chunks. A chunk takes 3.5 GiB at its peak in bf16."""
@@ -68,6 +78,10 @@ class Estimate:
     """The bytes of weights, gradients and optimizer state that are offloaded to host memory. Gradients count twice,
     because accumulation and the optimizer use separate buffers."""
     on_disk: int
+    host_overhead: int
+    """The bytes of host memory for the process and for loading pretrained weights, if the rank has an accelerator."""
+    shard: int
+    """The bytes of one snapshot."""
 
     @property
     def device(self) -> int:
@@ -80,7 +94,8 @@ class Estimate:
         return f"{format_bytes(self.device)} per rank ({', '.join(parts)}){host}{disk}"
 
     def _parts(self) -> dict[str, int]:
-        return {field.name: getattr(self, field.name) for field in fields(self) if not field.name.startswith("on_")}
+        names = ("weights", "gradients", "optimizer", "buckets", "gathered", "activations")
+        return {name: getattr(self, name) for name in names}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,11 +103,13 @@ class MemoryBudget:
     """The memory that is available to one rank, in bytes."""
 
     host: int
-    """The rank's share of the container's memory in bytes, excluding the memory reserved for snapshots."""
+    """The rank's share of the container's memory in bytes, for training and snapshots together."""
     device: int | None = None
     """The accelerator memory in bytes, or None if the rank trains on the CPU."""
     dense_mask: bool = False
     """Whether the accelerator lacks variable-length attention."""
+    snapshots: SnapshotSpace | None = None
+    """The other limits on snapshots, or None if the job takes none."""
 
     def estimate(self, training: "Training", world_size: int) -> Estimate:
         """Estimate the peak memory of one rank on this kind of device."""
@@ -102,8 +119,32 @@ class MemoryBudget:
     def cpu(self) -> bool:
         return self.device is None
 
+    def sum_host_bytes(self, needed: Estimate) -> int:
+        """Return all host memory that a rank needs apart from its snapshots."""
+        return needed.on_host + needed.host_overhead + (needed.device if self.cpu else 0)
+
+    def place_snapshots(self, needed: Estimate) -> SnapshotLayout | None:
+        """Return the best layout next to training, or None if the job takes no snapshots or they fit nowhere."""
+        if self.snapshots is None:
+            return None
+        return choose_snapshot_layout(needed.shard, self._count_free_bytes(needed), self.snapshots)
+
+    def describe_snapshot_shortage(self, needed: Estimate) -> str | None:
+        if self.snapshots is None:
+            return None
+        return describe_snapshot_shortage(needed.shard, self._count_free_bytes(needed), self.snapshots)
+
+    def has_room_for_snapshots(self, needed: Estimate) -> bool:
+        return self.snapshots is None or self.place_snapshots(needed) is not None
+
+    def _count_free_bytes(self, needed: Estimate) -> int:
+        return max(0, self.host - self.sum_host_bytes(needed))
+
     def describe_exceeded_limits(self, needed: Estimate) -> str:
-        """Describe the memory limits that an estimate exceeds. Return an empty string if it fits."""
+        """Describe the memory limits that training alone exceeds. Return an empty string if it fits.
+
+        The overhead on the host is an assumption, so it takes room from snapshots but does not count here.
+        """
         if self.device is None:
             return format_bytes(self.host) if needed.device + needed.on_host > self.host else ""
         exceeded = []
@@ -130,9 +171,11 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
     weights = (share if gathers else share + model.parameters) * element_bytes
     if zero.zero_hpz_partition_size > 1:
         weights += model.parameters // zero.zero_hpz_partition_size * element_bytes
-    gradients, optimizer = share * GRADIENT_BYTES, share * MASTER_BYTES
+    trainable = training.count_trainable_parameters(model.parameters)
+    trained_share = -(-trainable // world_size)
+    gradients, optimizer = trained_share * GRADIENT_BYTES, trained_share * STATE_BYTES
     accumulates = training.get_micro_steps() > 1 or training.accumulation.mode is not AccumulationMode.FIXED
-    local_gradients = model.parameters * GRADIENT_BYTES * (zero.stage < 2 and accumulates)
+    local_gradients = trainable * GRADIENT_BYTES * (zero.stage < 2 and accumulates)
     bucket = min(int(zero.reduce_bucket_size or BUCKET_ELEMENTS), model.parameters)
     reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
 
@@ -145,12 +188,16 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
     if tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
         loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
     peaks_in_layer = layer + 2 * element_bytes * model.layer_parameters > loss + 2 * element_bytes * embedding
+    has_weight_gradients = training.lora is None
+    loading = (training.model.pretrained is not None) * LOADING_BYTES * model.largest_weight // world_size
     return Estimate(
         weights=weights * (weights_at is OffloadDevice.NONE),
         gradients=gradients * (optimizer_at is OffloadDevice.NONE) + local_gradients,
         optimizer=optimizer * (optimizer_at is OffloadDevice.NONE),
         buckets=(bucket + max(bucket, model.largest_weight)) * reduction_bytes,
-        gathered=(1 + gathers) * element_bytes * (model.layer_parameters if peaks_in_layer else embedding),
+        gathered=(has_weight_gradients + gathers)
+        * element_bytes
+        * (model.layer_parameters if peaks_in_layer else embedding),
         activations=tokens * model.layers * model.hidden_size * element_bytes
         + (layer if peaks_in_layer else loss)
         + mask
@@ -160,6 +207,8 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
         + gradients * (optimizer_at is not OffloadDevice.NONE),
         on_disk=weights * (weights_at is OffloadDevice.NVME)
         + (optimizer + gradients) * (optimizer_at is OffloadDevice.NVME),
+        host_overhead=0 if cpu else PROCESS_BYTES + loading,
+        shard=estimate_shard_bytes(trainable, world_size),
     )
 
 
@@ -217,6 +266,9 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
     Then resolve `auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the results.
     `longest` is the longest sequence, in tokens, that the data can provide.
     """
+    # Larger sizes must not push the snapshots out of memory, so these are placed next to the smallest sizes first.
+    layout = budget.place_snapshots(budget.estimate(training, world_size))
+    budget = replace(budget, host=budget.host - (layout.memory_bytes if layout else 0), snapshots=None)
     capacity_bytes = budget.host if budget.device is None else budget.device
     usable_bytes = int(AUTO_MEMORY_FRACTION * capacity_bytes)
     usable = replace(budget, host=usable_bytes) if budget.cpu else replace(budget, device=usable_bytes)
@@ -311,7 +363,7 @@ def find_memory_error(training: "Training", world_size: int, budget: MemoryBudge
         return message
     needed = budget.estimate(training, world_size)
     if not (exceeded := budget.describe_exceeded_limits(needed)):
-        return None
+        return None if budget.has_room_for_snapshots(needed) else budget.describe_snapshot_shortage(needed)
     suggestions = " or ".join(suggest_remedies(training, world_size, budget))
     remedy = (
         f"it would fit with {suggestions}" if suggestions else "choose a smaller model, or more ranks with more memory"
@@ -329,7 +381,8 @@ def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
 
 
 def _fits(training: "Training", world_size: int, budget: MemoryBudget) -> bool:
-    return not budget.describe_exceeded_limits(budget.estimate(training, world_size))
+    needed = budget.estimate(training, world_size)
+    return not budget.describe_exceeded_limits(needed) and budget.has_room_for_snapshots(needed)
 
 
 def _partitions_weights(training: "Training") -> bool:

@@ -282,6 +282,7 @@ class WarningReason(enum.StrEnum):
     LEARNING_RATE_LOWERED = "LearningRateLowered"
     PRECISION_UNAVAILABLE = "PrecisionUnavailable"
     RECORDS_TOO_LONG = "RecordsTooLong"
+    SNAPSHOT_MEMORY_LOW = "SnapshotMemoryLow"
 
 
 class RankWarning(Message, frozen=True, kw_only=True, omit_defaults=True):

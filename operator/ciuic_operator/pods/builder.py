@@ -15,11 +15,11 @@ from typing import Any
 
 from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.launchers import LaunchMode
-from ciuic_api.plurals import format_count
 from ciuic_api.schedulers import LABEL_DOMAINS
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint, FailedResumePolicy
 from ciuic_api.spec.fingerprint import build_archived_spec, build_fingerprint
+from ciuic_api.spec.host_memory import read_snapshot_space
 from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.security import build_security_defaults
@@ -27,7 +27,7 @@ from ciuic_api.spec.pod.settings import CacheMedium, HugePages, NumaBinding, Rdm
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.project import PackageIndex
 from ciuic_api.spec.resume_args import build_resume_args
-from ciuic_api.training import deepspeed_config
+from ciuic_api.training import deepspeed_config, snapshot_layout
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire import agent_config
@@ -58,12 +58,6 @@ TOLERATION_SECONDS = 10
 TOKEN_SECONDS = 3600
 STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
 RDMA_CLAIM = "ciuic-rdma"
-MEMORY_BUFFERS = 3
-"""Each rank has three snapshot buffers: two are written alternately, and one is pinned during an upload."""
-PEER_BUFFERS = 2
-"""Replicas of a peer's snapshot use two buffers, so that one is complete while the other is being written."""
-SHARD_OVERHEAD_BYTES = 2 * 1024**2
-"""Each checkpoint shard reserves this much for model buffers, step counters, RNG states and headers (tiny model: under 1 MiB)."""
 MARKER_BYTES = 16 * 1024**2
 """Pods without managed checkpoints get a memory volume of this size, where the agent records the attempt it started."""
 EXCLUDED_DOMAINS = (
@@ -87,34 +81,35 @@ class Platform:
 
 
 @cache_per_instance
-def _count_parameters(training: Training) -> int | None:
-    return training.model.count_parameters()
+def _count_trainable_parameters(training: Training) -> int | None:
+    parameters = training.model.count_parameters()
+    if parameters is None:
+        return training.model.trainable_parameters
+    return training.count_trainable_parameters(parameters)
 
 
 def shard_bytes(job: Job) -> int:
-    """Estimate the bytes in one rank's checkpoint shard: 12 per parameter (fp32 weight and two moments) over the world size.
-
-    Returns 0 if the spec does not reveal the size of the model.
-    """
-    parameters = _count_parameters(job.spec.training) if job.spec.training else None
-    return 0 if parameters is None else _compute_shard_bytes(job, parameters)
-
-
-def _compute_shard_bytes(job: Job, parameters: int) -> int:
-    return 12 * parameters // job.spec.min_world_size + SHARD_OVERHEAD_BYTES
+    """Estimate the bytes in one rank's checkpoint shard. Returns 0 if the spec does not reveal the size of the model."""
+    parameters = _count_trainable_parameters(job.spec.training) if job.spec.training else None
+    return 0 if parameters is None else snapshot_layout.estimate_shard_bytes(parameters, job.spec.min_world_size)
 
 
 def _count_buffers(job: Job) -> int:
-    return (MEMORY_BUFFERS + PEER_BUFFERS * memory_peers(job)) * job.spec.ranks_per_node
+    """Return the number of snapshot buffers in a pod that has enough memory."""
+    per_rank = snapshot_layout.count_buffers(snapshot_layout.BUFFERS, has_peer=memory_peers(job) > 0)
+    return per_rank * job.spec.ranks_per_node
 
 
 def _estimate_unreserved_bytes(job: Job) -> int:
     """Estimate the memory tier from the name of a pretrained model. Returns 0 if its size is known or the name has none."""
-    pretrained = job.spec.training.model.pretrained if job.spec.training else None
-    if pretrained is None or job.spec.checkpoint is None or memory_tier_bytes(job):
+    training = job.spec.training
+    if training is None or training.model.pretrained is None or job.spec.checkpoint is None or memory_tier_bytes(job):
         return 0
-    parameters = estimate_parameters(pretrained)
-    return 0 if parameters is None else _count_buffers(job) * _compute_shard_bytes(job, parameters)
+    parameters = estimate_parameters(training.model.pretrained)
+    if parameters is None:
+        return 0
+    trainable = training.count_trainable_parameters(parameters)
+    return _count_buffers(job) * snapshot_layout.estimate_shard_bytes(trainable, job.spec.min_world_size)
 
 
 def memory_tier_bytes(job: Job) -> int:
@@ -136,18 +131,13 @@ def memory_peers(job: Job) -> int:
 
 
 def find_memory_tier_error(job: Job) -> str | None:
-    """Return an error message if the memory tier is too small to keep taking snapshots during a store outage, otherwise None."""
-    peers = memory_peers(job)
-    shards = MEMORY_BUFFERS + PEER_BUFFERS * bool(peers)
-    needed = shards * shard_bytes(job) * job.spec.ranks_per_node
-    configured = memory_tier_bytes(job)
-    if configured >= needed:
+    """Return an error message if the limits in the spec leave room for snapshots neither in memory nor on disk."""
+    if job.pod_error or not shard_bytes(job):
         return None
-    remedy = "raise it, remove it, or set checkpoint.memory.peers to 0" if peers else "raise it or remove it"
-    return (
-        f"checkpoint.memory.sizeLimit is {configured // 2**20} MiB, but {shards} shards of each rank"
-        f" ({format_count(job.spec.ranks_per_node, 'rank')} per pod) need {-(-needed // 2**20)} MiB; {remedy}"
-    )
+    space = read_snapshot_space(job.spec)
+    if snapshot_layout.choose_snapshot_layout(shard_bytes(job), None, space) is not None:
+        return None
+    return snapshot_layout.describe_snapshot_shortage(shard_bytes(job), None, space)
 
 
 def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> StoreConfig | None:
@@ -170,7 +160,7 @@ def assume_upload_seconds(job: Job) -> int:
     """Return the upload time of one pod's checkpoint at the assumed rate, or 0 if the spec does not reveal its size."""
     size_bytes = shard_bytes(job) * job.spec.ranks_per_node
     if not size_bytes:
-        size_bytes = memory_tier_bytes(job) // (MEMORY_BUFFERS + PEER_BUFFERS * memory_peers(job))
+        size_bytes = memory_tier_bytes(job) * job.spec.ranks_per_node // _count_buffers(job)
     return size_bytes // ASSUMED_BYTES_PER_SECOND
 
 
@@ -262,7 +252,8 @@ def build_common_pod(job: Job) -> PodBody:
     if (has_snapshots or job.makes_extra_saves) and not memory_tier_bytes(job):
         del volume["emptyDir"]["sizeLimit"]  # The model's size is unknown. The pod's memory limit applies instead.
     _mount(pod, "memory-tier", agent_config.MEMORY_TIER_PATH, volume)
-    if job.capabilities.has_checkpoint_directory:  # The store may have an extra save even if they are turned off now.
+    # The store may have an extra save even if they are turned off now. The trainer may move its snapshots to the disk.
+    if job.capabilities.has_checkpoint_directory or job.spec.training is not None:
         extra_saves.add_disk_volume(pod["spec"], container)
     if job.spec.code is not None:
         _mount(pod, "ciuic-workspace", names.WORKSPACE_PATH, {"emptyDir": {}})

@@ -1,41 +1,42 @@
-"""Tests how much of the container's memory is available to a rank."""
+"""Tests that the trainer places its snapshots in the memory that training leaves, or else on the disk."""
 
-import os
+import shutil
+from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
-from tests.support.processes.ranks import call
-
-GIB = 2**30
-TIER_BYTES = GIB // 2
-"""The memory tier counts toward the container's limit, or toward physical memory if there is no limit."""
+from ciuic_api.training.memory_estimate import estimate_memory
+from ciuic_api.wire.lineage import CheckpointId
+from tests.support.processes.ranks import job
 
 
-def host_bytes(directory: Path, limit_bytes: int | None) -> int:
-    """Return the host memory available to one of two ranks."""
-    import torch
-
-    from ciuic.engine.device import Device
-    from ciuic.system import cgroup_memory
-    from ciuic_trainer.rank_setup import measure_available_memory
-
-    def read_fake_stats() -> cgroup_memory.MemoryStats:
-        return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)
-
-    cgroup_memory.read_memory_stats = read_fake_stats  # type: ignore[assignment]
-    torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
-    env: Any = SimpleNamespace(memory_tier_bytes=TIER_BYTES, local_world_size=2)
-    budget = measure_available_memory(Device(torch.device("cpu"), torch.cpu, "gloo"), env)
-    assert budget.device is None
-    return budget.host
+def with_free_disk(free_bytes: int) -> None:
+    shutil.disk_usage = lambda _: SimpleNamespace(total=free_bytes, free=free_bytes)  # type: ignore[assignment, return-value]
 
 
-def test_memory_tier_is_subtracted_from_the_limit(context: ForkServerContext, tmp_path: Path) -> None:
-    assert call(context, host_bytes, tmp_path, 2 * GIB) == (2 * GIB - TIER_BYTES) // 2
+def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    training = {"steps": 4, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
+    with job(context, tmp_path, training, world_size=1, memory_every=2, checkpoint_every=0) as running:
+        needed, tier = estimate_memory(running.training, 1, cpu=True), running.tier(0)
+        first = running.start(1, memory_limit_bytes=needed.device + 2 * needed.shard)
+        assert first.wait() == (0,), first.outputs()
+        (warning,) = first.records("warning")
+        assert warning["reason"] == "SnapshotMemoryLow" and "uses 2 snapshot buffers in memory" in warning["message"]
+        assert len(tier.list_buffer_files()) == 2 and not tier.is_on_disk()
 
+        start = partial(
+            running.start,
+            restore=CheckpointId(2, 1),
+            memory_limit_bytes=needed.device + needed.shard,
+            snapshot_disk_dir=tmp_path / "disk",
+        )
+        refused = start(2, patch=partial(with_free_disk, needed.shard))
+        assert refused.wait() != (0,) and "snapshots need at least" in refused.output(0)
 
-def test_physical_memory_is_used_without_a_limit(context: ForkServerContext, tmp_path: Path) -> None:
-    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    assert call(context, host_bytes, tmp_path, None) == (physical - TIER_BYTES) // 2
+        later = start(3, patch=partial(with_free_disk, 2**30))
+        assert later.wait() == (0,), later.outputs()
+        assert "uses 3 snapshot buffers on disk" in later.records("warning")[0]["message"]
+        assert [path.resolve().parent.name for path in tier.list_buffer_files()] == ["disk"] * 3
+        assert later.losses() == {step: first.losses()[step] for step in (3, 4)}
+        tier.open_verified(CheckpointId(4, 3))[0].close()

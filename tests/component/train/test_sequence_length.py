@@ -31,10 +31,9 @@ def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext
         "eval": {"everySteps": 0},
     }
     with job(context, tmp_path, training, memory_every=2) as running:
-        shortest = estimate_memory(running.training, RANKS, cpu=True).device
-        first = running.start(
-            1, patch=partial(limit_memory_of_rank_1, int(RANKS * 1.01 * shortest / AUTO_MEMORY_FRACTION))
-        )
+        shortest = estimate_memory(running.training, RANKS, cpu=True)
+        rank_bytes = int(1.01 * shortest.device / AUTO_MEMORY_FRACTION) + 3 * shortest.shard
+        first = running.start(1, patch=partial(limit_memory_of_rank_1, RANKS * rank_bytes))
         assert first.wait() == (0, 0), first.outputs()
         assert f"micro-batch size 1, sequence length {MIN_AUTO_SEQUENCE_LENGTH} and" in first.output(0)
         later = running.start(2, restore=CheckpointId(2, 1))

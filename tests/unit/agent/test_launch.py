@@ -3,17 +3,21 @@
 import os
 import socket
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.records import CheckpointId
+from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config
 
+SHARD = b"shard" * 2**16
 CONTAINER_ENV = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
 
 
@@ -134,3 +138,54 @@ def test_resize_frees_old_snapshots_and_survives_a_container_restart(tmp_path: P
     starts = restarted.prepare_ranks(Directive(attempt=3, run=True, slot=1, nodes=2, rendezvous="127.0.0.1:1"))
     env = RankEnv.from_environ(starts[0].environ)
     assert (env.rank, env.world_size, env.min_world_size, env.full_world_size) == (2, 4, 2, 6)
+
+
+def create_trainer_launcher(directory: Path, **fields: Any) -> Launcher:
+    for name in ("memory", "disk"):
+        (directory / name).mkdir(exist_ok=True)
+    config = agent_config(nodes=2, min_nodes=1, training={}, **fields)
+    return Launcher(config, {}, directory / "memory", directory / "scratch")
+
+
+def download(tier: MemoryTier) -> None:
+    tier.prepare(len(SHARD), 1)
+    assert tier.write(CheckpointId(1, 1), persist=False, chunks=[memoryview(SHARD)], size_bytes=len(SHARD))
+
+
+@pytest.mark.parametrize(("shards", "is_on_disk"), [(2, False), (1, True)])
+def test_download_takes_one_buffer_wherever_two_fit(tmp_path: Path, shards: int, is_on_disk: bool) -> None:
+    tier = create_trainer_launcher(tmp_path, memory_tier_bytes=shards * len(SHARD)).get_tiers(0)[0]
+    download(tier)
+    assert tier.is_on_disk() is is_on_disk
+    assert sum(path.stat().st_size for path in tier.list_buffer_files()) < 2 * len(SHARD)
+
+
+def test_replicas_follow_the_snapshots_to_the_disk_and_a_resize_frees_it(tmp_path: Path) -> None:
+    launcher, disk = create_trainer_launcher(tmp_path), tmp_path / "disk/snapshots"
+    own, replica = launcher.get_tiers(0)[0], launcher.get_replica_tiers(1)[1]
+    download(own)
+    download(replica)
+    own.move_to_disk(disk)
+    replica.prepare(len(SHARD), 1)
+    restarted = create_trainer_launcher(tmp_path)
+    for tier in (own, replica):
+        pinned, payload = tier.open_verified(CheckpointId(1, 1))
+        with pinned:
+            assert tier.is_on_disk() and payload == SHARD
+    restarted.resize(1)
+    restarted.free_dropped_tiers()
+    assert not list(disk.iterdir())
+
+
+def test_interrupted_move_keeps_the_snapshot_and_leaves_no_extra_file(tmp_path: Path) -> None:
+    def interrupt() -> None:
+        raise InterruptedError
+
+    tier, disk = create_trainer_launcher(tmp_path).get_tiers(0)[0], tmp_path / "disk/snapshots"
+    download(tier)
+    with pytest.raises(InterruptedError):
+        tier.move_to_disk(disk, interrupt)
+    tier.open_verified(CheckpointId(1, 1))[0].close()
+    tier.move_to_disk(disk)
+    tier.open_verified(CheckpointId(1, 1))[0].close()
+    assert len(list(disk.iterdir())) == 2

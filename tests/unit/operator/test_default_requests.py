@@ -57,6 +57,12 @@ def test_an_estimate_gives_way_to_the_template(name: str, kind: str, is_pod_leve
     assert build_requests(subject).get(name) != build_requests(make_job())[name]
 
 
+def test_the_snapshots_of_a_large_model_do_not_make_its_pod_unschedulable() -> None:
+    training = {"steps": 10, "model": {"pretrained": "Qwen/Qwen3-32B"}, "data": {"path": "s3://b/chat.jsonl"}}
+    assert int(build_requests(make_job(training=training))["memory"]) < 512 * 2**30
+    assert int(build_requests(make_job(training=training | {"lora": {}}))["memory"]) < 32 * 2**30
+
+
 def test_only_whole_devices_get_a_cpu_request() -> None:
     assert "cpu" not in build_requests(make_job(accelerator="cpu"))
     assert "cpu" not in build_requests(make_job({"limits": {"nvidia.com/mig-3g.40gb": 1}}, ranksPerNode=1))

@@ -197,10 +197,16 @@ def test_script_gets_volumes_and_limits_for_automatic_saves() -> None:
     assert {"/", "/work"} <= set(config.disk_paths) and "/dev/shm" not in config.disk_paths
 
 
-def test_too_small_memory_tier_is_rejected() -> None:
-    assert find_memory_tier_error(job()) is None
-    small = job(checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}})
-    assert "sizeLimit is 1 MiB" in (find_memory_tier_error(small) or "")
+def test_small_memory_tier_is_rejected_only_if_the_disk_is_too_small_as_well() -> None:
+    checkpoint = {"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}}
+    assert find_memory_tier_error(job()) is find_memory_tier_error(job(checkpoint=checkpoint)) is None
+    message = find_memory_tier_error(job(checkpoint=checkpoint, resources={"limits": {"ephemeral-storage": "2Mi"}}))
+    assert "sizeLimit allows 1 MiB, and the pod's disk or its ephemeral-storage limit allows 2 MiB" in (message or "")
+
+
+def test_memory_tier_follows_the_trainable_parameters() -> None:
+    training = {"steps": 1, "model": {"pretrained": "org/model", "parameters": 8 * 10**9}, "data": {"path": "/data"}}
+    assert memory_tier_bytes(job(training=training | {"lora": {}})) < memory_tier_bytes(job(training=training)) // 20
 
 
 def test_memory_tier_includes_peer_replicas() -> None:
@@ -210,10 +216,6 @@ def test_memory_tier_includes_peer_replicas() -> None:
     assert 3 * memory_tier_bytes(with_peers(2)) == 5 * memory_tier_bytes(job())
     assert memory_tier_bytes(with_peers(1)) == memory_tier_bytes(job(nodes=1)), "a single pod has no peer"
     assert find_memory_tier_error(with_peers(2)) is None
-    three = with_peers(2, sizeLimit=str(memory_tier_bytes(job())))
-    message = find_memory_tier_error(three) or ""
-    assert "(1 rank per pod)" in message
-    assert "but 5 shards of each" in message and message.endswith("or set checkpoint.memory.peers to 0")
 
 
 def test_merge_does_not_modify_its_inputs() -> None:

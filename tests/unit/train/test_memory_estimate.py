@@ -13,6 +13,7 @@ from ciuic_api.training.memory_estimate import (
     find_model_size_error,
     resolve_auto_sizes,
 )
+from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 
 
@@ -198,6 +199,50 @@ def test_auto_sequence_length_is_the_longest_that_fits(
     requested = training(model=model, sequenceLength="auto", microBatchSize="auto", accumulation={"steps": 8})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest)
     assert resolved.sequence_length == length
+
+
+def build_32b(**fields: Any) -> Training:
+    model = {"config": LLAMA | {"hidden_size": 5120, "num_hidden_layers": 64}, "parameters": 32_760_000_000}
+    offload = {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}
+    return training(model=model, microBatchSize=1, deepspeed=offload, **fields)
+
+
+def build_pod_budget(host_gib: int, disk_gib: int = 0, **space: Any) -> MemoryBudget:
+    """Build the budget of a rank in a pod with 8 GPUs."""
+    snapshots = SnapshotSpace(disk_bytes=disk_gib * GIB // 8, **space)
+    return MemoryBudget(host=host_gib * GIB // 8, device=79 * GIB, snapshots=snapshots)
+
+
+@pytest.mark.parametrize(
+    ("budget", "layout", "cause"),
+    [
+        (build_pod_budget(2048), "3 snapshot buffers in memory", None),
+        (build_pod_budget(1536, 4096), "2 snapshot buffers in memory", "training leaves"),
+        (build_pod_budget(2048, volume_bytes=100 * GIB), "2 snapshot buffers in memory", "sizeLimit allows 100 GiB"),
+        (build_pod_budget(2048, 4096, has_peer=True), "3 snapshot buffers on disk", "peers to 0"),
+        (build_pod_budget(1024, 2048), "3 snapshot buffers on disk", "training leaves"),
+        (build_pod_budget(1024, 800), "2 snapshot buffers on disk", "training leaves"),
+    ],
+)
+def test_snapshots_take_the_best_layout_that_fits(budget: MemoryBudget, layout: str, cause: str | None) -> None:
+    """Training needs 610 GiB of host memory, and one snapshot 366 GiB."""
+    needed = budget.estimate(build_32b(), 8)
+    assert find_memory_error(build_32b(), 8, budget) is None
+    assert str(budget.place_snapshots(needed)).startswith(layout)
+    notice = budget.describe_snapshot_shortage(needed)
+    assert notice is None if cause is None else cause in (notice or "") and layout in (notice or "")
+
+
+def test_snapshots_that_fit_nowhere_are_refused_even_without_offload() -> None:
+    message = find_memory_error(training(), 64, build_pod_budget(48, 8)) or ""
+    assert message.startswith("snapshots need at least 5.489 GiB per rank, but training leaves 4 GiB of host memory")
+    assert "limit allows 1 GiB; give the pods more memory, give the pods more disk space" in message
+
+
+def test_state_follows_the_trainable_parameters() -> None:
+    full, lora = (estimate_memory(fields, 8, cpu=False) for fields in (build_32b(), build_32b(lora={})))
+    assert lora.weights == full.weights
+    assert lora.on_host < full.on_host / 20 and lora.shard < full.shard / 20
 
 
 def test_large_moe_models_need_expert_parallelism() -> None:

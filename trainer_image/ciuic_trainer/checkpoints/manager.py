@@ -75,6 +75,7 @@ class CheckpointManager:
         run: RunMetadata,
         sender: Sender,
         log: Log,
+        buffers: int,
     ) -> None:
         self._training = training
         self._env = env
@@ -84,7 +85,7 @@ class CheckpointManager:
         self._sender = sender
         self._log = log
         self._writer = SnapshotWriter(
-            env, device.torch, sender, self._report_skipped, partial(progress.phase, Phase.CHECKPOINT)
+            env, device.torch, sender, self._report_skipped, partial(progress.phase, Phase.CHECKPOINT), buffers
         )
         if env.restore is None:
             self._writer.prepare(take_snapshot(engine, TrainState(), device, run))

@@ -377,6 +377,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.STEPS_SKIPPED: _check_skipped_steps,
     Reason.PRECISION_UNAVAILABLE: partial(_check_startup_warning, WarningReason.PRECISION_UNAVAILABLE),
     Reason.RECORDS_TOO_LONG: partial(_check_startup_warning, WarningReason.RECORDS_TOO_LONG),
+    Reason.SNAPSHOT_MEMORY_LOW: partial(_check_startup_warning, WarningReason.SNAPSHOT_MEMORY_LOW),
     Reason.STAGE_SIZE_MISMATCH: _check_stage_size,
     Reason.CODE_CHANGED: _check_script,
     Reason.SLOW_RANK: _check_straggler,

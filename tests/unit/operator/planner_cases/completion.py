@@ -328,7 +328,12 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a memory tier that does not fit",
-        world(job(checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}})),
+        world(
+            job(
+                checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}},
+                resources={"limits": {"ephemeral-storage": "1Mi"}},
+            )
+        ),
         Reason.MEMORY_TIER_TOO_SMALL,
         all_of(no_action, message_contains("1 MiB")),
     ),
