@@ -60,6 +60,7 @@ nav:
       - custom-scripts/compatibility.md
   - Train:
       - fine-tuning.md
+      - supported-models.md
       - pre-training.md
       - data.md
       - Trainer settings: training.md

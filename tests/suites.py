@@ -44,6 +44,11 @@ SUITES = {
         paths=("tests/component",),
         is_parallel=True,
     ),
+    "models": Suite(
+        description="A tiny copy of each published model trains, resumes and exports; GOLDEN=write updates the support table",
+        needs="nothing else",
+        paths=("tests/component/train",),
+    ),
     "scripts": Suite(
         description="More launchers, frameworks and kinds of hangs; run it after a change in the hook or diagnostics",
         needs="the local cluster's binaries",

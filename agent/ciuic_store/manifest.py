@@ -2,7 +2,7 @@
 
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
@@ -140,6 +140,9 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The ID of the token with which the answers in the data end."""
     export_claim: tuple[str, str] | None = None
     """The job and its verified `training.export.path`. A restart with the same values does not check the path again."""
+    moe_version: Literal[1, 2] = 1
+    """Since version 2, published router biases and indexers stay fixed, and padding is not expert load. A run keeps its version.
+    It stays 1 if the difference cannot matter."""
 
 
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:

@@ -43,7 +43,13 @@ from ciuic_trainer.model.build import (
     reset_buffers,
 )
 from ciuic_trainer.model.expert_parallel import distribute_experts
-from ciuic_trainer.model.init import initialize_weights, verify_initialization
+from ciuic_trainer.model.init import (
+    initialize_weights,
+    prepare_for_loading,
+    unify_dtypes,
+    verify_dtypes,
+    verify_initialization,
+)
 from ciuic_trainer.model.precision import PrecisionChoice, compute_in_fp8, compute_in_fp32, select_layers
 from ciuic_trainer.model.pretrained import load_pretrained_weights
 from ciuic_trainer.model.trainable import add_adapters, freeze_parameters, select_adapted_layers
@@ -113,6 +119,7 @@ def build_engine(
     # The dtype argument of zero.Init is ignored on devices without fp16.
     with skip_matrix_initialization(), deepspeed.zero.Init(config_dict_or_path=config):
         model = build_model(model_config)
+    unify_dtypes(model)
     for name, parameter in model.named_parameters():
         # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
         if not parameter.requires_grad and pretrained is None and len(gathered_shape(parameter)) > 1:
@@ -132,8 +139,14 @@ def build_engine(
     reset_buffers(model, device.torch)
     for buffer in model.buffers():  # Different processors may round the initial values differently.
         torch.distributed.broadcast(buffer, 0)
-    initialize_weights(model, training.seed, fresh=fresh)
-    verify_initialization(model, device.torch, dtype, matrices=fresh)
+    if pretrained is None:
+        initialize_weights(model, training.seed, fresh=fresh)
+        verify_initialization(model, device.torch, dtype, matrices=fresh)
+    else:
+        verify_dtypes(model, dtype)
+        prepare_for_loading(model)
+        if not fresh:
+            initialize_weights(model, training.seed, fresh=False)
     if pretrained is not None and fresh:
         load_pretrained_weights(model, pretrained.open_weights(), pretrained.read_block_size())
     in_fp32, in_bf16 = select_layers(model, training.linear_precision)

@@ -45,7 +45,7 @@ class StepResult:
     bad_gradient: str | None
     """The first parameter whose gradient was not finite."""
     load: ExpertLoad | None
-    """The step's MoE expert load, or None if the model has no DeepSeek routers."""
+    """The step's MoE expert load, or None if the model has no routers."""
     data_seconds: float
     """The time in seconds that this rank waited for training data."""
 
@@ -123,8 +123,9 @@ class Stepper:
         micro_losses = torch.zeros(len(batches), device=self.device.torch)
         for micro_step, batch in enumerate(batches):
             timing = self.compute_timer.measure() if micro_step == 0 else nullcontext()
-            with self.balance.forward() if positions[micro_step] else nullcontext(), timing:
-                loss = compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
+            on_device = batch.move(self.device.copy_from_host)
+            with self.balance.forward(on_device.padding) if positions[micro_step] else nullcontext(), timing:
+                loss = compute_loss_sum(self.engine, on_device)
             # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
             objective = (loss + balance_weight * self.balance.take_loss()) * (self.env.world_size / labels)
             self.engine.backward(objective, last=micro_step == len(batches) - 1)

@@ -60,6 +60,7 @@ from ciuic_trainer.metrics.log import Log, format_fp32
 from ciuic_trainer.metrics.mfu import UsageMeter
 from ciuic_trainer.metrics.profiling import Profiler
 from ciuic_trainer.model.moe_balance import ExpertBalance
+from ciuic_trainer.model.parts import find_biased_routers, find_moe_layers
 from ciuic_trainer.model.precision import choose_precision, compile_fp8, get_effective_precision
 from ciuic_trainer.model.trainable import compute_frozen_digest, count_parameters, verify_frozen_digest
 from ciuic_trainer.optim.dynamic_accumulation import (
@@ -122,6 +123,7 @@ class Trainer:
         join_process_group(env, self.device)
         self.model_spec = training.model
         restored = read_run_metadata(env, env.restore) if env.restore else None
+        self.is_legacy_moe = restored is not None and restored.moe_version == 1
         training = self._setup_pretrained(training, restored.pretrained_revision if restored else None)
         model_dir = self.pretrained.directory if self.pretrained else None
         self.data = JobData(training, model_dir, env, self.log.info)
@@ -322,7 +324,11 @@ class Trainer:
             self.log.info(f"model: the precision has changed, so {source} is not compared with the checkpoint")
 
     def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
-        balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
+        balance = ExpertBalance(self.engine.module, self.training, self.device.torch, legacy=self.is_legacy_moe)
+        if self.pretrained is not None and find_biased_routers(self.engine.module):
+            rate = balance.bias_update_rate
+            effect = f"move by {rate:g} in each step" if rate else "stay fixed"
+            self.log.info(f"model: the published router biases {effect}; see training.model.updateRouterBias")
         compute_timer = ComputeTimer(self.engine, self.device)
         speeds = None
         if self.training.rank_weights is not None and self.training.rank_weights.mode is RankWeightsMode.AUTO:
@@ -355,6 +361,9 @@ class Trainer:
 
     def _setup_checkpoints(self) -> None:
         as_specified = self.training.model_copy(update={"model": self.model_spec})
+        # An older trainer rejects the field, so it is stored only where it matters.
+        is_plain_pretraining = self.pretrained is None and self.model_spec.config is None and not self.samples.flagged
+        has_new_rules = not (self.is_legacy_moe or is_plain_pretraining) and bool(find_moe_layers(self.engine.module))
         self.metadata = RunMetadata(
             compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
             data_digest=compute_data_digest(self.sources),
@@ -365,6 +374,7 @@ class Trainer:
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
             frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
+            moe_version=2 if has_new_rules else 1,
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
             self.env,

@@ -307,6 +307,9 @@ spec:
                       rule: '!has(self.parameters) || has(self.config) || has(self.pretrained)'
                     - message: training.model.revision applies only if pretrained is a Hugging Face model ID; remove it
                       rule: '!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith(''/'') && !self.pretrained.startsWith(''s3://'')'
+                    - message: training.model.updateRouterBias contradicts biasUpdateRate; remove one of them
+                      rule: '!has(self.updateRouterBias) || (self.updateRouterBias ? self.biasUpdateRate > 0.0 : self.biasUpdateRate
+                        in [0.0, 0.001])'
                     - message: training.model.trustRemoteCode has no effect without pretrained; remove it
                       rule: '!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)'
                     - message: training.model.nRoutedExperts must be a multiple of nGroup; change one of the two
@@ -491,11 +494,16 @@ spec:
                       biasUpdateRate:
                         type: number
                         description: The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free
-                          load balancing). It applies to `sigmoid` scoring and to a config with model_type deepseek_v3.
+                          load balancing). It applies to routers that have such a bias, as in DeepSeek-V3 and later; see updateRouterBias.
                         default: 0.001
                         x-kubernetes-validations:
                         - message: training.model.biasUpdateRate must be from 0 to 1; 0 turns it off
                           rule: self >= 0 && self <= 1
+                      updateRouterBias:
+                        type: boolean
+                        description: Whether the router bias is adjusted by biasUpdateRate. By default, it is when training
+                          from scratch. A pretrained model keeps its published bias unless biasUpdateRate differs from its
+                          default.
                       config:
                         type: object
                         description: The config.json of a Hugging Face causal language model. Fields that are not listed here
@@ -551,9 +559,9 @@ spec:
                         type: string
                         description: 'The model to start from: a Hugging Face model ID, a directory that is mounted with podTemplate,
                           or `s3://bucket/prefix`. The architecture comes from its config.json; fields in `config`, such as
-                          rope_theta, override it. The weights must be safetensors files in BF16, FP16, FP32 or block-scaled
-                          FP8. Downloads use HF_ENDPOINT and HF_TOKEN from the container''s environment. S3 is read with the
-                          endpoint, region and credentials of `checkpoint`.'
+                          rope_theta, override it. The weights must be safetensors files in BF16, FP16, FP32, or block-scaled
+                          FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container''s environment. S3 is read
+                          with the endpoint, region and credentials of `checkpoint`.'
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:

@@ -196,6 +196,7 @@ AUX_LOSS_COEFFICIENTS = {
 """The load-balancing loss coefficient that each preset was trained with."""
 INITIALIZER_RANGES = dict.fromkeys(Preset, 0.006) | {Preset.TINY: 0.02}
 """The standard deviation of each preset's initial weights. The DeepSeek-V2 and V3 papers both use 0.006."""
+DEFAULT_BIAS_UPDATE_RATE = 0.001
 SIZES = tuple(asdict(_V3))
 """The names of the model fields for which a preset provides defaults."""
 
@@ -243,6 +244,16 @@ class TransformersConfig(Schema):
     ] = None
     """The number of decoder layers."""
 
+    def get_size(self, *names: str) -> int:
+        """Return the value of the first of these passed-through fields that is a positive integer, or 0."""
+        values = ((self.model_extra or {}).get(name) for name in names)
+        return next((value for value in values if isinstance(value, int) and value > 0), 0)
+
+    def count_expert_parameters(self) -> int:
+        """Return the number of parameters in the routed experts of one layer, or 0 if the fields do not give it."""
+        experts = self.get_size("n_routed_experts", "num_experts", "num_local_experts")
+        return experts * 3 * (self.hidden_size or 0) * self.get_size("moe_intermediate_size", "intermediate_size")
+
     @model_serializer(mode="wrap")
     def _with_nulls(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialize the config with its null values, because `q_lora_rank: null`, for example, differs from the default
@@ -288,6 +299,11 @@ _RULES = (
         "!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith('/')"
         " && !self.pretrained.startsWith('s3://')",
         "training.model.revision applies only if pretrained is a Hugging Face model ID; remove it",
+    ),
+    cel(
+        "!has(self.updateRouterBias) || (self.updateRouterBias ? self.biasUpdateRate > 0.0"
+        f" : self.biasUpdateRate in [0.0, {DEFAULT_BIAS_UPDATE_RATE}])",
+        "training.model.updateRouterBias contradicts biasUpdateRate; remove one of them",
     ),
     cel(
         "!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)",
@@ -412,9 +428,14 @@ class Model(Schema):
         float | None, bounded("training.model.routedScalingFactor", 0.01, 1000, "omit it to use the preset's value")
     ] = None
     """The factor by which the output of the routed experts is scaled."""
-    bias_update_rate: Annotated[float, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = 0.001
+    bias_update_rate: Annotated[float, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = (
+        DEFAULT_BIAS_UPDATE_RATE
+    )
     """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing). It
-    applies to `sigmoid` scoring and to a config with model_type deepseek_v3."""
+    applies to routers that have such a bias, as in DeepSeek-V3 and later; see updateRouterBias."""
+    update_router_bias: bool | None = None
+    """Whether the router bias is adjusted by biasUpdateRate. By default, it is when training from scratch. A pretrained model
+    keeps its published bias unless biasUpdateRate differs from its default."""
     config: TransformersConfig | None = None
     parameters: Annotated[
         int | None, bounded("training.model.parameters", 1, 10**13, "the trainer's first log line has the exact number")
@@ -445,7 +466,7 @@ class Model(Schema):
     ] = None
     """The model to start from: a Hugging Face model ID, a directory that is mounted with podTemplate, or `s3://bucket/prefix`.
     The architecture comes from its config.json; fields in `config`, such as rope_theta, override it. The weights must be
-    safetensors files in BF16, FP16, FP32 or block-scaled FP8. Downloads use HF_ENDPOINT and HF_TOKEN from the container's
+    safetensors files in BF16, FP16, FP32, or block-scaled FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container's
     environment. S3 is read with the endpoint, region and credentials of `checkpoint`."""
     revision: Annotated[str | None, Field(min_length=1, max_length=256)] = None
     """The branch, tag or commit of a Hugging Face model ID. Defaults to main. The commit is stored in each checkpoint, so
@@ -491,6 +512,10 @@ class Model(Schema):
             raise ValueError(CONFIG_INCOMPLETE)
         embeddings = config.vocab_size * config.hidden_size  # Counted once, because the output head may be tied.
         layer_parameters = max(0, self.parameters - embeddings) // config.num_hidden_layers
+        if expert_parallel > 1 and (experts := config.count_expert_parameters()):
+            expert_layers = config.num_hidden_layers - config.get_size("first_k_dense_replace")
+            others = max(0, layer_parameters - experts * expert_layers // config.num_hidden_layers)
+            layer_parameters = others + experts // expert_parallel
         return ModelDimensions(
             vocabulary_size=config.vocab_size,
             hidden_size=config.hidden_size,

@@ -60,7 +60,8 @@ def save_pretrained(directory: Path, fields: dict[str, Any]) -> None:
     from transformers import AutoModelForCausalLM
 
     from ciuic_api.training.model import Model
-    from ciuic_trainer.model.build import build_transformers_config, find_biased_routers
+    from ciuic_trainer.model.build import build_transformers_config
+    from ciuic_trainer.model.parts import find_biased_routers
 
     model = AutoModelForCausalLM.from_config(build_transformers_config(Model.model_validate(fields), 64))
     if not fields:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2TopkRouter
@@ -12,8 +13,10 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkR
 from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
-from ciuic_trainer.model.build import build_model, build_transformers_config, compute_loss_sum, find_biased_routers
-from ciuic_trainer.model.moe_balance import ExpertBalance, compute_balance_loss
+from ciuic_trainer.data.dataset import DOCUMENT_START, NO_LOSS
+from ciuic_trainer.model.build import build_model, build_transformers_config, compute_loss_sum
+from ciuic_trainer.model.moe_balance import ExpertBalance, choose_bias_update_rate, compute_balance_loss
+from ciuic_trainer.model.parts import find_biased_routers
 
 SAMPLES, TOKENS, EXPERTS, TOP_K = 3, 16, 8, 2
 
@@ -179,3 +182,45 @@ def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
         overload_sign = torch.sign(chosen - chosen.float().mean())
         assert len(set(overload_sign.tolist())) > 1
         torch.testing.assert_close(moved, -training.model.bias_update_rate * applied * overload_sign)
+
+
+@pytest.mark.parametrize(
+    ("fields", "model_type", "legacy", "rate"),
+    [
+        ({}, "deepseek_v3", False, 0.001),
+        ({"pretrained": "a/b"}, "deepseek_v3", False, 0),
+        ({"pretrained": "a/b", "updateRouterBias": True}, "deepseek_v32", False, 0.001),
+        ({"pretrained": "a/b", "biasUpdateRate": 0.01}, "deepseek_v3", False, 0.01),
+        ({"pretrained": "a/b"}, "deepseek_v3", True, 0.001),
+        ({"pretrained": "a/b"}, "deepseek_v32", True, 0),
+        ({"updateRouterBias": False}, "deepseek_v3", True, 0),
+    ],
+)
+def test_published_biases_move_only_on_request_or_in_older_runs(
+    fields: dict[str, Any], model_type: str, legacy: bool, rate: float
+) -> None:
+    assert choose_bias_update_rate(Model.model_validate(fields), model_type, legacy=legacy) == rate
+
+
+@pytest.mark.usefixtures("process_group")
+@pytest.mark.parametrize("scoring_func", ScoringFunc)
+def test_padding_changes_neither_the_load_nor_the_balance_loss(scoring_func: ScoringFunc) -> None:
+    def measure(padding_tokens: int, *, legacy: bool = False) -> tuple[dict[str, list[int]], float]:
+        torch.manual_seed(0)
+        training = Training(steps=1, model=Model(scoring_func=scoring_func), aux_loss_coefficient=1)
+        model = build_model(build_transformers_config(training.model, TOKENS))
+        balance = ExpertBalance(model, training, torch.device("cpu"), legacy=legacy)
+        record = [5 | DOCUMENT_START | NO_LOSS, 6 | NO_LOSS, 7, 8, 1]
+        padding = [1 | DOCUMENT_START | NO_LOSS] + [1 | NO_LOSS] * padding_tokens
+        batch = Batch.from_samples(np.array([record + padding]), flagged=True)
+        with balance.forward(batch.padding):
+            compute_loss_sum(model, batch)
+        loss: Any = balance.take_loss()
+        loss.backward()
+        balance.reduce_load()
+        return balance.token_counts(), loss.item() / batch.input_ids.numel()
+
+    (counts, loss), (padded_counts, padded_loss) = measure(0), measure(9)
+    assert {sum(row) for row in counts.values()} == {5 * TOP_K}
+    assert padded_counts == counts and padded_loss == pytest.approx(loss, rel=1e-5)
+    assert {sum(row) for row in measure(9, legacy=True)[0].values()} == {14 * TOP_K}

@@ -147,6 +147,18 @@ def test_any_partition_of_an_fp8_matrix_is_dequantized(tmp_path: Path, start: in
             list(WeightIndex(files, layer, block).plan_reads(parts, start, partition))
 
 
+@pytest.mark.parametrize(("start", "length"), [(0, 128), (1, 2), (31, 34), (127, 1)])
+def test_any_partition_of_an_fp4_matrix_is_dequantized(tmp_path: Path, start: int, length: int) -> None:
+    packed = torch.tensor([0x21, 0x7F], dtype=torch.uint8).repeat(2, 16).view(torch.int8)
+    scales = torch.tensor([[1.0, 2.0], [4.0, 0.5]])
+    save_file({"w1.weight": packed, "w1.scale": scales.to(torch.float8_e8m0fnu)}, tmp_path / "model.safetensors")
+    files, partition = LocalWeightFiles("model", tmp_path), torch.empty(length)
+    reads = WeightIndex(files, None, BLOCK).plan_reads([FileTensor("w1.weight", (2, 64))], start, partition)
+    read_tensors(files, list(reads))
+    expected = torch.tensor([0.5, 1.0, -6.0, 6.0]).repeat(32) * scales.flatten().repeat_interleave(32)
+    assert torch.equal(partition, expected[start : start + length])
+
+
 def resolve(directory: Path, stored: dict[str, Any], model: dict[str, Any] | None = None, **fields: Any) -> Training:
     (directory / "config.json").write_text(json.dumps(stored))
     spec = Training.model_validate({"steps": 1, "model": {"pretrained": str(directory), **(model or {})}, **fields})
@@ -164,16 +176,24 @@ def test_sizes_come_from_the_pretrained_config(tmp_path: Path) -> None:
     assert resolved.get_aux_loss_coefficient() == 0.001
 
 
+def test_expert_parallelism_shrinks_the_gathered_layer_of_any_model(tmp_path: Path) -> None:
+    sizes = {"num_hidden_layers": 2, "hidden_size": 2048, "num_experts": 128, "moe_intermediate_size": 768}
+    fields: dict[str, Any] = {"learningRate": {"peak": 1e-5}, "expertParallel": 8}
+    model = resolve(tmp_path, {"model_type": "qwen3_moe", **sizes}, **fields).model
+    assert model.dimensions().layer_parameters - model.dimensions(8).layer_parameters == 112 * 3 * 2048 * 768
+
+
 @pytest.mark.parametrize(
     ("stored", "model", "fields", "message"),
     [
         ({}, {"parameters": 9}, {}, r"training.model.parameters is 9, but .* set it to \d+ or remove it"),
         ({}, {"hiddenSize": 64}, {}, "hidden_size is 16 in .* and 64 in training.model; remove it"),
-        ({}, {}, {"expertParallel": 2}, "expertParallel is 2 and needs a standard DeepSeek architecture"),
+        ({}, {}, {"expertParallel": 2}, "expertParallel is 2, but .* llama, which has no experts"),
         ({}, {}, {"auxLossCoefficient": 0.1}, "auxLossCoefficient applies only to deepseek_v2 and deepseek_v3"),
         ({"vocab_size": 4_000_000}, {}, {}, "learningRate.peak is .*, which would destroy the weights"),
         ({"quantization_config": {"quant_method": "awq"}}, {}, {}, "is quantized with awq, but only FP8"),
         ({"model_type": "vit"}, {}, {}, "'vit', for which transformers has no causal language model; choose another"),
+        ({"model_type": "deepseek_v4"}, {}, {}, "compressed attention cannot separate the documents"),
         ({"model_type": "gemma3"}, {}, {}, "choose a text-only causal language model"),
     ],
 )

@@ -12,14 +12,25 @@ from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK
 IGNORED_LABEL = -100
 
 
+def _find_padding(samples: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+    """Mark the inputs of each sample's last document if none of its tokens counts toward the loss."""
+    indices = np.arange(samples.shape[1])
+    last_start = np.where(samples & DOCUMENT_START, indices, 0).max(axis=1, keepdims=True)
+    last_label = np.where(samples & NO_LOSS, -1, indices).max(axis=1, keepdims=True)
+    is_padding: npt.NDArray[np.bool_] = (indices[:-1] >= last_start) & (last_label < last_start)
+    return is_padding
+
+
 class Batch(NamedTuple):
-    """Holds int64 tensors of shape (samples, length)."""
+    """Holds tensors of shape (samples, length)."""
 
     input_ids: torch.Tensor
     labels: torch.Tensor
     """The token that follows each input token, or IGNORED_LABEL if predicting it does not count toward the loss."""
     position_ids: torch.Tensor | None = None
     """Each token's position within its document, or None if end tokens determine the documents."""
+    padding: torch.Tensor | None = None
+    """Whether each input token only fills the sample after its last record, or None if the data has no records."""
 
     @classmethod
     def from_tokens(cls, tokens: torch.Tensor) -> Self:
@@ -35,12 +46,13 @@ class Batch(NamedTuple):
         labels = np.where(targets & NO_LOSS, IGNORED_LABEL, targets & TOKEN_MASK)
         indices = np.arange(inputs.shape[1])
         positions = indices - np.maximum.accumulate(np.where(inputs & DOCUMENT_START, indices, 0), axis=1)
-        return cls(*map(torch.from_numpy, (inputs & TOKEN_MASK, labels, positions)))
+        return cls(*map(torch.from_numpy, (inputs & TOKEN_MASK, labels, positions, _find_padding(samples))))
 
     def move(self, copy: Callable[[torch.Tensor], torch.Tensor]) -> "Batch":
         """Return the batch with `copy` applied to each tensor."""
         positions = None if self.position_ids is None else copy(self.position_ids)
-        return Batch(copy(self.input_ids), copy(self.labels), positions)
+        padding = None if self.padding is None else copy(self.padding)
+        return Batch(copy(self.input_ids), copy(self.labels), positions, padding)
 
     def without_labels(self) -> "Batch":
         """Return a batch that adds nothing to the loss. It lets a rank without samples take part in the collectives."""

@@ -13,7 +13,7 @@ from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
-from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
+from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts
 
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.compatibility import encode_sizes
@@ -22,6 +22,7 @@ from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy
 from ciuic_trainer.model.pretrained_config import coerce_floats
 
+from .parts import find_biased_routers
 from .pretrained_config import load_pretrained_config
 
 EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
@@ -47,6 +48,11 @@ def build_transformers_config(model: Model, sequence_length: int, pretrained: Pa
         raise ConfigurationError(
             f"training.model.config.model_type is {model.config.model_type!r}, for which transformers has no causal language"
             " model; use the value from the model's config.json"
+        )
+    if model.config.model_type == "deepseek_v4":
+        raise ConfigurationError(
+            "training.model.config.model_type is 'deepseek_v4', whose routing tables exist only in published weights; set"
+            " training.model.pretrained instead"
         )
     try:
         config = AutoConfig.for_model(**coerce_floats(values, CONFIG_MAPPING[values["model_type"]]))
@@ -112,12 +118,9 @@ def reset_buffers(model: Any, device: torch.device) -> None:
         if (scale := getattr(module, "scalar_embed_scale", None)) is not None:  # Gemma models have this.
             module.embed_scale = torch.nn.Buffer(torch.tensor(scale, device=device), persistent=False)
     for router in find_biased_routers(model).values():
-        router.e_score_correction_bias = torch.nn.Buffer(torch.zeros(router.num_experts, device=device))
-
-
-def find_biased_routers(model: Any) -> dict[str, Any]:
-    """Return the MoE routers that have a load-balancing bias, by module name."""
-    return {name: module for name, module in model.named_modules() if isinstance(module, DeepseekV3TopkRouter)}
+        router.e_score_correction_bias = torch.nn.Buffer(
+            torch.zeros(router.e_score_correction_bias.shape, device=device)
+        )
 
 
 def model_class(config: Any) -> Any:

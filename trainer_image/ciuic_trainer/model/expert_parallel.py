@@ -12,11 +12,11 @@ from typing import Any
 
 import torch
 import torch.distributed
-from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2Experts
-from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts
 
 from ciuic.engine.adapter import EXPERT_SLICES_ATTRIBUTE, ExpertGroups, gathered_shape
 from ciuic.errors import ConfigurationError
+
+from .parts import find_experts
 
 
 def distribute_experts(model: Any, size: int) -> None:
@@ -27,14 +27,12 @@ def distribute_experts(model: Any, size: int) -> None:
             f"training.expertParallel is {size}, which does not divide the {ranks} ranks; change one"
         )
     groups = ExpertGroups(size)
-    for module in model.modules():
-        if not isinstance(module, (DeepseekV2Experts, DeepseekV3Experts)):
-            continue
+    for module in find_experts(model):
         if module.num_experts % size:
             raise ConfigurationError(
                 f"training.expertParallel is {size}, which does not divide the {module.num_experts} experts; change one"
             )
-        for weight, full_weight in list(module.named_parameters()):
+        for weight, full_weight in list(module.named_parameters(recurse=False)):
             elements = gathered_shape(full_weight).numel()
             if elements % ranks:
                 raise ConfigurationError(
@@ -43,7 +41,8 @@ def distribute_experts(model: Any, size: int) -> None:
                 )
             experts, *shape = gathered_shape(full_weight)
             local_weight = torch.nn.Parameter(
-                torch.empty(experts // size, *shape, dtype=full_weight.dtype, device=full_weight.device)
+                torch.empty(experts // size, *shape, dtype=full_weight.dtype, device=full_weight.device),
+                requires_grad=full_weight.requires_grad,
             )
             setattr(local_weight, EXPERT_SLICES_ATTRIBUTE, size)
             groups.partition_parameter(local_weight, like=full_weight)

@@ -5,11 +5,12 @@ mapping is derived from the conversion that transformers itself applies when it 
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 import torch
-from transformers.core_model_loading import revert_weight_conversion
+from transformers.conversion_mapping import get_model_conversion_mapping
+from transformers.core_model_loading import WeightRenaming, rename_source_key, revert_weight_conversion
 
 Shape = tuple[int, ...]
 
@@ -35,6 +36,33 @@ def map_file_tensors(model: Any, shapes: Mapping[str, Shape]) -> dict[str, list[
     for name, shape in shapes.items():
         parts = None if stored.get(name) == shape else _find_parts(model, name, shape, stored)
         mapping[name] = parts or [FileTensor(name, shape)]
+    return mapping
+
+
+def map_source_tensors(model: Any, shapes: Mapping[str, Shape], source: Collection[str]) -> dict[str, list[FileTensor]]:
+    """Return the same as `map_file_tensors`, with the names of a published model whose tensors are named in `source`.
+
+    Saving does not restore every published name. For example, the files of GPT-2 and DeepSeek-V4 omit the base model prefix.
+    A tensor that the source lacks keeps the name under which transformers would save it.
+    """
+    prefix = f"{model.base_model_prefix}."
+    spellings = {name.removeprefix(prefix): name for name in source}
+
+    def find_spelling(name: str) -> str:
+        return name if name in source else spellings.get(name.removeprefix(prefix), name)
+
+    mapping = {}
+    for name, parts in map_file_tensors(model, shapes).items():
+        if find_spelling(name) in source:
+            parts = [FileTensor(name, shapes[name])]
+        mapping[name] = [FileTensor(find_spelling(part.name), part.shape) for part in parts]
+    if missing := [name for name, parts in mapping.items() if parts[0].name not in source]:
+        renamings = [rule for rule in get_model_conversion_mapping(model) if isinstance(rule, WeightRenaming)]
+        unused = set(source) - {part.name for parts in mapping.values() for part in parts}
+        renamed = {rename_source_key(name, renamings, [])[0].removeprefix(prefix): name for name in sorted(unused)}
+        for name in missing:
+            if stored := renamed.get(name.removeprefix(prefix)):
+                mapping[name] = [FileTensor(stored, shapes[name])]
     return mapping
 
 

@@ -34,6 +34,22 @@ def is_norm_scale(name: str, parameter: Any) -> bool:
     return len(gathered_shape(parameter)) == 1 and not name.endswith("bias")
 
 
+def unify_dtypes(model: Any) -> None:
+    """Undo casts that a constructor applied to partitioned parameters, because ZeRO-3 gathers all of them in one dtype."""
+    for parameter in model.parameters():
+        parameter.data = parameter.data.to(local_partition(parameter).dtype)
+
+
+@torch.no_grad()
+def prepare_for_loading(model: Any) -> None:
+    """Clear the padding of all partitions, and give vectors neutral values. Matrices stay uninitialized."""
+    for name, parameter in model.named_parameters():
+        values = local_partition(parameter)
+        if len(gathered_shape(parameter)) == 1:  # Some constructors leave them uninitialized.
+            values.fill_(1.0 if is_norm_scale(name, parameter) else 0.0)
+        values[partition_range(parameter)[1] :].zero_()
+
+
 @torch.no_grad()
 def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
     """Draw weight matrices from a normal distribution and set biases to zero.
@@ -63,12 +79,8 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
             values[low - start : high - start] = normal[low - block.start : high - block.start].to(values)
 
 
-@torch.no_grad()
-def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype, *, matrices: bool = True) -> None:
-    """Raise TrainerError on all ranks if an initialized parameter has the wrong dtype, mean or standard deviation.
-
-    Set `matrices` to False to skip the values of placeholder matrices.
-    """
+def verify_dtypes(model: Any, dtype: torch.dtype) -> None:
+    """Raise TrainerError if a parameter does not have `dtype`, or if a floating-point buffer is not finite fp32."""
     if mismatched := [
         name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype
     ]:
@@ -78,6 +90,15 @@ def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype, 
     for name, buffer in model.named_buffers():
         if buffer.is_floating_point() and (buffer.dtype != torch.float32 or not bool(buffer.isfinite().all())):
             raise TrainerError(f"buffer {name} is {buffer.dtype} or not finite; expected finite torch.float32")
+
+
+@torch.no_grad()
+def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype, *, matrices: bool = True) -> None:
+    """Raise TrainerError on all ranks if an initialized parameter has the wrong dtype, mean or standard deviation.
+
+    Set `matrices` to False to skip the values of placeholder matrices.
+    """
+    verify_dtypes(model, dtype)
     parameters = {
         name: parameter
         for name, parameter in model.named_parameters()

@@ -1,22 +1,24 @@
 """Balances the load of MoE experts with DeepSeek's two methods: a routing bias and an auxiliary loss.
 
-The routers' correction bias is adjusted toward equal load after every optimizer step; transformers uses it but never updates it.
+The routers' correction bias can be adjusted toward equal load after every optimizer step; transformers never updates it.
 The auxiliary loss is added to the language model loss. Activation checkpointing runs each router twice, so only calls inside
-`ExpertBalance.forward()` are counted.
+`ExpertBalance.forward()` are counted. Padding is not counted.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed
 from torch.nn.functional import normalize
-from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2TopkRouter
-from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkRouter
 
 from ciuic.errors import ConfigurationError
+from ciuic_api.training.model import DEFAULT_BIAS_UPDATE_RATE, MODEL_TYPES, Model
 from ciuic_api.training.spec import Training
+
+from .parts import find_moe_layers, has_bias
 
 DEVICE_LOSS_WEIGHT, COMMUNICATION_LOSS_WEIGHT = 0.05 / 0.003, 0.02 / 0.003
 """The weights of DeepSeek-V2's device-level and communication balance losses, relative to its expert-level loss."""
@@ -31,30 +33,49 @@ class ExpertLoad(NamedTuple):
     """The number of experts, over all layers, that received no token."""
 
 
+def choose_bias_update_rate(model: Model, model_type: str, *, legacy: bool) -> float:
+    """Return the amount by which router biases move in each step. Published biases stay fixed unless the job asks otherwise.
+
+    A `legacy` run started before that default existed, and keeps updating the biases of DeepSeek-V3.
+    """
+    if model.update_router_bias is not None:
+        updates = model.update_router_bias
+    elif legacy:
+        updates = model_type == "deepseek_v3"
+    else:
+        updates = model.pretrained is None or model.bias_update_rate != DEFAULT_BIAS_UPDATE_RATE
+    return model.bias_update_rate if updates else 0.0
+
+
 class ExpertBalance:
-    def __init__(self, model: Any, training: Training, device: torch.device) -> None:
-        routers = {
-            name: module
-            for name, module in model.named_modules()
-            if isinstance(module, (DeepseekV2TopkRouter, DeepseekV3TopkRouter))
-        }
-        self._names, self._routers = list(routers), list(routers.values())
-        self._bias_update_rate = training.model.bias_update_rate
+    def __init__(self, model: Any, training: Training, device: torch.device, *, legacy: bool = False) -> None:
+        """Install the hooks. A `legacy` run keeps the rules that it started with, and counts padding as load."""
+        layers = find_moe_layers(model)
+        self._names, self._routers = list(layers), [layer.router for layer in layers.values()]
+        self.bias_update_rate = choose_bias_update_rate(training.model, model.config.model_type, legacy=legacy)
+        self._counts_padding = legacy
+        self._padding: torch.Tensor | None = None
+        """The padding of the latest forward pass. It is kept for the recomputation in the backward pass."""
         self._factor = training.get_aux_loss_coefficient()
         self._devices = training.expert_parallel
         self._in_forward = False
         self._losses: list[torch.Tensor] = []
-        experts = self._routers[0].num_experts if self._routers else 0
+        experts = max((router.num_experts for router in self._routers), default=0)
         self._counts = torch.zeros(len(self._routers), experts, dtype=torch.int64, device=device)
         """Routed token counts since the last update, of shape (layers, experts). They are per rank until `reduce_load`."""
         self._last = self._counts
         """The last step's routed token counts over all ranks, of shape (layers, experts)."""
-        for row, router in enumerate(self._routers):
-            router.register_forward_hook(self._make_router_hook(row))
+        for row, layer in enumerate(layers.values()):
+            layer.experts.register_forward_pre_hook(partial(self._count_load, row), with_kwargs=True)
+            if self._factor:
+                layer.router.register_forward_hook(self._collect_balance_loss)
+        model.register_forward_pre_hook(self._forget_padding)
         model.register_forward_hook(self._collect_builtin_loss)
 
     @contextmanager
-    def forward(self) -> Iterator[None]:
+    def forward(self, padding: torch.Tensor | None = None) -> Iterator[None]:
+        """Count a forward pass. `padding` is a boolean tensor of shape (samples, length) on the model's device."""
+        self._padding = None if self._counts_padding else padding
         self._in_forward = True
         try:
             yield
@@ -68,7 +89,7 @@ class ExpertBalance:
 
     @torch.no_grad()
     def reduce_load(self) -> ExpertLoad | None:
-        """Sum the expert load over all ranks after a step's last forward pass. Return None without DeepSeek routers."""
+        """Sum the expert load over all ranks after a step's last forward pass. Return None without routers."""
         if not self._routers:
             return None
         torch.distributed.all_reduce(self._counts)
@@ -84,18 +105,19 @@ class ExpertBalance:
     @torch.no_grad()
     def update(self, *, applied: bool) -> None:
         """Update the routing bias after an optimizer step. The token counts of a skipped step are unreliable and discarded."""
-        if applied and self._bias_update_rate:
+        if applied and self.bias_update_rate:
             load = self._counts.float()
-            moves = self._bias_update_rate * torch.sign(load.mean(dim=1, keepdim=True) - load)
+            moves = self.bias_update_rate * torch.sign(load.mean(dim=1, keepdim=True) - load)
             for router, move in zip(self._routers, moves, strict=True):
-                if isinstance(router, DeepseekV3TopkRouter):
+                if has_bias(router):
                     router.e_score_correction_bias += move
         self._counts.zero_()
 
     def _collect_builtin_loss(self, model: Any, _inputs: Any, outputs: Any) -> None:
         """Collect the auxiliary loss that non-DeepSeek MoE models compute themselves when `output_router_logits` is set."""
         aux_loss = getattr(outputs, "aux_loss", None)
-        if aux_loss is None and not self._routers and getattr(model.config, "output_router_logits", False):
+        has_own_loss = model.config.model_type in MODEL_TYPES.values()
+        if aux_loss is None and not has_own_loss and getattr(model.config, "output_router_logits", False):
             raise ConfigurationError(
                 f"training.model.config.output_router_logits does nothing: {model.config.model_type} has no balance loss; remove it"
             )
@@ -103,24 +125,44 @@ class ExpertBalance:
             samples, tokens, _ = outputs.logits.shape
             self._losses.append(model.config.router_aux_loss_coef * aux_loss * samples * tokens)
 
-    def _make_router_hook(self, row: int) -> Any:
-        def hook(router: Any, inputs: tuple[torch.Tensor], outputs: tuple[torch.Tensor, ...]) -> None:
-            logits, _, expert_indices = outputs
-            if self._in_forward:
-                self._counts[row] += _multi_hot(expert_indices, like=logits).sum(dim=0).long()
-            if self._factor and torch.is_grad_enabled():  # Recomputation must repeat the same operations.
-                samples, tokens, _ = inputs[0].shape
-                loss = (
-                    self._factor * tokens * compute_balance_loss(router, logits, expert_indices, samples, self._devices)
-                )
-                if self._in_forward:
-                    self._losses.append(loss)
+    def _forget_padding(self, _model: Any, _inputs: Any) -> None:
+        if not self._in_forward:
+            self._padding = None
 
-        return hook
+    def _count_load(self, row: int, _experts: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
+        if not self._in_forward:
+            return
+        expert_indices = (*arguments, *options.values())[1].long()
+        is_token = torch.ones_like(expert_indices)
+        if self._padding is not None:
+            is_token.masked_fill_(self._padding.reshape(-1, 1), 0)
+        # Unlike bincount, this needs no device synchronization.
+        self._counts[row].index_add_(0, expert_indices.flatten(), is_token.flatten())
+
+    def _collect_balance_loss(
+        self, router: Any, inputs: tuple[torch.Tensor], outputs: tuple[torch.Tensor, ...]
+    ) -> None:
+        if not torch.is_grad_enabled():
+            return
+        logits, _, expert_indices = outputs
+        samples, tokens, _ = inputs[0].shape
+        # Recomputation must repeat the same operations, even though it discards the result.
+        loss = (
+            self._factor
+            * tokens
+            * compute_balance_loss(router, logits, expert_indices, samples, self._devices, self._padding)
+        )
+        if self._in_forward:
+            self._losses.append(loss)
 
 
 def compute_balance_loss(
-    router: Any, logits: torch.Tensor, expert_indices: torch.Tensor, samples: int, devices: int = 1
+    router: Any,
+    logits: torch.Tensor,
+    expert_indices: torch.Tensor,
+    samples: int,
+    devices: int = 1,
+    padding: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Return the scalar MoE balance loss `sum_i f_i * P_i`, summed over samples. A perfectly balanced sample contributes 1.
 
@@ -128,8 +170,16 @@ def compute_balance_loss(
     f_i is expert i's selection frequency relative to the mean, and P_i is its mean routing probability. DeepSeek-V2
     (arXiv:2405.04434) counts the actual selections; DeepSeek-V3 (arXiv:2412.19437) counts the top-k without bias and groups.
     If the experts are spread over several `devices`, DeepSeek-V2 adds its device-level and communication balance losses.
+    Tokens for which `padding`, of shape (samples, length), is true are left out.
     """
-    is_v3 = isinstance(router, DeepseekV3TopkRouter)
+
+    def average_tokens(values: torch.Tensor) -> torch.Tensor:
+        if padding is None:
+            return values.mean(dim=1)
+        is_token = ~padding.unsqueeze(2)
+        return (values * is_token).sum(dim=1) / is_token.sum(dim=1).clamp(min=1)
+
+    is_v3 = has_bias(router)
     if is_v3:
         scores = normalize(logits.sigmoid(), p=1, dim=-1)
         expert_indices = scores.topk(router.top_k, dim=-1, sorted=False).indices
@@ -137,8 +187,8 @@ def compute_balance_loss(
         scores = logits.softmax(dim=-1)
     experts = scores.shape[1]
     is_chosen = _multi_hot(expert_indices, like=scores).view(samples, -1, experts)
-    frequency = is_chosen.mean(dim=1) * (experts / expert_indices.shape[1])
-    probability = scores.view(samples, -1, experts).mean(dim=1)
+    frequency = average_tokens(is_chosen) * (experts / expert_indices.shape[1])
+    probability = average_tokens(scores.view(samples, -1, experts))
     total = (frequency * probability).sum()
     if devices == 1 or is_v3:
         return total
@@ -146,7 +196,7 @@ def compute_balance_loss(
     max_devices_per_token: int = min(router.top_k, devices, router.topk_group * max(1, devices // router.num_group))
     load, traffic = (
         frequency.view(samples, devices, -1).mean(dim=2),
-        is_sent.mean(dim=1) * (devices / max_devices_per_token),
+        average_tokens(is_sent) * (devices / max_devices_per_token),
     )
     device_losses = (DEVICE_LOSS_WEIGHT * load + COMMUNICATION_LOSS_WEIGHT * traffic) * probability.view(
         samples, devices, -1
@@ -155,5 +205,5 @@ def compute_balance_loss(
 
 
 def _multi_hot(expert_indices: torch.Tensor, *, like: torch.Tensor) -> torch.Tensor:
-    """Return a multi-hot mask of the selected experts, of shape (tokens, experts). Unlike bincount, this needs no device sync."""
+    """Return a multi-hot mask of the selected experts, of shape (tokens, experts)."""
     return torch.zeros_like(like).scatter_(1, expert_indices, 1.0)

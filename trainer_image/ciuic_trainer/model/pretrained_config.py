@@ -130,6 +130,11 @@ def _rejection(name: str, value: object, problem: str) -> ConfigurationError:
 
 
 _UNUSED_FIELDS = ("quantization_config", "auto_map")
+_KNOWN_UNSUPPORTED = {
+    "deepseek": "its own code needs transformers 4; choose DeepSeek-V2-Lite, or run that code through `command`",
+    "kimi_k2": "it has the architecture of DeepSeek-V3; set model_type to deepseek_v3 in a copy of the model",
+}
+"""The reason and the remedy for published models for which trustRemoteCode is not the solution."""
 _KERNEL_FIELDS = ("attn_implementation", "experts_implementation")
 """These fields, also with an underscore prefix, can name a kernel repository that transformers would download and run."""
 
@@ -172,10 +177,15 @@ def load_pretrained_config(model: Model, directory: Path) -> Any:
         raise
     except Exception as error:  # Each architecture raises its own error types.
         raise ConfigurationError(f"{FIELD}: transformers cannot load {model.pretrained}: {error}") from error
-    if config.get_text_config() is not config or not all(hasattr(config, name) for name in REQUIRED_CONFIG_FIELDS):
+    if config.get_text_config() is not config:
         raise ConfigurationError(
-            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, which the trainer cannot build; choose a"
-            " text-only causal language model"
+            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose language model is only one part of a"
+            " larger model; choose a text-only causal language model"
+        )
+    if missing := [name for name in REQUIRED_CONFIG_FIELDS if not hasattr(config, name)]:
+        raise ConfigurationError(
+            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose configuration has no {missing[0]};"
+            " choose another model"
         )
     _require_same_architecture(model, config)
     config = apply_overrides(
@@ -196,6 +206,8 @@ def _find_config_class(model: Model, stored: dict[str, Any], directory: Path) ->
     problem = f"{FIELD}: {model.pretrained} has the model_type {model_type!r}, for which transformers has no causal language model"
     if "AutoModelForCausalLM" not in stored.get("auto_map", {}):
         raise ConfigurationError(f"{problem}; choose another model")
+    if not model.trust_remote_code and (reason := _KNOWN_UNSUPPORTED.get(model_type)):
+        raise ConfigurationError(f"{problem}, and {reason}")
     if not model.trust_remote_code:
         raise ConfigurationError(
             f"{problem}; review the model's Python files, and set training.model.trustRemoteCode: true to run them"

@@ -19,6 +19,7 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data import remote_files
+from ciuic_trainer.model.parts import find_experts
 from ciuic_trainer.model.pretrained import BlockSize
 from ciuic_trainer.model.pretrained_config import load_pretrained_config, read_stored_config
 from ciuic_trainer.model.trainable import plan_trainable_parameters
@@ -49,7 +50,7 @@ class Pretrained:
                 return rows, columns
         method = quantization.get("quant_method") if isinstance(quantization, dict) else None
         raise ConfigurationError(
-            f"{FIELD}: {self.spec.pretrained} is quantized with {method or 'an unknown method'}, but only FP8 with a"
+            f"{FIELD}: {self.spec.pretrained} is quantized with {method or 'an unknown method'}, but only FP8 and FP4 with a"
             " weight_block_size can be dequantized; use the unquantized version of the model"
         )
 
@@ -128,7 +129,7 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
             " remove it"
         )
     model = _describe_deepseek(spec, config, parameters) or _describe_other(spec, config, parameters)
-    _check_settings(training, model, config)
+    _check_settings(training, model, built)
     updates: dict[str, Any] = {"model": model}
     if training.lora or training.freeze:
         updates["model"] = model.model_copy(update={"trainable_parameters": _count_trainable(training, built)})
@@ -147,7 +148,7 @@ def _count_trainable(training: Training, built: Any) -> int:
 
 
 def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | None:
-    """Describe a model by the sizes of a preset, which allows expert parallelism. Return None if no sizes match it."""
+    """Describe a model by the sizes of a preset, which makes estimates exact. Return None if no sizes match it."""
     scoring = next((scoring for scoring, model_type in MODEL_TYPES.items() if model_type == config.model_type), None)
     if scoring is None:
         return None
@@ -163,21 +164,30 @@ def _describe_other(spec: Model, config: Any, parameters: int) -> Model:
     return spec.model_copy(update={"config": fields, "parameters": parameters})
 
 
-def _check_settings(training: Training, model: Model, config: Any) -> None:
+def _check_settings(training: Training, model: Model, built: Any) -> None:
+    config = built.config
     described = f"{model.pretrained} has the model_type {config.model_type}"
     if training.aux_loss_coefficient and config.model_type not in MODEL_TYPES.values():
         raise ConfigurationError(
             f"training.auxLossCoefficient applies only to deepseek_v2 and deepseek_v3, but {described}; remove it"
         )
     size = training.expert_parallel
-    if size > 1 and model.config is not None:
+    expert_counts = [module.num_experts for module in find_experts(built)]
+    if size > 1 and not expert_counts:
         raise ConfigurationError(
-            f"training.expertParallel is {size} and needs a standard DeepSeek architecture, but {described}; set it to 1"
+            f"training.expertParallel is {size}, but {described}, which has no experts with the common interface of"
+            " transformers; set it to 1"
         )
-    if size > 1 and config.n_routed_experts % size:
+    for experts in expert_counts:
+        if experts % size:
+            raise ConfigurationError(
+                f"training.expertParallel is {size}, which does not divide the {experts} routed experts of"
+                f" {model.pretrained}; change it"
+            )
+    if training.document_masking and any("compressed" in kind for kind in getattr(config, "layer_types", None) or ()):
         raise ConfigurationError(
-            f"training.expertParallel is {size}, which does not divide the {config.n_routed_experts} routed experts of"
-            f" {model.pretrained}; change it"
+            f"training.documentMasking is true, but {described}, whose compressed attention cannot separate the documents in"
+            " a sample; set it to false"
         )
     peak = training.learning_rate.peak
     if peak > MAX_PEAK_LEARNING_RATE and model.dimensions().parameters > LARGE_MODEL_PARAMETERS:

@@ -1,0 +1,138 @@
+"""Generates the table of supported models by training, resuming and exporting a shrunken copy of each one.
+
+To update docs/supported-models.md, run this module with GOLDEN=write.
+"""
+
+import json
+import os
+import re
+from functools import partial
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.patches import after_build
+from tests.component.train.published_configs import SUPPORTED, UNSUPPORTED, write_model
+from tests.support.chat_models import get_template, make_messages, write_tokenizer
+from tests.support.processes.ranks import call, job
+
+pytestmark = pytest.mark.suite("models")
+PAGE = Path(__file__).parents[3] / "docs/supported-models.md"
+
+
+def check_row(name: str, *cells: str) -> None:
+    """Compare a model's row with the page, or replace the row."""
+    row, page = f"| {' | '.join((name, *cells))} |", PAGE.read_text()
+    (current,) = re.findall(rf"^\| {re.escape(name)} \|.*$", page, re.MULTILINE)
+    if os.environ.get("GOLDEN") == "write":
+        PAGE.write_text(page.replace(current, row))
+    else:
+        assert current == row, "run this test with GOLDEN=write"
+
+
+def load_reference(directory: Path) -> Any:
+    """Load and dequantize a model with transformers alone."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    model, report = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32, output_loading_info=True)
+    assert not report["missing_keys"], report
+    return model
+
+
+def save_reference(source: Path, file: Path) -> None:
+    import torch
+
+    torch.save(load_reference(source).state_dict(), file)
+
+
+def require_same_weights(file: Path) -> None:
+    def compare(engine: Any) -> None:
+        import torch
+
+        from ciuic.engine.adapter import local_partition, partition_range
+
+        expected = torch.load(file)
+        for name, parameter in engine.module.named_parameters():
+            start, length = partition_range(parameter)
+            actual = local_partition(parameter)[:length]
+            assert torch.equal(actual, expected[name].flatten()[start : start + length].to(actual)), name
+        for name, buffer in engine.module.named_buffers():
+            assert name not in expected or torch.equal(buffer, expected[name]), name
+
+    after_build(compare)
+
+
+def list_unchanged_parts(source: Path, export: Path) -> list[str]:
+    """Check that exactly the tensors for which transformers computes a gradient have changed, and name the others."""
+    import torch
+
+    before, after = load_reference(source), load_reference(export).state_dict()
+    tokens = torch.randint(264, (1, 160))
+    before(input_ids=tokens, labels=tokens, use_cache=False).loss.backward()
+    tensors = before.state_dict(keep_vars=True)
+    unchanged = {name for name, values in tensors.items() if torch.equal(values, after[name])}
+    untrainable = {name for name, values in tensors.items() if values.grad is None}
+    assert unchanged == untrainable, unchanged ^ untrainable
+    parts = {"indexer": "indexer", "e_score_correction_bias": "router biases", "tid2eid": "routing tables"}
+    return [label for part, label in parts.items() if any(part in name for name in unchanged)]
+
+
+def build_training(directory: Path) -> dict[str, Any]:
+    write_tokenizer(directory / "model", get_template("llama3"))
+    lines = (json.dumps({"messages": make_messages(f"Double {n}.", str(2 * n))}) for n in range(40))
+    (directory / "chat.jsonl").write_text("\n".join(lines))
+    return {
+        "steps": 3,
+        "model": {"pretrained": str(directory / "model")},
+        "data": {"path": str(directory / "chat.jsonl"), "heldOutEvery": 0},
+        "sequenceLength": 160,
+        "microBatchSize": 1,
+        "accumulation": {"steps": 1},
+        "precision": "bf16",
+        "learningRate": {"peak": 1e-3, "warmupSteps": 0},
+        "export": {"path": str(directory / "export")},
+    }
+
+
+@pytest.mark.parametrize("name", SUPPORTED)
+def test_model_trains_resumes_and_exports(context: ForkServerContext, tmp_path: Path, name: str) -> None:
+    config, settings = SUPPORTED[name]
+    source, reference, has_experts = tmp_path / "model", tmp_path / "reference.pt", "moe_intermediate_size" in config
+    call(context, write_model, source, config)
+    call(context, save_reference, source, reference)
+    ranks = 2 if has_experts else 1
+    fields = build_training(tmp_path) | settings | {"expertParallel": ranks}
+    with job(context, tmp_path / "job", fields, world_size=ranks, memory_every=2) as running:
+        first = running.start(1, patch=partial(require_same_weights, reference))
+        assert not any(first.wait()), first.outputs()
+        resumed = running.start(2, restore=CheckpointId(2, 1))
+        assert not any(resumed.wait()), resumed.outputs()
+    assert resumed.losses() == {3: first.losses()[3]}
+    assert ("busiest_expert" in first.records("step")[0]) == has_experts
+    unchanged = call(context, list_unchanged_parts, source, tmp_path / "export")
+    assert ("can get no gradient" in first.output(0)) == ("indexer" in unchanged)
+    weights = "FP8" if "quantization_config" in config else "Unquantized"
+    check_row(
+        name,
+        f"`{config['model_type']}`",
+        weights + (" and FP4" if "expert_dtype" in config else ""),
+        "Yes" if has_experts else "No experts",
+        ", ".join(unchanged).capitalize() or "None",
+        ", ".join(f"`{field}: {json.dumps(value)}`" for field, value in settings.items()) or "None",
+    )
+
+
+@pytest.mark.parametrize("name", UNSUPPORTED)
+def test_unsupported_model_gets_a_reason(context: ForkServerContext, tmp_path: Path, name: str) -> None:
+    fields = build_training(tmp_path)
+    (tmp_path / "model/config.json").write_text(json.dumps(UNSUPPORTED[name]))
+    with job(context, tmp_path / "job", fields, world_size=1) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (1,), attempt.outputs()
+    reasons = re.findall(rf"training.model.pretrained: {re.escape(str(tmp_path))}/model (.*)", attempt.output(0))
+    assert reasons, attempt.outputs()
+    check_row(name, f"It {reasons[-1]}.")

@@ -1,0 +1,48 @@
+"""Finds the experts, routers and indexers of a model by the interfaces that all models in transformers share."""
+
+from typing import Any, NamedTuple
+
+
+class MoeLayer(NamedTuple):
+    router: Any
+    """The module that selects `top_k` of its `num_experts` for each token."""
+    experts: Any
+    """The module that is called with the hidden states, the indices of the selected experts and their weights."""
+
+
+def find_experts(model: Any) -> list[Any]:
+    """Return the modules that implement the experts interface. The first dimension of their weights is the expert."""
+    # transformers' `use_experts_implementation` decorator sets this attribute.
+    return [module for module in model.modules() if hasattr(module, "is_concatenated")]
+
+
+def find_moe_layers(model: Any) -> dict[str, MoeLayer]:
+    """Return each router that is next to a module of experts, together with these experts, by the router's name."""
+    all_experts = set(find_experts(model))
+    layers = {}
+    for prefix, block in model.named_modules():
+        experts = next((child for child in block.children() if child in all_experts), None)
+        if experts is None:
+            continue
+        for name, child in block.named_children():
+            if child is not experts and hasattr(child, "top_k") and hasattr(child, "num_experts"):
+                layers[f"{prefix}.{name}"] = MoeLayer(child, experts)
+    return layers
+
+
+def has_bias(router: Any) -> bool:
+    """Return whether a router has a load-balancing bias that gradients do not train."""
+    return "e_score_correction_bias" in dict(router.named_buffers(recurse=False))
+
+
+def find_biased_routers(model: Any) -> dict[str, Any]:
+    """Return the MoE routers that have a load-balancing bias, by module name."""
+    return {name: module for name, module in model.named_modules() if has_bias(module)}
+
+
+def list_parameters_without_gradient(model: Any) -> list[str]:
+    """Return the names of the parameters that the language model loss cannot train.
+
+    The indexer of sparse attention returns only the indices of tokens, so no gradient flows through it.
+    """
+    return [name for name, _ in model.named_parameters() if "indexer" in name.split(".")]
