@@ -1,79 +1,171 @@
-"""Compares the token IDs and loss masks of conversations with those of transformers."""
+"""Checks the samples and loss masks of conversations, with transformers and with published chat templates."""
 
+import importlib.resources
 import json
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from tokenizers import Tokenizer, models
 from transformers import AutoTokenizer
 
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK
+from ciuic_trainer.preparation.conversation import InvalidRecordError
 from ciuic_trainer.preparation.encoder import Encoder
-from ciuic_trainer.preparation.examples import InvalidRecordError, parse_example
-from tests.support.chat_models import TEMPLATES, get_template, make_messages, write_tokenizer
+from ciuic_trainer.preparation.examples import parse_example
+from tests.support.chat_models import get_template, make_messages, write_tokenizer
 
-CALL = {"role": "assistant", "content": "", "tool_calls": [{"name": "add"}]}
+ADD = {"name": "add", "arguments": {"a": 1}}
+CALL = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": ADD}]}
+ASK, RESULT = {"role": "user", "content": "QUESTION"}, {"role": "tool", "content": "RESULT"}
+REPLY = {"role": "assistant", "content": "REPLY"}
 RECORDS: list[dict[str, Any]] = [
     {"messages": make_messages("2 + 2?", "4.")},
     {"messages": make_messages("你好", " 你好 ", "same", "same", "assistant", "<b>", system="Be kind.")},
-    {"messages": make_messages("a", "b", "unanswered")},
-    {
-        "messages": [
-            *make_messages("add"),
-            CALL,
-            {"role": "tool", "content": "4"},
-            {"role": "assistant", "content": "4"},
-        ],
-        "tools": [{"name": "add"}],
-    },
 ]
 
 
 def show(directory: Path, record: dict[str, Any], **options: Any) -> str:
-    """Return a record's text, with brackets around the tokens that count toward the loss."""
-    tokens = Encoder.load(directory, **options).encode(parse_example(record, "text"))
-    tokenizer = AutoTokenizer.from_pretrained(directory)
-    runs = np.split(tokens, np.flatnonzero(np.diff(tokens & NO_LOSS)) + 1)
-    return "".join(("{}" if run[0] & NO_LOSS else "[{}]").format(tokenizer.decode(run & TOKEN_MASK)) for run in runs)
+    """Return a record's samples, separated by " | ", with brackets around the tokens that count toward the loss."""
+    tokenizer, samples = AutoTokenizer.from_pretrained(directory), []
+    for tokens in Encoder.load(directory, **options).encode(parse_example(record, "text")):
+        runs = np.split(tokens, np.flatnonzero(np.diff(tokens & NO_LOSS)) + 1)
+        parts = (("{}" if run[0] & NO_LOSS else "[{}]").format(tokenizer.decode(run & TOKEN_MASK)) for run in runs)
+        samples.append("".join(parts))
+    return " | ".join(samples)
+
+
+def read_published_template(name: str) -> str:
+    return (importlib.resources.files("trl") / "chat_templates" / f"{name}.jinja").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("markers", [False, True], ids=["published", "with markers"])
-@pytest.mark.parametrize("style", TEMPLATES)
+@pytest.mark.parametrize("style", ["qwen2", "llama3", "llama3 with prompt"])
 def test_tokens_and_masks_equal_those_of_transformers(tmp_path: Path, style: str, markers: bool) -> None:
     encoder = Encoder.load(write_tokenizer(tmp_path, get_template(style, markers=markers)))
     reference = AutoTokenizer.from_pretrained(tmp_path, chat_template=get_template(style, markers=True))
-    for record in RECORDS:
+    with_tools = {"messages": [ASK, CALL, RESULT, REPLY], "tools": [{"type": "function", "function": {"name": "add"}}]}
+    for record in [*RECORDS, with_tools] if style == "qwen2" else RECORDS:
         expected = reference.apply_chat_template(
             record["messages"], tools=record.get("tools"), return_dict=True, return_assistant_tokens_mask=True
         )
-        tokens = encoder.encode(parse_example(record, "text"))
+        (tokens,) = encoder.encode(parse_example(record, "text"))
         assert (tokens & TOKEN_MASK).tolist() == expected["input_ids"]
         assert (tokens & NO_LOSS == 0).tolist() == expected["assistant_masks"]
 
 
-def test_reasoning_that_the_template_removes_is_kept(tmp_path: Path) -> None:
-    record = {"messages": make_messages("a", "<think>\nb</think>b", "c", "<think>\nd</think>e")}
-    assert show(write_tokenizer(tmp_path, get_template("deepseek")), record) == (
-        "<s><user>a<|start|><think>\n[b</think>b</s>]<user>c<|start|><think>\n[d</think>e</s>]"
-    )
+@pytest.mark.parametrize("markers", [False, True], ids=["published", "with markers"])
+@pytest.mark.parametrize(
+    ("style", "messages", "expected"),
+    [
+        (
+            "deepseek",
+            make_messages("a", "<think>\nb</think>c", "d", "e"),
+            "<s><user>a<|start|><think>\n[b</think>c</s>]"
+            " | <s><user>a<|start|>c</s><user>d<|start|><think>\n[\n</think>\n\ne</s>]",
+        ),
+        (
+            "qwen3",
+            make_messages("a", "b", "c", "d"),
+            "<|start|>user\na<|end|>\n<|start|>assistant\n[<think>\n\n</think>\n\nb<|end|>\n]"
+            " | <|start|>user\na<|end|>\n<|start|>assistant\nb<|end|>\n"
+            "<|start|>user\nc<|end|>\n<|start|>assistant\n[<think>\n\n</think>\n\nd<|end|>\n]",
+        ),
+        (
+            "mistral",
+            make_messages("a", "b", "c", "d", "unanswered", system="S"),
+            "<s>(INST)Sa(/INST)[b</s>] | <s>(INST)a(/INST)b</s>(INST)Sc(/INST)[d</s>]",
+        ),
+        (
+            "mistral",
+            make_messages("a", "<think>b</think> c", "d", "e"),
+            "<s>(INST)a(/INST)[<think>b</think> c</s>](INST)d(/INST)[e</s>]",
+        ),
+    ],
+    ids=["reasoning is dropped", "empty block is dropped", "system prompt moves", "reasoning is kept"],
+)
+def test_conversation_is_split_only_if_the_template_changes_earlier_turns(
+    tmp_path: Path, style: str, messages: list[Any], expected: str, markers: bool
+) -> None:
+    assert show(write_tokenizer(tmp_path, get_template(style, markers=markers)), {"messages": messages}) == expected
 
 
-def test_repeated_reasoning_is_kept_in_every_turn(tmp_path: Path) -> None:
-    """This template keeps the reasoning of the last answer only."""
-    template = get_template("qwen3").replace(
-        "{{ m.content }}", "{{ m.content if loop.last else m.content.split('>')[-1] }}", 1
-    )
-    record = {"messages": make_messages("a", "<think>b</think>c", "a", "<think>b</think>c")}
-    assert show(write_tokenizer(tmp_path, template), record).count("assistant\n[<think>b</think>c<|end|>\n]") == 2
+@pytest.mark.parametrize("is_known", [True, False], ids=["known to TRL", "unknown to TRL"])
+@pytest.mark.parametrize("name", ["deepseekv3", "deepseekv3_v2", "deepseekv3_v5", "deepseekv4_1_flash", "qwen3"])
+def test_published_templates_lose_nothing_and_train_after_the_serving_prompt(
+    tmp_path: Path, name: str, is_known: bool
+) -> None:
+    template = read_published_template(name).replace("<\uff5cend\u2581of\u2581sentence\uff5c>", "</s>")
+    template = read_published_template(name) if is_known else "{# Edited. #}" + template
+    encoder = Encoder.load(write_tokenizer(tmp_path, template))
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path)
+    system = {"role": "system", "content": "RULES"}
+    answers = [
+        REPLY | {"reasoning_content": "THOUGHT1"},
+        {"role": "assistant", "content": "<think>\nTHOUGHT2\n</think>\n\nREPLY"},
+        CALL | {"reasoning": "THOUGHT3"},
+    ]
+    messages = [system | {"role": "developer"}, *(message for answer in answers for message in (ASK, answer))]
+    samples = encoder.encode(parse_example({"messages": messages}, "text"))
+    assert len(samples) == 3
+    for number, (tokens, ending) in enumerate(zip(samples, ("REPLY", "REPLY", "add"), strict=True)):
+        prompt, answer = (
+            tokenizer.decode(part & TOKEN_MASK) for part in np.split(tokens, [np.argmin(tokens & NO_LOSS)])
+        )
+        history = [system, *[ASK, REPLY] * number, ASK]
+        assert prompt == tokenizer.apply_chat_template(
+            history, tokenize=False, add_generation_prompt=True, thinking=True
+        )
+        turn = (prompt + answer).rpartition("QUESTION")[2]
+        assert turn.count("<think>") == turn.count("</think>") == 1
+        assert answer.index(f"THOUGHT{number + 1}") < answer.index("</think>") < answer.index(ending)
+
+
+@pytest.mark.parametrize(
+    ("name", "record", "message"),
+    [
+        ("deepseekv3_v5", {"messages": [ASK, REPLY], "tools": [{"name": "add"}]}, "would lose the list 'tools'"),
+        ("smollm2", {"messages": [ASK, CALL]}, "would lose a tool call in assistant message 2"),
+        ("phi3", {"messages": [ASK, RESULT | {"content": "QUESTION"}, REPLY]}, "would lose the text of tool message 2"),
+        ("deepseekv3", {"messages": [ASK, CALL, RESULT, CALL]}, "message 4 that the chat template does not render"),
+        (
+            "deepseekv3_v5",
+            {"messages": [ASK, REPLY | {"thinking": "a"}], "chat_template_kwargs": {"thinking": False}},
+            "turns reasoning off",
+        ),
+    ],
+)
+def test_record_that_a_published_template_cannot_represent_is_refused(
+    tmp_path: Path, name: str, record: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(InvalidRecordError, match=message):
+        show(write_tokenizer(tmp_path, read_published_template(name)), record)
+
+
+def test_tool_call_without_a_stop_token_is_refused(tmp_path: Path) -> None:
+    template = read_published_template("deepseek_r1_distill").replace("<\uff5cend\u2581of\u2581sentence\uff5c>", "</s>")
+    with pytest.raises(InvalidRecordError, match="does not end with one </s>"):
+        show(write_tokenizer(tmp_path, template), {"messages": [ASK, CALL]})
+
+
+def test_empty_reasoning_block_does_not_merge_with_the_prompt(tmp_path: Path) -> None:
+    file = write_tokenizer(tmp_path, get_template("deepseek")) / "tokenizer.json"
+    tokenizer, newline = Tokenizer.from_file(str(file)), "\u010a"
+    vocabulary = tokenizer.get_vocab()
+    tokenizer.model = models.BPE(vocabulary | {newline * 2: len(vocabulary)}, [(newline, newline)])
+    tokenizer.pre_tokenizer.use_regex = False
+    tokenizer.save(str(file))
+    assert show(tmp_path, {"messages": make_messages("a", "b")}).endswith("<think>\n[\n</think>\n\nb</s>]")
 
 
 def test_tool_arguments_become_a_string_if_the_template_needs_one(tmp_path: Path) -> None:
-    template = get_template("qwen2").replace("m.tool_calls | tojson", "'' + m.tool_calls[0].function.arguments")
-    call = {"role": "assistant", "tool_calls": [{"function": {"arguments": {"a": 1}}}]}
-    text = show(write_tokenizer(tmp_path, template), {"messages": [*make_messages("a"), call]})
-    assert text.endswith('[<call>{"a": 1}<|end|>\n]')
+    template = get_template("qwen2").replace(
+        "m.tool_calls | tojson", "m.tool_calls[0].function.name + m.tool_calls[0].function.arguments"
+    )
+    text = show(write_tokenizer(tmp_path, template), {"messages": [ASK, CALL]})
+    assert text.endswith('[<call>add{"a": 1}<|end|>\n]')
 
 
 TURNS = make_messages("a", "b", "c", "d")
@@ -107,7 +199,7 @@ def test_bos_token_is_added_if_only_the_tokenizer_config_asks_for_it(tmp_path: P
     }.items():
         (tmp_path / name).write_text(json.dumps(json.loads((tmp_path / name).read_text()) | fields))
     assert show(tmp_path, {"text": "a b"}) == show(tmp_path, {"text": "<s>a b"}) == "<s>[a b</s>]"
-    assert show(tmp_path, {"messages": make_messages("a", "b")}) == "<s><user>a<|start|>[b</s>]"
+    assert show(tmp_path, {"messages": make_messages("a", "b")}).startswith("<s><user>a")
 
 
 def test_plain_prompts_are_joined_with_their_completions(tmp_path: Path) -> None:

@@ -62,6 +62,7 @@ def train_with_plain_loop(
     from ciuic_trainer.data.sources import LocalFiles
 
     model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    model.get_input_embeddings().padding_idx = None  # The trainer also updates the row of the padding token.
     tokenizer = AutoTokenizer.from_pretrained(training.model.pretrained, chat_template=template)
     encodings = [
         tokenizer.apply_chat_template(

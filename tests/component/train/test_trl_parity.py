@@ -41,8 +41,11 @@ FORMATS: dict[str, list[dict[str, Any]]] = {
     "text": [{"text": "<|im_start|>user\n2 plus 2?<|im_end|>\n"}],
 }
 KNOWN_DIFFERENCES = {
-    # TRL replaces the published template with one that adds an empty reasoning block to earlier answers.
-    "qwen3": {"several turns"},
+    # TRL trains on one sample even if a server would render its earlier turns differently, and opens no empty reasoning block.
+    "deepseekv3": {"single turn", "several turns", "reasoning", "message lists"},
+    "deepseek_r1_distill": {"single turn", "several turns", "reasoning", "message lists"},
+    "deepseekv3_v2": {"reasoning"},
+    "qwen3": {"several turns", "reasoning"},
     # The test's tokenizer merges the prompt's two final newlines only at the end of a text, so TRL counts them as answer.
     "llama3": {"message lists"},
     "llama3_1": {"message lists"},
@@ -71,7 +74,7 @@ def test_tokens_and_labels_equal_those_of_trl(references: Path, template: str) -
     different = set()
     for kind, rows in json.loads((references / template / "expected.json").read_text()).items():
         for record, expected in zip(FORMATS[kind], rows, strict=True):
-            tokens = encoder.encode(parse_example(record, "text")).astype(np.int64)
+            tokens = np.concatenate(encoder.encode(parse_example(record, "text"))).astype(np.int64)
             labels = np.where(tokens & NO_LOSS, -100, tokens & TOKEN_MASK).tolist()
             if (tokens & TOKEN_MASK).tolist() != expected["input_ids"] or labels[1:] != expected["labels"][1:]:
                 different.add(kind)
@@ -95,6 +98,4 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, model: str, refer
     marked = (references / "smollm2_training.jinja").read_text()
     expected = call(context, train_with_plain_loop, running.training, marked, tmp_path / "datasets/0", 3, 3)
     print("trainer:", attempt.losses(), "plain loop:", expected)
-    assert attempt.losses()[1] == pytest.approx(expected[0], abs=1e-5)
-    # After an update, the measured difference is up to 8e-5. See docs/data.md.
-    assert list(attempt.losses().values()) == pytest.approx(expected, abs=2e-4)
+    assert list(attempt.losses().values()) == pytest.approx(expected, abs=1e-5)

@@ -28,8 +28,9 @@ from ciuic_trainer.data.dataset import (
 )
 from ciuic_trainer.data.packing import RECORD_DTYPE
 
+from .conversation import InvalidRecordError
 from .encoder import Encoder
-from .examples import Example, InvalidRecordError, Text, parse_example
+from .examples import Example, Text, parse_example
 from .raw_files import TOKEN_SUFFIXES, RawFile, split_suffixes
 from .readers import OnRead, read_records, read_token_documents
 
@@ -63,7 +64,7 @@ def build_dataset(
 
     The dataset is not complete until `write_manifest` is called.
     """
-    documents: Iterable[Tokens]
+    records: Iterable[list[Tokens]]
     token_files = [file for file in files if split_suffixes(file.name)[0] in TOKEN_SUFFIXES]
     if token_files:
         if others := [file for file in files if file not in token_files]:
@@ -72,18 +73,21 @@ def build_dataset(
                 " *.bin"
             )
         has_records = is_flagged = False
-        documents = itertools.chain.from_iterable(
-            read_token_documents(file, encoder.end_token, encoder.vocabulary_size, on_read) for file in files
+        records = (
+            [document]
+            for file in files
+            for document in read_token_documents(file, encoder.end_token, encoder.vocabulary_size, on_read)
         )
     else:
         examples = read_examples(files, options, on_read)
         first = list(itertools.islice(examples, 1))
         has_records = any(not isinstance(example, Text) for _, example in first)
         is_flagged = has_records or encoder.flags_text
-        documents = _encode_all(encoder, itertools.chain(first, examples))
+        records = _encode_all(encoder, itertools.chain(first, examples))
     writers = {split: _ShardWriter(directory, split, options.shard_tokens, has_records) for split in Split}
-    for number, document in enumerate(documents):
-        writers[options.choose_split(number)].write(document)
+    for number, documents in enumerate(records):
+        for document in documents:  # The samples of one conversation overlap, so they must be in the same split.
+            writers[options.choose_split(number)].write(document)
     shards = tuple(shard for writer in writers.values() for shard in writer.finish())
     if not any(shard.split is Split.TRAIN for shard in shards):
         raise ConfigurationError(f"{files[0].name} has no records for training; add some, or hold out fewer")
@@ -124,13 +128,13 @@ def read_examples(files: Sequence[RawFile], options: BuildOptions, on_read: OnRe
             yield location, example
 
 
-def _encode_all(encoder: Encoder, examples: Iterator[Located]) -> Iterator[Tokens]:
+def _encode_all(encoder: Encoder, examples: Iterator[Located]) -> Iterator[list[Tokens]]:
     """Encode examples in order. Chat templates run in Python, so only processes can render them in parallel."""
     chunks = iter(lambda: list(itertools.islice(examples, CHUNK_EXAMPLES)), [])
     workers = min(count_usable_cpus(), MAX_WORKERS)
     for chunk in itertools.islice(chunks, SERIAL_CHUNKS if workers > 1 else None):
         yield from _encode_chunk(encoder, chunk)
-    pending: deque[Future[list[Tokens]]] = deque()
+    pending: deque[Future[list[list[Tokens]]]] = deque()
     with ProcessPoolExecutor(workers, multiprocessing.get_context("fork"), _worker_encoder.append, (encoder,)) as pool:
         for chunk in chunks:
             pending.append(pool.submit(_encode_in_worker, chunk))
@@ -144,11 +148,11 @@ _worker_encoder: list[Encoder] = []
 """In a worker process, this holds the encoder that it inherited."""
 
 
-def _encode_in_worker(chunk: list[Located]) -> list[Tokens]:
+def _encode_in_worker(chunk: list[Located]) -> list[list[Tokens]]:
     return _encode_chunk(_worker_encoder[0], chunk)
 
 
-def _encode_chunk(encoder: Encoder, chunk: list[Located]) -> list[Tokens]:
+def _encode_chunk(encoder: Encoder, chunk: list[Located]) -> list[list[Tokens]]:
     documents = []
     for location, example in chunk:
         try:

@@ -1,39 +1,75 @@
-"""Renders conversations with a model's chat template, and finds the text that the assistant generates.
+"""Converts a conversation to training samples with a model's chat template.
 
-transformers can only do the latter if the template has `{% generation %}` markers, which most published templates lack. Without
-them, an assistant turn starts where the prompt for that turn ends, and it includes the tokens that end the turn.
+A published template builds prompts for serving. It may drop reasoning, tool calls or whole messages, so its output is never
+trusted. Two invariants hold for every record, or the record is refused:
+
+1. Each piece of the record reaches the tokens. A copy of the record with a tag at both ends of each piece is rendered too,
+   because a short text could occur in the output by chance.
+2. The text before an answer equals the prompt that a server builds for it. Each answer is rendered separately and appended to
+   that prompt. It shares a sample with the previous answer only if its prompt starts with that sample.
+
+The prompts come from the model's own template. The answers come from TRL's training version of it, if there is one, whose
+`{% generation %}` markers say where an answer ends. Without markers, an answer ends with the tokens that close its turn.
 """
 
-import copy
 import json
 import re
 from collections.abc import Sequence
-from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from .examples import Conversation, InvalidRecordError, Message
+from .conversation import (
+    ASSISTANT,
+    REASONING_END,
+    REASONING_START,
+    USER,
+    Conversation,
+    InvalidRecordError,
+    Message,
+    ToolCall,
+)
 
 Mask = npt.NDArray[np.bool_]
+Variables = dict[str, Any]
 
-REASONING_END = "</think>"
+THINKING_SWITCHES = ("thinking", "enable_thinking", "thinking_mode")
+"""Templates select their reasoning mode with these variables."""
+_THINKING_ON = {"thinking": True, "enable_thinking": True}
 _MARKER = re.compile(r"\{%-?\s*generation\s*-?%\}")
-_PLACEHOLDER = "\ue000{}\ue001"
-"""These private-use characters do not occur in templates, and whitespace trimming keeps them."""
-_PROBE = _PLACEHOLDER.format("")
-_PROBE_QUESTION = {"role": "user", "content": _PROBE}
-_EMPTY_REASONING = re.compile(r"(<think>\s*)?</think>\s*\Z")
-_USE_MARKERS = "set training.data.chatTemplate or --chat-template to a template with {% generation %} markers"
+_TRAILING_TAGS = re.compile(r"(?:<think>\s*</think>|<think>|</think>)\s*\Z")
+_LEADING_TAGS = re.compile(r"\A(?:<think>\s*</think>|<think>|</think>)\s*")
+_PROBE = "CiuicProbe"
+_QUESTION = Message(USER, "?")
+_SET_TEMPLATE = "set training.data.chatTemplate or --chat-template to a template"
+
+
+class TemplateMismatchError(InvalidRecordError):
+    """A record is well-formed, but the chat template cannot represent it."""
+
+
+class _Answer(NamedTuple):
+    header: str
+    """The text after the prompt that the template's markers exclude from the loss."""
+    text: str
+    trailer: str
+    """The text that the template appends although the model does not generate it."""
+
+
+class _Sample(NamedTuple):
+    text: str
+    answers: list[tuple[int, int]]
+    """The start and end of each answer in `text`."""
+    trailer: str
 
 
 class _TurnEnd(NamedTuple):
     closing: str
     """The text that ends every answer."""
     trailer: str
-    """The text that the template appends to a conversation although the model does not generate it."""
     stop_token: int | None
 
 
@@ -41,22 +77,22 @@ class ChatTemplate:
     def __init__(self, tokenizer: Any) -> None:
         """Use the chat template of a transformers tokenizer."""
         self._tokenizer = tokenizer
+        self._renderers: dict[bool, tuple[_Renderer, _Renderer]] = {}
 
-    def encode(self, conversation: Conversation) -> tuple[list[int], Mask]:
-        """Return the token IDs and which of them count toward the loss. Raises InvalidRecordError."""
-        try:
-            return self._encode(conversation)
-        except InvalidRecordError:
-            # Most templates expect the arguments of a tool call as an object, but DeepSeek's expect a JSON string.
-            messages = [_serialize_arguments(message) for message in conversation.messages]
-            with suppress(InvalidRecordError):
-                return self._encode(conversation._replace(messages=messages))
-            raise
+    def encode(self, conversation: Conversation) -> list[tuple[list[int], Mask]]:
+        """Return the token IDs of each sample, and which of them count toward the loss. Raises InvalidRecordError."""
+        samples = self._render_samples(conversation)
+        tagged, tags = _tag_pieces(conversation)
+        text = "".join(sample.text for sample in self._render_samples(tagged))
+        for tag, problem in tags.items():
+            if tag not in text:
+                raise TemplateMismatchError(problem)
+        return [self._tokenize(sample) for sample in samples]
 
     @cached_property
     def answer_header(self) -> str:
         """Return the text between a question and the answer."""
-        return _Renderer(self._tokenizer, {}).render([_PROBE_QUESTION], prompt=True).partition(_PROBE)[2]
+        return self._get_renderers()[0].render([Message(USER, _PROBE)], {}, prompt=True).partition(_PROBE)[2]
 
     def find_stop_token(self) -> int | None:
         """Return the ID of the special token that ends an answer, or None if there is none."""
@@ -65,48 +101,120 @@ class ChatTemplate:
         except InvalidRecordError:  # The template may require a system message or tools.
             return None
 
-    def _encode(self, conversation: Conversation) -> tuple[list[int], Mask]:
-        renderer = _Renderer(self._tokenizer, conversation.options)
-        template = self._tokenizer.get_chat_template(None, conversation.options.get("tools"))
-        answers = [index for index, message in enumerate(conversation.messages) if message["role"] == "assistant"]
-        if conversation.trained == answers and _MARKER.search(template):
-            require_unicode(renderer.render(conversation.messages))
-            encoded = renderer.apply(conversation.messages, return_dict=True, return_assistant_tokens_mask=True)
-            return encoded["input_ids"], np.array(encoded["assistant_masks"], dtype=bool)
-        messages = renderer.protect_reasoning(conversation.messages)
-        text = require_unicode(renderer.render(messages))
-        encoding = self._tokenizer.backend_tokenizer.encode(text, add_special_tokens=False)
-        offsets = np.array(encoding.offsets).reshape(-1, 2)
-        mask = np.zeros(len(offsets), dtype=bool)
-        previous_end = 0
-        for index in conversation.trained:
-            start = _find_start(renderer, text, messages, index)
-            end = self._find_end(renderer, text, messages, index, start)
-            if not previous_end <= start < end:
-                raise InvalidRecordError(f"has an answer in message {index + 1} that cannot be located; {_USE_MARKERS}")
-            mask |= (offsets[:, 1] > start) & (offsets[:, 0] < end)
-            previous_end = end
-        return encoding.ids, mask
+    def _get_renderers(self, *, has_tools: bool = False) -> tuple["_Renderer", "_Renderer"]:
+        """Return the renderers of prompts and of answers. A tokenizer can have a separate template for tools."""
+        if has_tools not in self._renderers:
+            try:
+                template = self._tokenizer.get_chat_template(None, [] if has_tools else None)
+            except ValueError as error:
+                raise TemplateMismatchError(f"has no default chat template; {_SET_TEMPLATE}") from error
+            serving = training = _Renderer(self._tokenizer, template)
+            if patched := _find_training_template(self._tokenizer, template):
+                training = _Renderer(self._tokenizer, patched)
+            self._renderers[has_tools] = serving, training
+        return self._renderers[has_tools]
 
-    def _find_end(self, renderer: "_Renderer", text: str, messages: list[Message], index: int, start: int) -> int:
-        """Return the position in `text` after the answer in a message, or 0 if it cannot be found."""
-        closing, trailer, _ = self._turn_end
-        if not closing.strip():
-            raise InvalidRecordError(
-                f"cannot teach the model to stop, because the chat template does not end an assistant turn; {_USE_MARKERS}"
+    def _render_samples(self, conversation: Conversation) -> list[_Sample]:
+        messages, tools, variables = conversation
+        serving, training = self._get_renderers(has_tools=bool(tools))
+        if any(message.has_reasoning for message in messages) and variables.keys().isdisjoint(THINKING_SWITCHES):
+            variables = variables | _THINKING_ON
+        if tools:
+            variables = variables | {"tools": tools}
+        samples: list[_Sample] = []
+        for index, message in enumerate(messages):
+            if not message.is_trained:
+                continue
+            history = messages[:index]
+            prompt = serving.render(history, variables, prompt=True)
+            own_prompt = prompt if training is serving else training.render(history, variables, prompt=True)
+            answer = self._render_answer(training, history, message, variables, own_prompt)
+            self._require_closed_calls(training, message, answer)
+            earlier = samples.pop().answers if samples and prompt.startswith(samples[-1].text) else []
+            text = prompt + answer.header + answer.text
+            samples.append(_Sample(text, [*earlier, (len(text) - len(answer.text), len(text))], answer.trailer))
+        return samples
+
+    def _render_answer(
+        self, renderer: "_Renderer", history: list[Message], message: Message, variables: Variables, prompt: str
+    ) -> _Answer:
+        """Return the text that the model must generate after `prompt`."""
+        match = _TRAILING_TAGS.search(prompt[-64:])
+        tags = match[0] if match else ""
+        is_closed = REASONING_END in tags
+        is_open = bool(tags) and not is_closed
+        if is_closed and message.has_reasoning:
+            raise TemplateMismatchError(
+                f"has reasoning in message {message.number}, but the prompt of the chat template turns reasoning off; turn"
+                " it on in the record's chat_template_kwargs, or remove the reasoning"
             )
-        turn = text if index == len(messages) - 1 else renderer.render(messages[: index + 1])
-        if text.startswith(turn := turn.removesuffix(trailer)):
-            return len(turn)
-        # The template renders the last turn differently from earlier ones.
-        position = text.find(closing, start)
-        return position + len(closing) if position >= 0 else 0
+        if is_closed:
+            message = replace(message, reasoning=None)
+        answer = self._cut_answer(renderer, [*history, message], variables, prompt)
+        if answer is not None and _is_complete(answer.text, message, is_open=is_open):
+            return answer
+        # The template drops the reasoning, or its tags differ from those of the prompt. It renders only the rest.
+        plain = [*history, replace(message, reasoning=None)]
+        answer = self._cut_answer(renderer, plain, variables, prompt.removesuffix(tags))
+        if answer is None:
+            raise TemplateMismatchError(
+                f"has an answer in message {message.number} that the chat template does not render after the prompt for"
+                f" it; {_SET_TEMPLATE} that supports such a conversation, and serve the model with it"
+            )
+        block = "" if is_closed else _write_reasoning(message, tags)
+        header = "" if tags else _TRAILING_TAGS.sub("", answer.header)
+        return _Answer(header, block + _LEADING_TAGS.sub("", answer.text), answer.trailer)
+
+    def _cut_answer(
+        self, renderer: "_Renderer", messages: list[Message], variables: Variables, prompt: str
+    ) -> _Answer | None:
+        """Render the messages and return what follows `prompt`, or None if they do not start with it."""
+        text, spans = renderer.render_with_spans(messages, variables)
+        if not text.startswith(prompt):
+            return None
+        if spans := [span for span in spans if span[1] > len(prompt)]:
+            start, end = max(len(prompt), spans[0][0]), spans[-1][1]
+        elif self._turn_end.closing.strip():
+            start, end = len(prompt), len(text.removesuffix(self._turn_end.trailer))
+        else:
+            raise TemplateMismatchError(
+                "cannot teach the model to stop, because the chat template does not end an assistant turn;"
+                f" {_SET_TEMPLATE} with {{% generation %}} markers"
+            )
+        return _Answer(text[len(prompt) : start], text[start:end], text[end:])
+
+    def _require_closed_calls(self, renderer: "_Renderer", message: Message, answer: _Answer) -> None:
+        """Refuse calls that are not followed by exactly one stop token. DeepSeek-V3 writes one after each but the first."""
+        if not message.tool_calls or (stop_token := self.find_stop_token()) is None:
+            return
+        stop = self._tokenizer.convert_ids_to_tokens(stop_token)
+        # Some models end tool calls with another token than answers.
+        if stop in renderer.call_ending and answer.text.count(stop) != 1:
+            raise TemplateMismatchError(
+                f"has tool calls in message {message.number} that the chat template does not end with one {stop}, so the"
+                f" model would not learn when to stop; {_SET_TEMPLATE} for tool calls, and serve the model with it"
+            )
+
+    def _tokenize(self, sample: _Sample) -> tuple[list[int], Mask]:
+        backend, text = self._tokenizer.backend_tokenizer, require_unicode(sample.text + sample.trailer)
+        encoding = backend.encode(text, add_special_tokens=False)
+        ids, offsets = encoding.ids, np.array(encoding.offsets).reshape(-1, 2)
+        cut = sample.answers[-1][0]
+        if text[cut - 1 : cut + 1] == "\n\n":
+            # A server tokenizes the prompt alone, so its last newline must not merge with the first one of the answer.
+            first, second = (backend.encode(part, add_special_tokens=False) for part in (text[:cut], text[cut:]))
+            if backend.decode(first.ids + second.ids) == backend.decode(ids):
+                ids = first.ids + second.ids
+                offsets = np.concatenate((np.array(first.offsets), np.array(second.offsets) + cut))
+        mask = np.zeros(len(ids), dtype=bool)
+        for start, end in sample.answers:
+            mask |= (offsets[:, 1] > start) & (offsets[:, 0] < end)
+        return ids, mask
 
     @cached_property
     def _turn_end(self) -> _TurnEnd:
-        question, renderer = {"role": "user", "content": "?"}, _Renderer(self._tokenizer, {})
-        turn = [question, {"role": "assistant", "content": _PROBE}]
-        last, middle = (renderer.render(messages).partition(_PROBE)[2] for messages in (turn, [*turn, question]))
+        renderer, turn = self._get_renderers()[0], [_QUESTION, Message(ASSISTANT, _PROBE)]
+        last, middle = (renderer.render(messages, {}).partition(_PROBE)[2] for messages in (turn, [*turn, _QUESTION]))
         # Different special tokens can start with the same characters, so whole tokens are compared.
         first, second = (
             self._tokenizer.backend_tokenizer.encode(tail, add_special_tokens=False) for tail in (last, middle)
@@ -122,67 +230,176 @@ class ChatTemplate:
         return _TurnEnd(last.removesuffix(rest), "" if rest == self._tokenizer.eos_token else rest, stop)
 
 
+class _CallSpelling(NamedTuple):
+    has_json_arguments: bool
+    """Whether the arguments are a JSON string instead of an object."""
+    empty_content: str | None
+
+
 class _Renderer:
-    """Renders one conversation and parts of it."""
+    """Renders messages with one template, in the spelling that the template understands."""
 
-    def __init__(self, tokenizer: Any, options: dict[str, Any]) -> None:
-        self._tokenizer = tokenizer
-        self._options = options
-        self._protected: dict[str, str] = {}
+    def __init__(self, tokenizer: Any, template: str) -> None:
+        self._template = template
+        self._has_markers = bool(_MARKER.search(template))
+        self._special_tokens = tokenizer.special_tokens_map
+        answer = {"role": ASSISTANT, "content": "!"}
+        self._reasoning_field = next(
+            (name for name in ("reasoning_content", "thinking", "reasoning") if self._shows(answer | {name: _PROBE})),
+            None,
+        )
+        inline = answer | {"content": f"{REASONING_START}{_PROBE}{REASONING_END}!"}
+        self._keeps_inline_reasoning = self._shows(inline, {"role": USER, "content": "?"})
+        spellings = [_CallSpelling(is_json, empty) for empty in ("", None) for is_json in (False, True)]
+        self._call_spelling = next(filter(self._shows_call, spellings), spellings[0])
+        calls = Message(ASSISTANT, "", tool_calls=(ToolCall(_PROBE, {}, "a" * 9),) * 2)
+        self.call_ending = self._probe(self._spell(calls, self._call_spelling)).rpartition(_PROBE)[2]
+        """The text after the second of two tool calls."""
 
-    def protect_reasoning(self, messages: list[Message]) -> list[Message]:
-        """Replace each answer whose reasoning the template would remove with a placeholder, which `render` expands."""
-        tags = {
-            index: _PLACEHOLDER.format(index)
-            for index, message in enumerate(messages)
-            if message["role"] == "assistant" and REASONING_END in message["content"]
-        }
-        if not tags:
-            return messages
-        tagged, result = list(messages), list(messages)
-        for index, tag in tags.items():
-            tagged[index] = messages[index] | {
-                "content": messages[index]["content"].replace(REASONING_END, tag + REASONING_END)
-            }
-        text = self.render(tagged)
-        for index, tag in tags.items():
-            if tag not in text:
-                self._protected[tag] = messages[index]["content"]
-                result[index] = messages[index] | {"content": tag}
-        return result
+    def render(self, messages: list[Message], variables: Variables, *, prompt: bool = False) -> str:
+        return self._apply(self._spell_all(messages, ends_with_answer=False), variables, prompt=prompt)[0]
 
-    def render(self, messages: list[Message], *, prompt: bool = False) -> str:
-        text: str = self.apply(messages, tokenize=False, add_generation_prompt=prompt)
-        for placeholder, content in self._protected.items():
-            before, found, after = text.partition(placeholder)
-            if found:  # The template saw no reasoning, and may have added an empty block.
-                text = _EMPTY_REASONING.sub("", before) + content + after
-        return text
+    def render_with_spans(self, messages: list[Message], variables: Variables) -> tuple[str, list[tuple[int, int]]]:
+        """Render messages that end with an answer. Also return the ranges of the text between generation markers."""
+        return self._apply(self._spell_all(messages, ends_with_answer=True), variables, spans=self._has_markers)
 
-    def apply(self, messages: list[Message], **arguments: Any) -> Any:
+    def _spell_all(self, messages: list[Message], *, ends_with_answer: bool) -> list[dict[str, Any]]:
+        if self._reasoning_field is None and not self._keeps_inline_reasoning:
+            # Such templates forget to remove the reasoning before a tool call, which clients do not send back.
+            count = len(messages) - ends_with_answer
+            messages = [*(replace(message, reasoning=None) for message in messages[:count]), *messages[count:]]
+        return [self._spell(message, self._call_spelling) for message in messages]
+
+    def _spell(self, message: Message, spelling: _CallSpelling) -> dict[str, Any]:
+        fields = {**message.other_fields, "role": message.role, "content": message.content}
+        if self._reasoning_field is None:
+            fields["content"] = _write_reasoning(message, "") + message.content
+        elif message.reasoning is not None:
+            fields[self._reasoning_field] = message.reasoning.strip()
+        if message.tool_calls:  # Templates test whether the field is present, not whether it is empty.
+            fields["content"] = fields["content"] or spelling.empty_content
+            fields["tool_calls"] = [_spell_call(call, spelling) for call in message.tool_calls]
+        return fields
+
+    def _shows_call(self, spelling: _CallSpelling) -> bool:
+        call = ToolCall("name", {"key": _PROBE}, "a" * 9)
+        text = self._probe(self._spell(Message(ASSISTANT, "", tool_calls=(call,)), spelling))
+        is_python_dictionary = "{'key'" in text
+        return _PROBE in text and not is_python_dictionary
+
+    def _shows(self, *messages: dict[str, Any]) -> bool:
+        return _PROBE in self._probe(*messages)
+
+    def _probe(self, *messages: dict[str, Any]) -> str:
         try:
-            return self._tokenizer.apply_chat_template(messages, **self._options, **arguments)
+            return self._apply([{"role": USER, "content": "?"}, *messages], _THINKING_ON)[0]
+        except InvalidRecordError:
+            return ""
+
+    def _apply(
+        self, messages: list[dict[str, Any]], variables: Variables, *, prompt: bool = False, spans: bool = False
+    ) -> tuple[str, list[tuple[int, int]]]:
+        # `apply_chat_template` calls this function, but returns the ranges only as a mask of tokens.
+        from transformers.utils.chat_template_utils import render_jinja_template
+
+        try:
+            texts, ranges = render_jinja_template(
+                conversations=[messages],
+                chat_template=self._template,
+                return_assistant_tokens_mask=spans,
+                add_generation_prompt=prompt,
+                **self._special_tokens | variables,
+            )
         except Exception as error:  # A template can raise anything.
-            raise InvalidRecordError(f"is rejected by the chat template: {error}") from error
+            raise TemplateMismatchError(
+                f"is rejected by the chat template: {error}; correct the record, or {_SET_TEMPLATE} that accepts it"
+            ) from error
+        return texts[0], ranges[0] if spans else []
 
 
-def _find_start(renderer: _Renderer, text: str, messages: list[Message], index: int) -> int:
-    """Return the position in `text` at which the answer in a message starts."""
-    if index > 0 and text.startswith(prompt := renderer.render(messages[:index], prompt=True)):
-        return len(prompt)
-    # The prompt has text that the conversation lacks, such as an opening <think>. Find where the answer has an effect.
-    probe = [*messages[:index], {"role": "assistant", "content": _PROBE}, *messages[index + 1 :]]
-    return count_common_prefix(text, renderer.render(probe))
+def _find_training_template(tokenizer: Any, template: str) -> str | None:
+    """Return TRL's training version of a published template, or None if it has none."""
+    if _MARKER.search(template):
+        return None
+    from trl.chat_template_utils import get_training_chat_template  # This import takes seconds.
+
+    original, tokenizer.chat_template = tokenizer.chat_template, template
+    try:
+        patched: str | None = get_training_chat_template(tokenizer, require_prefix_preservation=False)
+    except ValueError:
+        return None
+    finally:
+        tokenizer.chat_template = original
+    return patched
 
 
-def _serialize_arguments(message: Message) -> Message:
-    message = copy.deepcopy(message)
-    calls = message.get("tool_calls")
-    for call in calls if isinstance(calls, list) else ():
-        match call:
-            case {"function": {"arguments": dict(arguments)}}:
-                call["function"]["arguments"] = json.dumps(arguments, ensure_ascii=False)
-    return message
+def _spell_call(call: ToolCall, spelling: _CallSpelling) -> dict[str, Any]:
+    arguments = (
+        json.dumps(call.arguments, ensure_ascii=False, default=str) if spelling.has_json_arguments else call.arguments
+    )
+    fields = {"type": "function", "function": {"name": call.name, "arguments": arguments}}
+    return fields if call.id is None else fields | {"id": call.id}
+
+
+def _write_reasoning(message: Message, opening: str) -> str:
+    """Return a message's reasoning block without `opening`, the part of it that the prompt has."""
+    if not opening:
+        if message.reasoning is None:
+            return ""
+        return f"{REASONING_START}{message.reasoning}{REASONING_END}{message.separator}"
+    # DeepSeek-R1 puts the tags on separate lines, and DeepSeek-V3.1 writes no whitespace around them.
+    if opening == REASONING_START:
+        return (message.reasoning or "").strip() + REASONING_END
+    if message.reasoning is not None and message.has_reasoning:
+        return f"{message.reasoning.lstrip()}{REASONING_END}{message.separator}"
+    return f"\n{REASONING_END}\n\n"
+
+
+def _is_complete(text: str, message: Message, *, is_open: bool) -> bool:
+    """Return whether an answer has the reasoning and the calls, and closes a block that the prompt has opened."""
+    if is_open and (REASONING_END not in text or text.lstrip().startswith(REASONING_START)):
+        return False
+    if message.has_reasoning and (tags := _LEADING_TAGS.match(text)) and REASONING_END in tags[0]:
+        return False
+    pieces = [(message.reasoning or "").strip(), *(call.name for call in message.tool_calls)]
+    return all(piece in text for piece in pieces)
+
+
+def _tag_pieces(conversation: Conversation) -> tuple[Conversation, dict[str, str]]:
+    """Return a copy with unique tags around each piece, and for each tag the error to report if it is not rendered."""
+    problems: dict[str, str] = {}
+
+    def add_tags(text: str, piece: str, remedy: str = "") -> str:
+        if not text.strip():
+            return text
+        first, last = (f"{_PROBE}{len(problems) + offset}x" for offset in range(2))
+        problems[first] = problems[last] = (
+            f"would lose {piece}, which the chat template does not render; {remedy}{_SET_TEMPLATE} that renders it, and"
+            " serve the model with that template"
+        )
+        return first + text + last
+
+    messages = []
+    for message in conversation.messages:
+        place = f"{message.role} message {message.number}" if message.number else "'system'"
+        calls = tuple(
+            call._replace(
+                name=add_tags(call.name, f"a tool call in {place}"),
+                arguments=call.arguments | {"tag": add_tags("?", f"the arguments of a tool call in {place}")},
+            )
+            for call in message.tool_calls
+        )
+        reasoning = message.reasoning
+        if reasoning is not None and message.is_trained:  # A server also omits the reasoning of earlier answers.
+            reasoning = add_tags(reasoning, f"the reasoning of {place}")
+        content = add_tags(message.content, f"the text of {place}")
+        messages.append(replace(message, content=content, reasoning=reasoning, tool_calls=calls))
+    tools = []
+    for tool in conversation.tools:
+        remedy = "describe the tools in the system message and remove 'tools', or "
+        name = add_tags(tool["function"]["name"], "the list 'tools'", remedy)
+        tools.append(tool | {"function": tool["function"] | {"name": name}})
+    return Conversation(messages, tools, conversation.options), problems
 
 
 def require_unicode(text: str) -> str:

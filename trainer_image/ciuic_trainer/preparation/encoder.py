@@ -22,7 +22,8 @@ from ciuic_trainer.data.dataset import (
 )
 
 from .chat_template import ChatTemplate, Mask, count_common_prefix, require_unicode
-from .examples import Completion, Conversation, Example, InvalidRecordError, Text
+from .conversation import Conversation, InvalidRecordError, parse_conversation
+from .examples import Completion, Example, Text
 
 END_TOKEN = "<|endoftext|>"
 
@@ -95,17 +96,22 @@ class Encoder:
             (directory / CHAT_TEMPLATE).write_text(self._custom_template, encoding="utf-8")
         return zlib.crc32(serialized)
 
-    def encode(self, example: Example) -> Tokens:
-        """Return an example's tokens, of shape (tokens,). Raises InvalidRecordError."""
+    def encode(self, example: Example) -> list[Tokens]:
+        """Return an example's samples, each of shape (tokens,). Raises InvalidRecordError.
+
+        Only a conversation can have more than one sample.
+        """
         if isinstance(example, Text):
             ids = self._encode_document(example.text)
-            return _add_flags(ids, np.ones(len(ids), dtype=bool)) if self.flags_text else np.array(ids, dtype=np.uint32)
-        ids, mask = self._encode_completion(example) if isinstance(example, Completion) else self._encode_chat(example)
-        if not mask[1:].any():
+            if not self.flags_text:
+                return [np.array(ids, dtype=np.uint32)]
+            return [_add_flags(ids, np.ones(len(ids), dtype=bool))]
+        samples = self._encode_completion(example) if isinstance(example, Completion) else self._encode_chat(example)
+        if not all(mask[1:].any() for _, mask in samples):
             raise InvalidRecordError("has no tokens to learn from; check the record and the chat template")
-        return _add_flags(ids, mask)
+        return [_add_flags(ids, mask) for ids, mask in samples]
 
-    def _encode_chat(self, conversation: Conversation) -> tuple[list[int], Mask]:
+    def _encode_chat(self, conversation: Conversation) -> list[tuple[list[int], Mask]]:
         if self.chat is None:
             raise InvalidRecordError(
                 "is a conversation, but the tokenizer has no chat template; use the tokenizer of an instruction-tuned model,"
@@ -113,7 +119,11 @@ class Encoder:
             )
         return self.chat.encode(conversation)
 
-    def _encode_completion(self, example: Completion) -> tuple[list[int], Mask]:
+    def _encode_completion(self, example: Completion) -> list[tuple[list[int], Mask]]:
+        if not example.completion.strip():
+            raise InvalidRecordError(
+                "has an empty completion, which would teach the model to say nothing; write it or remove the record"
+            )
         if self.chat is not None and self._prompt_format is PromptFormat.CHAT:
             header = self.chat.answer_header.strip()
             if not header or header not in example.prompt:  # Otherwise the template has already been applied.
@@ -121,9 +131,9 @@ class Encoder:
                     {"role": "user", "content": example.prompt},
                     {"role": "assistant", "content": example.completion},
                 ]
-                return self.chat.encode(Conversation(messages, [1], {}))
+                return self.chat.encode(parse_conversation({}, messages))
         ids = self._encode_document(example.prompt + example.completion)
-        return ids, np.arange(len(ids)) >= count_common_prefix(self._encode_text(example.prompt), ids)
+        return [(ids, np.arange(len(ids)) >= count_common_prefix(self._encode_text(example.prompt), ids))]
 
     def _encode_document(self, text: str) -> list[int]:
         ids = self._encode_text(text)

@@ -1,0 +1,218 @@
+"""Converts the messages of OpenAI, ShareGPT, LLaMA-Factory and ms-swift records to one form.
+
+A message has a role, reasoning, content and tool calls, however the record spells them. `chat_template.py` then gives each
+template the spelling that it renders.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
+CALL_ROLES = ("function_call", "tool_call")
+"""The content of a message with one of these roles is the JSON of tool calls."""
+ROLES = {
+    **dict.fromkeys((SYSTEM, "developer"), SYSTEM),
+    **dict.fromkeys((USER, "human"), USER),
+    **dict.fromkeys((ASSISTANT, "gpt", *CALL_ROLES), ASSISTANT),
+    **dict.fromkeys((TOOL, "observation", "tool_response", "function", "ipython"), TOOL),
+}
+REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking")
+REASONING_START, REASONING_END = "<think>", "</think>"
+_CALL_TAGS = re.compile(r"\A\s*<tool_call>|</tool_call>\s*\Z")
+
+
+class InvalidRecordError(Exception):
+    """A record cannot be used. The message continues a sentence that starts with the record's location."""
+
+
+class ToolCall(NamedTuple):
+    name: str
+    arguments: dict[str, Any]
+    id: str | None = None
+
+
+@dataclass(frozen=True)
+class Message:
+    role: str
+    content: str
+    reasoning: str | None = None
+    """The text between <think> and </think>, with the whitespace that the record has there."""
+    tool_calls: tuple[ToolCall, ...] = ()
+    separator: str = ""
+    """The whitespace between </think> and the content."""
+    is_trained: bool = False
+    number: int = 0
+    """The position in the record, counted from 1, for error messages."""
+    other_fields: Mapping[str, Any] = field(default_factory=dict)
+    """Fields such as `tool_call_id`, which the template receives unchanged."""
+
+    @property
+    def has_reasoning(self) -> bool:
+        return bool(self.reasoning and self.reasoning.strip())
+
+
+class Conversation(NamedTuple):
+    messages: list[Message]
+    """The last message is an answer that counts toward the loss."""
+    tools: list[dict[str, Any]]
+    """The schemas of the tools, in the format of OpenAI's API."""
+    options: dict[str, Any]
+    """Additional variables for the chat template."""
+
+
+def parse_conversation(fields: Mapping[str, Any], raw_messages: list[Any], first_trained: int = 0) -> Conversation:
+    """Convert a record's messages, and its `system`, `tools` and `chat_template_kwargs`. Raises InvalidRecordError.
+
+    Answers before the index `first_trained` do not count toward the loss.
+    """
+    messages: list[Message] = []
+    previous_role = None
+    for index, raw in enumerate(raw_messages):
+        role, message = _parse_message(raw, index + 1, may_train=index >= first_trained)
+        previous = messages[-1] if messages and messages[-1].role == message.role else None
+        if previous and role in CALL_ROLES and not message.has_reasoning:
+            # ms-swift writes the text and each call of one answer as separate messages.
+            calls, is_trained = previous.tool_calls + message.tool_calls, previous.is_trained and message.is_trained
+            messages[-1] = replace(previous, tool_calls=calls, is_trained=is_trained)
+        elif previous and "developer" in (role, previous_role):  # Many templates render only one system message.
+            messages[-1] = replace(previous, content=f"{previous.content}\n\n{message.content}")
+        else:
+            messages.append(message)
+        previous_role = role
+    messages = _add_system_prompt(messages, fields.get("system"))
+    if messages:  # A server never generates the first message, so a greeting is only context.
+        messages[0] = replace(messages[0], is_trained=False)
+    while messages and not messages[-1].is_trained:  # What follows the last answer cannot affect the loss.
+        messages.pop()
+    if not messages:
+        raise InvalidRecordError("has no assistant message to learn from; add one or remove the record")
+    for message in messages:
+        if message.is_trained and not message.content.strip() and not message.tool_calls:
+            raise InvalidRecordError(
+                f"has an empty answer in message {message.number}, which would teach the model to say nothing; write the"
+                " answer or remove the record"
+            )
+    tools = [_parse_tool(tool) for tool in _decode_json(fields.get("tools") or [], "'tools'", list)]
+    options = _decode_json(fields.get("chat_template_kwargs") or {}, "'chat_template_kwargs'", dict)
+    return Conversation(messages, tools, options)
+
+
+def _add_system_prompt(messages: list[Message], system: object) -> list[Message]:
+    if system is None or system == "":
+        return messages
+    if not isinstance(system, str):
+        raise InvalidRecordError(f"has {type(system).__name__} in 'system'; it must be a string")
+    existing = [message.content for message in messages if message.role == SYSTEM]
+    if existing and system not in existing:
+        raise InvalidRecordError("has a system message and a different text in 'system'; remove one of them")
+    return messages if existing else [Message(SYSTEM, system), *messages]
+
+
+def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, Message]:
+    """Return the role as the record spells it, and the message."""
+    if not isinstance(raw, dict):
+        raise InvalidRecordError(f"has {type(raw).__name__} as message {number}; write an object with role and content")
+    renamed = {"from": "role", "value": "content"}
+    fields = {str(renamed.get(name, name)): value for name, value in raw.items() if value is not None and value != []}
+    role = fields.pop("role", None)
+    if not isinstance(role, str) or role not in ROLES:  # Many templates silently drop such a message.
+        raise InvalidRecordError(f"has the role {role!r} in message {number}; use system, user, assistant or tool")
+    # OpenAI's format excludes an answer with `weight: 0`, and ms-swift's with `loss: false`.
+    weight, has_loss = fields.pop("weight", 1), fields.pop("loss", True)
+    if weight not in (0, 1):
+        raise InvalidRecordError(f"has a message with weight {weight!r}; use 0 or 1")
+    calls = _parse_calls(fields.pop("tool_calls", None) or fields.pop("function_call", None) or [], number)
+    thoughts = [thought for name in REASONING_FIELDS if (thought := fields.pop(name, None))]
+    is_data = role in CALL_ROLES or ROLES[role] == TOOL
+    content = _parse_content(fields.pop("content", "" if calls or thoughts else None), number, is_data=is_data)
+    message = Message(ROLES[role], content, tool_calls=calls, number=number, other_fields=fields)
+    if message.role != ASSISTANT:
+        if calls or thoughts:
+            raise InvalidRecordError(
+                f"has reasoning or tool calls in message {number}, whose role is {role!r}; move them to an assistant message"
+            )
+        return role, message
+    message = _extract_reasoning(message, thoughts)
+    if role in CALL_ROLES:
+        message = replace(message, content="", tool_calls=calls + _parse_calls(message.content, number))
+    return role, replace(message, is_trained=bool(may_train and weight and has_loss))
+
+
+def _parse_content(content: object, number: int, *, is_data: bool) -> str:
+    match content:
+        case str():
+            return content
+        case list() if all(_is_text_part(part) for part in content):
+            return "".join(part["text"] for part in content)
+        case dict() | list() | int() | float() if is_data:
+            return json.dumps(content, ensure_ascii=False)
+    raise InvalidRecordError(f"has no text as the content of message {number}; set it to a string")
+
+
+def _is_text_part(part: object) -> bool:
+    return isinstance(part, dict) and part.get("type") == "text" and isinstance(part.get("text"), str)
+
+
+def _extract_reasoning(message: Message, thoughts: list[Any]) -> Message:
+    """Set the reasoning from a leading <think> block in the content, or from `thoughts`, the values of its fields."""
+    if not all(isinstance(thought, str) for thought in thoughts):
+        raise InvalidRecordError(f"has no text as the reasoning of message {message.number}; set it to a string")
+    block, end, rest = message.content.partition(REASONING_END)
+    is_opened = block.lstrip().startswith(REASONING_START)
+    if is_opened and not end:
+        raise InvalidRecordError(
+            f"has {REASONING_START} without {REASONING_END} in message {message.number}; complete the answer or remove"
+            " the record"
+        )
+    # The output of a server lacks the opening tag if the prompt had it.
+    if is_opened or (end and REASONING_START not in block and not thoughts):
+        reasoning = block.partition(REASONING_START)[2] if is_opened else "\n" + block.lstrip("\n")
+        content = rest.lstrip()
+        message = replace(message, content=content, reasoning=reasoning, separator=rest.removesuffix(content))
+    texts = {_remove_tags(text) for text in (*thoughts, message.reasoning or "")} - {""}
+    if len(texts) > 1:
+        raise InvalidRecordError(f"has two different texts as the reasoning of message {message.number}; keep one")
+    if texts and not message.has_reasoning:
+        return replace(message, reasoning=f"\n{texts.pop()}\n", separator="\n\n")
+    return message
+
+
+def _remove_tags(reasoning: str) -> str:
+    return reasoning.strip().removeprefix(REASONING_START).removesuffix(REASONING_END).strip()
+
+
+def _parse_calls(value: object, number: int) -> tuple[ToolCall, ...]:
+    place = f"the tool calls of message {number}"
+    decoded = _decode_json(_CALL_TAGS.sub("", value) if isinstance(value, str) else value, place, object)
+    calls = []
+    for call in decoded if isinstance(decoded, list) else [decoded]:
+        function = call.get("function", call) if isinstance(call, dict) else None
+        if not isinstance(function, dict) or not function.get("name") or not isinstance(function["name"], str):
+            raise InvalidRecordError(f"has a tool call without a name in message {number}; give it name and arguments")
+        arguments = function.get("arguments") or function.get("parameters") or {}
+        arguments = _decode_json(arguments, f"the arguments of a tool call in message {number}", dict)
+        calls.append(ToolCall(function["name"], arguments, call.get("id")))
+    return tuple(calls)
+
+
+def _parse_tool(value: object) -> dict[str, Any]:
+    tool: dict[str, Any] = _decode_json(value, "an entry of 'tools'", dict)
+    if "function" not in tool:  # LLaMA-Factory omits the wrapper that a server receives.
+        tool = {"type": "function", "function": tool}
+    if not isinstance(tool["function"], dict) or not isinstance(tool["function"].get("name"), str):
+        raise InvalidRecordError("has an entry without a name in 'tools'; give it name, description and parameters")
+    return tool
+
+
+def _decode_json(value: Any, place: str, kind: type) -> Any:
+    """Return a value that datasets often store as a JSON string, because its structure varies between records."""
+    try:
+        value = json.loads(value) if isinstance(value, str) else value
+    except (ValueError, RecursionError) as error:
+        raise InvalidRecordError(f"has invalid JSON in {place}: {error}") from error
+    if not isinstance(value, kind):
+        raise InvalidRecordError(f"has {type(value).__name__} in {place}; it must be a {kind.__name__}")
+    return value
