@@ -47,10 +47,6 @@ _QUESTION = Message(USER, "?")
 _SET_TEMPLATE = "set training.data.chatTemplate or --chat-template to a template"
 
 
-class TemplateMismatchError(InvalidRecordError):
-    """A record is well-formed, but the chat template cannot represent it."""
-
-
 class _Answer(NamedTuple):
     header: str
     """The text after the prompt that the template's markers exclude from the loss."""
@@ -86,7 +82,7 @@ class ChatTemplate:
         text = "".join(sample.text for sample in self._render_samples(tagged))
         for tag, problem in tags.items():
             if tag not in text:
-                raise TemplateMismatchError(problem)
+                raise InvalidRecordError(problem)
         return [self._tokenize(sample) for sample in samples]
 
     @cached_property
@@ -107,7 +103,7 @@ class ChatTemplate:
             try:
                 template = self._tokenizer.get_chat_template(None, [] if has_tools else None)
             except ValueError as error:
-                raise TemplateMismatchError(f"has no default chat template; {_SET_TEMPLATE}") from error
+                raise InvalidRecordError(f"has no default chat template; {_SET_TEMPLATE}") from error
             serving = training = _Renderer(self._tokenizer, template)
             if patched := _find_training_template(self._tokenizer, template):
                 training = _Renderer(self._tokenizer, patched)
@@ -144,7 +140,7 @@ class ChatTemplate:
         is_closed = REASONING_END in tags
         is_open = bool(tags) and not is_closed
         if is_closed and message.has_reasoning:
-            raise TemplateMismatchError(
+            raise InvalidRecordError(
                 f"has reasoning in message {message.number}, but the prompt of the chat template turns reasoning off; turn"
                 " it on in the record's chat_template_kwargs, or remove the reasoning"
             )
@@ -157,7 +153,7 @@ class ChatTemplate:
         plain = [*history, replace(message, reasoning=None)]
         answer = self._cut_answer(renderer, plain, variables, prompt.removesuffix(tags))
         if answer is None:
-            raise TemplateMismatchError(
+            raise InvalidRecordError(
                 f"has an answer in message {message.number} that the chat template does not render after the prompt for"
                 f" it; {_SET_TEMPLATE} that supports such a conversation, and serve the model with it"
             )
@@ -177,7 +173,7 @@ class ChatTemplate:
         elif self._turn_end.closing.strip():
             start, end = len(prompt), len(text.removesuffix(self._turn_end.trailer))
         else:
-            raise TemplateMismatchError(
+            raise InvalidRecordError(
                 "cannot teach the model to stop, because the chat template does not end an assistant turn;"
                 f" {_SET_TEMPLATE} with {{% generation %}} markers"
             )
@@ -190,7 +186,7 @@ class ChatTemplate:
         stop = self._tokenizer.convert_ids_to_tokens(stop_token)
         # Some models end tool calls with another token than answers.
         if stop in renderer.call_ending and answer.text.count(stop) != 1:
-            raise TemplateMismatchError(
+            raise InvalidRecordError(
                 f"has tool calls in message {message.number} that the chat template does not end with one {stop}, so the"
                 f" model would not learn when to stop; {_SET_TEMPLATE} for tool calls, and serve the model with it"
             )
@@ -311,7 +307,7 @@ class _Renderer:
                 **self._special_tokens | variables,
             )
         except Exception as error:  # A template can raise anything.
-            raise TemplateMismatchError(
+            raise InvalidRecordError(
                 f"is rejected by the chat template: {error}; correct the record, or {_SET_TEMPLATE} that accepts it"
             ) from error
         return texts[0], ranges[0] if spans else []
