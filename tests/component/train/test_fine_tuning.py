@@ -27,7 +27,7 @@ from tests.support.processes.s3_server import S3Server
 
 # Answers of very different lengths reveal a loss that is normalized per micro-batch or per rank.
 CONVERSATIONS = [
-    make_messages(f"q{n}", "a" * (n % 3) + "xyz" * (n % 7), *["and?", str(n)] * (n % 2)) for n in range(40)
+    make_messages(f"q{n}", "a" * (n % 3) + "xyz" * (n % 7) or "b", *["and?", str(n)] * (n % 2)) for n in range(40)
 ]
 LINES = "".join(json.dumps({"messages": messages}) + "\n" for messages in CONVERSATIONS)
 TEMPLATE = get_template("llama3")
