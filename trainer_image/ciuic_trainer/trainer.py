@@ -270,6 +270,8 @@ class Trainer:
         self.held_out = index_split(Split.HELD_OUT, required=training.eval.every_steps > 0)
         if packings := self.samples.packings:
             self.log.info(f"data: {describe_packing(packings, training.get_sequence_length())}")
+            if self.env.rank == 0 and self.env.restore is None:
+                self.data.log_sample()
             warning = describe_overlong_records(packings, training.get_sequence_length())
             if warning and self.env.rank == 0:
                 self._warn(WarningReason.RECORDS_TOO_LONG, warning)

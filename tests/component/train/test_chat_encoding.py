@@ -11,6 +11,7 @@ from tokenizers import Tokenizer, models
 from transformers import AutoTokenizer
 
 from ciuic_api.training.spec import PromptFormat
+from ciuic_trainer.commands import tokenize
 from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK
 from ciuic_trainer.preparation.conversation import InvalidRecordError
 from ciuic_trainer.preparation.encoder import Encoder
@@ -158,6 +159,19 @@ def test_empty_reasoning_block_does_not_merge_with_the_prompt(tmp_path: Path) ->
     tokenizer.pre_tokenizer.use_regex = False
     tokenizer.save(str(file))
     assert show(tmp_path, {"messages": make_messages("a", "b")}).endswith("<think>\n[\n</think>\n\nb</s>]")
+
+
+def test_preview_shows_the_samples_and_holds_out_whole_conversations(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model, file = write_tokenizer(tmp_path / "model", get_template("mistral")), tmp_path / "chat.jsonl"
+    records = [{"messages": make_messages("a", "b\x1b\n", "c", "d", system=system)} for system in "ST"]
+    file.write_text("\n".join(map(json.dumps, records)))
+    tokenize.main(["--preview", "--tokenizer", str(model), "--held-out-every", "2", str(file)])
+    first, second, summary = capsys.readouterr().out.split("\n\n")
+    assert first.endswith(r"the 4 in [[ ]] count toward the loss: <s>(INST)Sa(/INST)[[b\u001b\n</s>]]")
+    assert second.endswith("(INST)Sc(/INST)[[d</s>]]")
+    assert summary.count("in 2 records") == 2
 
 
 def test_tool_arguments_become_a_string_if_the_template_needs_one(tmp_path: Path) -> None:

@@ -140,6 +140,11 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, finished: tuple[J
     )
 
 
+def test_log_shows_a_sample_with_its_loss_mask(finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    shown = r"<s><|start|>user\n\nq0<|end|><|start|>assistant\n\n[[b<|end|>]]"
+    assert shown in finished[1].output(0)
+
+
 def test_overlong_records_are_reported(finished: tuple[Job, Attempt, StoreConfig]) -> None:
     (warning,) = finished[1].records("warning")
     assert warning["reason"] == "RecordsTooLong" and warning["message"].startswith("1 of 37 records are longer")

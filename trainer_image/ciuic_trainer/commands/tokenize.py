@@ -4,12 +4,15 @@ Writes the tokenizer, manifest.json and the shards to DIRECTORY, which you can t
 UTF-8 text, JSON Lines or a JSON array (each optionally .gz or .zst), Parquet, or uint16 or uint32 tokens (.bin or .npy).
 A record holds text, messages, or a prompt and a completion. Conversations are rendered with the tokenizer's chat template, and
 only the assistant's tokens count toward the loss. One in every --held-out-every records is held out for evaluation.
+
+`ciuic-tokenize --preview --tokenizer MODEL INPUT...` checks all records and prints the first samples with their loss masks.
 """
 
 import argparse
 import sys
+import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
@@ -17,13 +20,17 @@ from tqdm import tqdm
 
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import PromptFormat
-from ciuic_trainer.data.dataset import MANIFEST, Manifest, Split
+from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
+from ciuic_trainer.data.sources import LocalFiles
 from ciuic_trainer.preparation.builder import BuildOptions, build_dataset, read_examples, write_manifest
 from ciuic_trainer.preparation.encoder import END_TOKEN, Encoder
 from ciuic_trainer.preparation.examples import Text
+from ciuic_trainer.preparation.preview import describe_sample, read_first_samples
 from ciuic_trainer.preparation.raw_files import TOKEN_SUFFIXES, RawFile, find_local_files, split_suffixes
 from ciuic_trainer.preparation.readers import OnRead
+from ciuic_trainer.pretrained import hub
 
+PREVIEW_SAMPLES = 3
 _ALPHABET = 256
 
 
@@ -98,17 +105,44 @@ def _train_tokenizer(files: Sequence[RawFile], options: Options, on_read: OnRead
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `ciuic-tokenize` with the given arguments, or with `sys.argv` by default."""
     settings = vars(_parse_arguments(arguments))
-    inputs, directory = settings.pop("inputs"), settings.pop("directory")
+    paths, is_preview = settings.pop("paths"), settings.pop("preview")
     try:
-        manifest = tokenize(inputs, directory, Options(**settings))
+        options = _download_tokenizer(Options(**settings))
+        if is_preview:
+            _print_preview(paths, options)
+            return
+        *inputs, directory = paths
+        manifest = tokenize(inputs, directory, options)
     except (ConfigurationError, OSError) as error:
         sys.exit(f"error: {error}")
+    _print_summary(manifest, directory)
+    print(f"training.data.path: {directory}, training.model.vocabSize: at least {manifest.vocabulary_size}")
+
+
+def _download_tokenizer(options: Options) -> Options:
+    """Replace a model ID with the directory of its downloaded tokenizer. Raises ConfigurationError."""
+    path = options.tokenizer
+    if path is None or path.exists() or path.is_absolute() or len(path.parts) != 2 or path.suffix == ".json":
+        return options
+    return replace(options, tokenizer=hub.download_model_files(str(path), None, lambda: None, "--tokenizer"))
+
+
+def _print_preview(inputs: Sequence[Path], options: Options) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        directory = Path(scratch)
+        manifest = tokenize(inputs, directory, options)
+        tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
+        for number, tokens in enumerate(read_first_samples(LocalFiles(directory), PREVIEW_SAMPLES), 1):
+            print(f"sample {number} has {describe_sample(tokens, tokenizer, shorten=False)}\n")
+        _print_summary(manifest, directory)
+
+
+def _print_summary(manifest: Manifest, directory: Path) -> None:
     for split in Split:
         records = sum(shard.records for shard in manifest.shards if shard.split is split)
         print(f"{split}: {manifest.tokens(split):,} tokens" + (f" in {records:,} records" if records else ""))
     if not manifest.tokens(Split.HELD_OUT):
         print("nothing is held out, so jobs will not evaluate the model")
-    print(f"training.data.path: {directory}, training.model.vocabSize: at least {manifest.vocabulary_size}")
 
 
 def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -116,10 +150,12 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="ciuic-tokenize", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("inputs", type=Path, nargs="+", metavar="INPUT", help="data files, or directories of them")
-    parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="output directory")
     parser.add_argument(
-        "--tokenizer", type=Path, metavar="PATH", help="model directory or tokenizer.json (default: train a tokenizer)"
+        "paths", type=Path, nargs="+", metavar="PATH", help="data files or directories, and then the output directory"
+    )
+    parser.add_argument("--preview", action="store_true", help="print the first samples instead of writing a dataset")
+    parser.add_argument(
+        "--tokenizer", type=Path, metavar="MODEL", help="model ID, directory or tokenizer.json (default: train one)"
     )
     parser.add_argument(
         "--vocabulary", type=int, default=default.vocabulary, help="vocabulary size of a new tokenizer (%(default)s)"
@@ -154,6 +190,10 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     for name, minimum in (("document_lines", 1), ("held_out_every", 0), ("shard_tokens", 1)):
         if getattr(options, name) < minimum:
             parser.error(f"--{name.replace('_', '-')} is {getattr(options, name)} but must be at least {minimum}")
+    if options.preview and not options.tokenizer:
+        parser.error("--preview needs --tokenizer")
+    if not options.preview and len(options.paths) < 2:
+        parser.error("name the output directory after the input, or pass --preview")
     if options.chat_template and not options.tokenizer:
         parser.error("--chat-template needs --tokenizer")
     return options

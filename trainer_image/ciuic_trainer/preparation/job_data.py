@@ -31,6 +31,7 @@ from ciuic_trainer.pretrained.source import open_tokenizer
 
 from .builder import BuildOptions, build_dataset, write_manifest
 from .encoder import Encoder, list_tokenizer_files
+from .preview import describe_sample, read_first_samples
 from .raw_files import RawFile, find_local_files, find_remote_files
 
 REPORT_SECONDS = 30.0
@@ -98,6 +99,20 @@ class JobData:
             (files.manifest.stop_token for files in self.sources if files.manifest.stop_token is not None), None
         )
 
+    def log_sample(self) -> None:
+        """Log the first conversation of the data as text, with its loss mask."""
+        files = next((files for files in self.sources if files.manifest.record_index is not None), None)
+        if files is None:
+            return
+        with progress.phase(Phase.DATA):
+            try:
+                tokenizer = Tokenizer.from_buffer(self._read_tokenizer(self.first_directory))
+            except (OSError, ValueError):
+                self._log(f"data: no sample is shown, because {self.first_directory} has no readable {TOKENIZER}")
+                return
+            for tokens in read_first_samples(files, 1):
+                self._log(f"data: {files.name} starts with {describe_sample(tokens, tokenizer, shorten=True)}")
+
     def _reject_unused_settings(self) -> None:
         changed = self._training.data.model_dump(include=set(RAW_DATA_FIELDS), exclude_defaults=True, by_alias=True)
         if changed:
@@ -106,13 +121,16 @@ class JobData:
                 " tokenized; remove the field, or pass the setting to `ciuic-tokenize`"
             )
 
-    def _require_same_vocabulary(self, path: str, model_file: Path) -> None:
-        """Raise ConfigurationError if the dataset at `path` has a tokenizer that is not the one in `model_file`."""
+    def _read_tokenizer(self, path: str) -> bytes:
+        """Return the tokenizer.json of the dataset at `path`, or no bytes if it has none."""
         if path.startswith(remote_files.S3):
             request = DataFile(name="", url=f"{path}/{TOKENIZER}", optional=True)
-            (content,) = remote_files.run_requests(self._request_dir(path), [request], FIELD)
-        else:
-            content = Path(path, TOKENIZER).read_bytes() if Path(path, TOKENIZER).is_file() else b""
+            return remote_files.run_requests(self._request_dir(path), [request], FIELD)[0]
+        return Path(path, TOKENIZER).read_bytes() if Path(path, TOKENIZER).is_file() else b""
+
+    def _require_same_vocabulary(self, path: str, model_file: Path) -> None:
+        """Raise ConfigurationError if the dataset at `path` has a tokenizer that is not the one in `model_file`."""
+        content = self._read_tokenizer(path)
         try:
             used, expected = (Tokenizer.from_buffer(text).get_vocab() for text in (content, model_file.read_bytes()))
         except (OSError, ValueError):  # Both files are optional.

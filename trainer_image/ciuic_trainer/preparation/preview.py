@@ -3,12 +3,24 @@
 import itertools
 import json
 
+import numpy as np
 from tokenizers import Tokenizer
 
-from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK, Tokens
+from ciuic_trainer.data.dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK, Split, TokenFiles, Tokens
 
 MAX_PARTS = 8
 MAX_PART_CHARACTERS = 400
+
+
+def read_first_samples(files: TokenFiles, count: int) -> list[Tokens]:
+    """Return up to `count` conversations or documents from the start of the first training shard."""
+    shard = next((shard for shard in files.manifest.shards if shard.split is Split.TRAIN), None)
+    if shard is None:
+        return []
+    files.prefetch(Split.TRAIN, [shard])
+    tokens = files.tokens(shard)
+    starts = np.flatnonzero(tokens[1:] & DOCUMENT_START)[:count] + 1
+    return np.split(tokens, starts)[:count]
 
 
 def describe_sample(tokens: Tokens, tokenizer: Tokenizer, *, shorten: bool) -> str:
