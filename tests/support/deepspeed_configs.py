@@ -53,3 +53,25 @@ AUTO_STAGE_2: dict[str, Any] = {
     },
 }
 """A configuration with the keys of fine-tuning frameworks that have no effect on the built-in trainer."""
+SHORT_NAMES: dict[str, Any] = {
+    "zero_optimization": {
+        "sub_group_size": 0,
+        "prefetch_bucket_size": "auto",
+        "max_live_parameters": 0,
+        "max_reuse_distance": 0,
+        "gather_16bit_weights_on_model_save": True,
+    }
+}
+"""A configuration in the style of axolotl, which omits the prefix stage3_ and gives each parameter its own subgroup."""
+AUTO_SIZES: dict[str, Any] = {
+    "zero_optimization": {
+        "offload_param": {"device": "none"},
+        "zero_hpz_partition_size": 8,
+        **dict.fromkeys(("sub_group_size", "stage3_max_live_parameters", "stage3_max_reuse_distance"), "auto"),
+    },
+    "data_types": {"grad_accum_dtype": None},
+    "checkpoint": {"load_universal": False},
+    "compile": {"deepcompile": False},
+    "tensor_parallel": {"autotp_size": 1},
+}
+"""A configuration in the style of OpenRLHF, which writes "auto" for sizes that transformers does not fill in."""

@@ -17,7 +17,8 @@ from pydantic import ConfigDict, Field, ValidationError, field_validator
 
 from ciuic_api.schema import Name, Schema
 
-from .deepspeed_keys import AUTO_KEYS, IGNORED_KEYS, REPLACED_FIELDS, UNSUPPORTED_KEYS
+from .deepspeed_keys import AUTO_KEYS, IGNORED_KEYS, MODELED_KEYS, REPLACED_FIELDS, UNSUPPORTED_KEYS
+from .deepspeed_schema import SPELLINGS
 
 ZERO = "training.deepspeed.zero_optimization"
 DEEPSPEED_CONFIG_PATH = "/etc/ciuic/deepspeed/ds_config.json"
@@ -230,7 +231,7 @@ class _Parser:
         config = _rename_legacy_keys(config)
         for path, feature in UNSUPPORTED_KEYS.items():
             value = _look_up(config, path)
-            if value is not None and value not in feature.disabled:
+            if value is not None and value not in feature.disabled and not _selects_default(path, value):
                 self._errors.append(f"{path} is {_quote(value)}, which is not supported ({feature.remedy})")
         values = self._read_block(config, Settings, "")
         self._drop_ineffective_zero_keys(values.get("zero_optimization", {}))
@@ -246,9 +247,17 @@ class _Parser:
             self._errors.append(f"{name} is {_quote(block)} (write an object with at most {MAX_KEYS_PER_BLOCK} keys)")
             return {}
         values = {}
-        for key, value in block.items():
+        spellings = SPELLINGS.get(prefix.rstrip("."), {})
+        for spelling, value in block.items():
+            key = spellings.get(spelling, spelling)
             path = f"{prefix}{key}"
+            if key != spelling and block.get(key) is not None:
+                if value not in (None, block[key]):
+                    self._errors.append(f"{prefix}{spelling} and {key} are one setting with two values (remove one)")
+                continue
             if value is None or str(key).startswith(("_", "//", "#")):  # JSON has no comments, so people use such keys.
+                continue
+            if _selects_default(path, value):
                 continue
             if key not in model.model_fields:
                 self._record_unused_key(path, model, prefix)
@@ -314,6 +323,10 @@ class _Parser:
             self._errors.append(f"scheduler.params.{key} is not a parameter of {scheduler.type} (remove it)")
 
 
+def _selects_default(path: str, value: Any) -> bool:
+    return value == "auto" and path in MODELED_KEYS and path not in AUTO_KEYS
+
+
 def _rename_legacy_keys(config: Mapping[str, Any]) -> dict[str, Any]:
     """Translate the deprecated spellings that DeepSpeed still accepts."""
     renamed = dict(config)
@@ -321,6 +334,9 @@ def _rename_legacy_keys(config: Mapping[str, Any]) -> dict[str, Any]:
         renamed.setdefault("bf16", renamed.pop("bfloat16"))
     if isinstance(renamed.get("zero_optimization"), Mapping):
         zero = renamed["zero_optimization"] = dict(renamed["zero_optimization"])
+        for key in ("cpu_offload", "cpu_offload_param", "cpu_offload_use_pin_memory"):
+            if zero.get(key) == "auto":
+                del zero[key]
         offload = {"device": "cpu", "pin_memory": zero.pop("cpu_offload_use_pin_memory", False)}
         if zero.pop("cpu_offload", False):
             zero.setdefault("offload_optimizer", offload)

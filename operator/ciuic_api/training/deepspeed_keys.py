@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+from .deepspeed_schema import SPELLINGS
+
 AUTO_KEYS = frozenset(
     {
         *("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping"),
@@ -16,6 +18,9 @@ AUTO_KEYS = frozenset(
     }
 )
 """The keys for which transformers defines the value "auto"."""
+
+MODELED_KEYS = frozenset(f"{block}.{key}" for block, spellings in SPELLINGS.items() for key in spellings.values())
+"""The documented spellings of the keys in DeepSpeed's own models. DeepSpeed replaces "auto" in these with the default."""
 
 REPLACED_FIELDS = {
     "train_micro_batch_size_per_gpu": "microBatchSize",
@@ -40,17 +45,12 @@ def _offload(*keys: str) -> tuple[str, ...]:
     return _zero(*(f"{block}.{key}" for block in ("offload_param", "offload_optimizer") for key in keys))
 
 
+_SELECTED_BY_TRAINER = "the trainer selects the communication and memory layout"
 _IGNORED_BY_REASON = {
-    "the trainer selects the communication and memory layout": (
-        *_zero("allgather_partitions", "allgather_bucket_size", "reduce_scatter", "round_robin_gradients"),
-        *_zero("use_multi_rank_bucket_allreduce", "legacy_stage1", "parameter_alignment", "ignore_unused_parameters"),
-        *_zero(
-            "memory_efficient_linear", "override_module_apply", "leaf_module", "stage3_module_granularity_threshold"
-        ),
-        *_zero("stage3_use_all_reduce_for_fetch_params", "stage3_model_persistence_threshold"),
+    _SELECTED_BY_TRAINER: (
         *("prescale_gradients", "gradient_predivide_factor", "sparse_gradients", "disable_allgather"),
         *("seq_parallel_communication_data_type", "use_data_before_expert_parallelism", "disable_python_gc"),
-        *("graph_harvesting", "compile", "bf16.immediate_grad_update"),
+        *("graph_harvesting", "compile"),
     ),
     "the trainer uses PyTorch's fused AdamW": (
         *("zero_allow_untested_optimizer", "zero_force_ds_cpu_optimizer", "optimizer.legacy_fusion"),
@@ -59,7 +59,7 @@ _IGNORED_BY_REASON = {
     ),
     "spec.checkpoint and ciuic-export save the model": (
         *_zero("stage3_gather_16bit_weights_on_model_save", "stage3_gather_fp16_weights_on_model_save"),
-        *_zero("gather_16bit_weights_on_model_save", "elastic_checkpoint", "load_from_fp32_weights"),
+        *_zero("elastic_checkpoint", "load_from_fp32_weights"),
         *_zero("pipeline_loading_checkpoint"),
         *("checkpoint", "nebula", "datastates_ckpt"),
     ),
@@ -85,8 +85,6 @@ _IGNORED_BY_REASON = {
     ),
     "the trainer forms the batches": ("dataloader_drop_last", "managed_gradient_accumulation", "fp16.auto_cast"),
 }
-IGNORED_KEYS = {key: reason for reason, keys in _IGNORED_BY_REASON.items() for key in keys}
-"""The keys that affect at most speed, memory use, rounding or logging, each with the reason why it is not needed."""
 
 
 class Unsupported(NamedTuple):
@@ -133,3 +131,10 @@ UNSUPPORTED_KEYS = {
         Unsupported(_USE_COMMAND, ({},)),
     ),
 }
+
+IGNORED_KEYS = {
+    **dict.fromkeys(sorted(MODELED_KEYS - UNSUPPORTED_KEYS.keys()), _SELECTED_BY_TRAINER),
+    **{key: reason for reason, keys in _IGNORED_BY_REASON.items() for key in keys},
+}
+"""The keys that affect at most speed, memory use, rounding or logging, each with the reason why it is not needed. A key that
+is one of the trainer's settings is applied instead."""

@@ -12,14 +12,16 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.training.deepspeed_schema import SPELLINGS
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.jobs import MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import with_fp8, with_fp16
-from tests.support.deepspeed_configs import AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK
+from tests.support.deepspeed_configs import AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK, SHORT_NAMES
 from tests.support.processes.ranks import Attempt, call, job
 from tests.support.workloads.injections import POISONED_PARAMETER, inject_at_steps, print_clipped_norms
+from tools.deepspeed_schema import list_spellings
 
 DISK = {"device": "nvme", "nvme_path": tempfile.gettempdir()}
 
@@ -128,6 +130,14 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp16,
             id="auto values with bf16 reduction",
+            marks=pytest.mark.suite("trainer"),
+        ),
+        pytest.param(
+            SHORT_NAMES,
+            {"prefetch_bucket_size": 3686},
+            "",
+            with_fp16,
+            id="short names and a subgroup for each parameter",
             marks=pytest.mark.suite("trainer"),
         ),
     ],
@@ -252,6 +262,7 @@ def build_default_blocks() -> dict[str, Any]:
 
 def test_every_key_of_the_installed_deepspeed_is_known(context: ForkServerContext) -> None:
     fields = Training.model_validate({"steps": 1, "deepspeed": call(context, build_default_blocks)})
+    assert call(context, list_spellings) == SPELLINGS, "run python -m tools.deepspeed_schema"
     assert fields.deepspeed_config().errors == ()
 
 

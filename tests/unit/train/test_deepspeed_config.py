@@ -11,8 +11,9 @@ from ciuic_api.spec.validation import find_setting_errors
 from ciuic_api.training.deepspeed_config import Settings
 from ciuic_api.training.deepspeed_keys import IGNORED_KEYS, UNSUPPORTED_KEYS
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
+from ciuic_api.training.deepspeed_schema import SPELLINGS
 from ciuic_api.training.spec import Training
-from tests.support.deepspeed_configs import AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK
+from tests.support.deepspeed_configs import AUTO_SIZES, AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK, SHORT_NAMES
 from tests.support.schema_strategies import ANY_JSON
 
 RANKS = 8
@@ -28,7 +29,7 @@ def resolve(config: dict[str, Any], **fields: Any) -> Training:
     return training.with_deepspeed_overrides(RANKS)
 
 
-@pytest.mark.parametrize("config", [AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK])
+@pytest.mark.parametrize("config", [AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK, SHORT_NAMES, AUTO_SIZES])
 def test_common_configurations_are_accepted_and_stored_unchanged(config: dict[str, Any]) -> None:
     assert resolve(config).to_json()["deepspeed"] == config
 
@@ -50,6 +51,20 @@ def test_auto_sizes_follow_the_hidden_size() -> None:
     zero = resolve(AUTO_STAGE_3).deepspeed_config().resolve_zero(3584)
     sizes = zero.reduce_bucket_size, zero.stage3_prefetch_bucket_size, zero.stage3_param_persistence_threshold
     assert sizes == (12_845_056, 11_560_550, 35_840)
+
+
+def test_short_names_are_applied() -> None:
+    zero = resolve(SHORT_NAMES).deepspeed_config().resolve_zero(100)
+    assert (zero.stage3_max_live_parameters, zero.stage3_prefetch_bucket_size) == (0, 9000)
+
+
+def test_every_spelling_of_deepspeed_accepts_auto_as_the_default() -> None:
+    for block, spellings in SPELLINGS.items():
+        for spelling in spellings:
+            config: Any = "auto"
+            for key in reversed([*block.split("."), spelling]):
+                config = {key: config}
+            assert resolve(config).deepspeed_config().settings == Settings(), config
 
 
 def test_explicit_values_replace_fields_with_a_note() -> None:
@@ -121,7 +136,8 @@ def test_keys_without_effect_are_noted() -> None:
         ({"fp16": True}, {}, "fp16 is true (write an object"),
         ({"gradient_clipping": -1}, {}, "gradient_clipping is -1 (it must be greater than or equal to 0)"),
         ({"fp16": {"min_loss_scale": 1.5}}, {}, "fp16.min_loss_scale is 1.5 (it must be a valid integer"),
-        ({"zero_optimization": {"stage": "auto"}}, {}, 'zero_optimization.stage is "auto" (it must be a valid integer'),
+        ({"zero_optimization": {"stage": "all"}}, {}, 'zero_optimization.stage is "all" (it must be a valid integer'),
+        ({"zero_optimization": {"max_live_parameters": 1, "stage3_max_live_parameters": 2}}, {}, "two values"),
         ({"zero_optimization": {"offload_param": {"device": "nvme"}}}, {}, "offload_param.nvme_path is missing"),
         ({"zero_optimization": {"stage": 2}}, {"expertParallel": 2}, "training.expertParallel needs stage 3"),
         (
