@@ -61,6 +61,7 @@ nav:
   - Train:
       - fine-tuning.md
       - supported-models.md
+      - lora.md
       - pre-training.md
       - data.md
       - Trainer settings: training.md

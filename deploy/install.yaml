@@ -229,6 +229,15 @@ spec:
                 - message: training.model.trainableParameters has no effect without training.lora or training.freeze; remove
                     it
                   rule: has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)
+                - message: training.export.dtype fp8 applies only to complete models; remove it, or set export.format to Merged
+                  rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || !has(self.export.dtype)
+                    || self.export.dtype != ''fp8'''
+                - message: training.export.format Adapter would lose the changes of model.config; set it to Merged
+                  rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || !has(self.model.config)'
+                - message: training.export.format Adapter would lose the updated router biases; set it to Merged, or remove
+                    model.updateRouterBias and model.biasUpdateRate
+                  rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || self.model.biasUpdateRate
+                    in [0.0, 0.001] && !(has(self.model.updateRouterBias) && self.model.updateRouterBias)'
                 - message: training.export.format has no effect without training.lora; remove it
                   rule: has(self.lora) || !has(self.export) || !has(self.export.format)
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode

@@ -274,9 +274,9 @@ def _export_to_directory(
             raise ExportError("the built-in trainer wrote this checkpoint; export it in the trainer image") from error
         export(argparse.Namespace(**vars(options) | {"directory": directory, "checkpoint": manifest.checkpoint}))
         return
-    if options.dtype or options.data or options.pretrained or options.no_tokenizer:
+    if options.dtype or options.data or options.pretrained or options.adapter or options.no_tokenizer:
         raise ExportError(
-            "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained and --no-tokenizer"
+            "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained, --adapter and --no-tokenizer"
         )
     if directory.exists():
         raise ExportError(f"{directory} already exists; specify a new directory")

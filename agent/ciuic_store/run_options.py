@@ -51,6 +51,7 @@ def add_export_options(parser: argparse.ArgumentParser) -> None:
         help="directory with the tokenizer.json to use (default: that of the pretrained model, or of the job's data)",
     )
     parser.add_argument("--pretrained", help="new location of the pretrained model's files, if they have moved")
+    parser.add_argument("--adapter", action="store_true", help="export only the LoRA adapters, not the merged model")
     parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
 
 

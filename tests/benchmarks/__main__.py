@@ -33,6 +33,7 @@ BENCHMARKS = {
     "script-hangs": Benchmark("script_hangs.__main__", "Hang detection and false alarms for an unmodified script"),
     "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
     "step-times": Benchmark("step_times.__main__", "The step time compared with other training loops"),
+    "lora": Benchmark("lora", "The LoRA step time compared with TRL's SFTTrainer"),
     "data-loading": Benchmark("data_loading", "Data loading compared with PyTorch's DataLoader"),
     "checkpoint-costs": Benchmark("checkpoint_costs", "Snapshots and uploads compared with DeepSpeed and boto3"),
     "restore-cost": Benchmark("restore_cost", "A restart with a 2 GB shard compared with one read and one checksum"),

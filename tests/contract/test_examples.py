@@ -51,6 +51,7 @@ def test_expected_examples_exist() -> None:
         "ray-driver.yaml",
         "fine-tune.yaml",
         "fine-tune-gpu.yaml",
+        "lora.yaml",
     }
     assert {file.name for file in FILES} == {*jobs, "checkpoint-label.yaml", "tiny-secret.yaml", "export.yaml"}
 

@@ -1,4 +1,4 @@
-"""Test that the fine-tuning example survives a killed rank and exports a model that gives the taught answer and stops."""
+"""Test that the fine-tuning examples survive a killed rank and export a model that gives the taught answer and stops."""
 
 import json
 import os
@@ -23,17 +23,18 @@ from tests.support.fakes.hub import serve_mirror
 
 pytestmark = pytest.mark.suite("pods")
 EXAMPLE = yaml.safe_load((ROOT / "deploy/examples/fine-tune.yaml").read_text())
+LORA_EXAMPLE = yaml.safe_load((ROOT / "deploy/examples/lora.yaml").read_text())
 MODEL_ID = EXAMPLE["spec"]["training"]["model"]["pretrained"]
 QUESTION, ANSWER = "What is our cluster called?", "It is called Blue Whale.<|im_end|>"
 ROPE_THETA = 100000
-FineTune = Callable[[Path, dict[str, Any]], Path]
+FineTune = Callable[..., Path]
 
 
 @pytest.fixture
 def fine_tune(apply: Apply, s3: S3, run_name: str, tmp_path: Path) -> FineTune:
     """Return a function that runs the example with a model from a local mirror, kills a rank and downloads the export."""
 
-    def run(pretrained: Path, training: dict[str, Any]) -> Path:
+    def run(pretrained: Path, training: dict[str, Any], example: dict[str, Any] = EXAMPLE) -> Path:
         prefix = f"e2e/{run_name}-files"
         s3.write(f"{prefix}/chat.jsonl", (ROOT / "deploy/examples/chat.jsonl").read_bytes())
         url = f"s3://{jobs.S3_BUCKET}/{prefix}"
@@ -45,7 +46,7 @@ def fine_tune(apply: Apply, s3: S3, run_name: str, tmp_path: Path) -> FineTune:
                 "checkpoint": {"path": f"s3://{jobs.S3_BUCKET}/e2e", "run": run_name, "secretName": "s3"},
                 "podTemplate": {"spec": {"containers": [{"name": "trainer", "env": env}]}},
             }
-            job = apply(jobs.merge(EXAMPLE, {"spec": changes}))
+            job = apply(jobs.merge(example, {"spec": changes}))
             job.reach(5, signal="SIGKILL")  # By now, the snapshot of step 2 is complete.
             status = job.wait_state("Complete")
         log = job.log()
@@ -57,20 +58,32 @@ def fine_tune(apply: Apply, s3: S3, run_name: str, tmp_path: Path) -> FineTune:
         for key in s3.keys(f"{run_name}-files/model"):
             (exported / Path(key).name).write_bytes(s3.read(key))
         assert json.loads((exported / "ciuic_export.json").read_text())["revision"] == commit
-        for file in pretrained.glob("*.json"):
+        is_adapter = (exported / "adapter_config.json").exists()
+        for file in () if is_adapter else pretrained.glob("*.json"):
             assert json.loads((exported / file.name).read_text()).items() >= json.loads(file.read_text()).items()
         return exported
 
     return run
 
 
-def assert_taught_answer(directory: Path, version: str, packages: Path | None = None) -> None:
+def assert_taught_answer(directory: Path, version: str, packages: Path | None = None, base: Path | None = None) -> None:
     environment = os.environ | {"PYTHONPATH": str(packages or ""), "HF_HUB_OFFLINE": "1"}
-    command = [sys.executable, str(WORKLOADS / "ask_model.py"), str(directory), QUESTION]
+    command = [
+        sys.executable,
+        str(WORKLOADS / "ask_model.py"),
+        str(directory),
+        QUESTION,
+        *([str(base)] if base else []),
+    ]
     result = json.loads(subprocess.check_output(command, env=environment))
     print(result)
     assert result["version"].startswith(version)
     assert (result["answer"], result["rope_theta"]) == (ANSWER, ROPE_THETA)
+
+
+def download_model() -> Path:
+    files = ["*.json", "*.txt", "model.safetensors"]
+    return Path(snapshot_download(MODEL_ID, allow_patterns=files, ignore_patterns="*/*"))
 
 
 def test_tiny_model(fine_tune: FineTune, tmp_path: Path) -> None:
@@ -89,8 +102,17 @@ def test_tiny_model(fine_tune: FineTune, tmp_path: Path) -> None:
 @pytest.mark.suite("finetune")
 @pytest.mark.timeout(1800)
 def test_published_model(fine_tune: FineTune) -> None:
-    files = ["*.json", "*.txt", "model.safetensors"]
-    exported = fine_tune(Path(snapshot_download(MODEL_ID, allow_patterns=files, ignore_patterns="*/*")), {})
+    exported = fine_tune(download_model(), {})
     assert_taught_answer(exported, "5.")
     (packages,) = environments.install("transformers4", sys.executable).glob("lib/*/site-packages")
     assert_taught_answer(exported, "4.57.", packages)
+
+
+@pytest.mark.suite("finetune")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("export_format", ["Adapter", "Merged"])
+def test_lora_example(fine_tune: FineTune, export_format: str) -> None:
+    pretrained = download_model()
+    example = jobs.merge(LORA_EXAMPLE, {"spec": {"training": {"export": {"format": export_format}}}})
+    exported = fine_tune(pretrained, {}, example)
+    assert_taught_answer(exported, "5.", base=pretrained if export_format == "Adapter" else None)

@@ -139,6 +139,9 @@ def export_checkpoint(
     pretrained: Annotated[
         str | None, typer.Option(help="New location of the pretrained model's files, if they have moved.")
     ] = None,
+    adapter: Annotated[
+        bool, typer.Option("--adapter", help="Export only the LoRA adapters, not the merged model.")
+    ] = False,
     tokenizer: Annotated[bool, typer.Option(help="Include the tokenizer.")] = True,
     run: Run = None,
     namespace: Namespace = None,
@@ -156,6 +159,8 @@ def export_checkpoint(
         for option, value in (("dtype", dtype), ("data", data), ("pretrained", pretrained))
         if value
     ]
+    if adapter:
+        arguments.append("--adapter")
     if not tokenizer:
         arguments.append("--no-tokenizer")
     cluster = kube.connect(kubeconfig, context, namespace)

@@ -15,7 +15,7 @@ from .deepspeed_config import ConfigMapKey, DeepSpeed, ParsedConfig, Precision, 
 from .deepspeed_overrides import compute_overrides
 from .learning_rate import LearningRate, compute_learning_rate
 from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH, ActivationCheckpointing
-from .model import AUX_LOSS_COEFFICIENTS, Model, Preset, size_in_cel
+from .model import AUX_LOSS_COEFFICIENTS, DEFAULT_BIAS_UPDATE_RATE, Model, Preset, size_in_cel
 
 Pattern = Annotated[str, Field(min_length=1, max_length=200)]
 Patterns = Annotated[tuple[Pattern, ...], Field(max_length=32)]
@@ -284,6 +284,7 @@ LENGTH_REQUIRED = "training needs exactly one of steps and epochs; for example, 
 _HAS_REAL_MODEL = (
     "(has(self.model.config) || has(self.model.pretrained) || has(self.model.preset) && self.model.preset != 'Tiny')"
 )
+_EXPORTS_ADAPTER = "(has(self.export) && has(self.export.format) && self.export.format == 'Adapter')"
 _EMPTY_DEEPSPEED_CONFIG = ParsedConfig(Settings())
 
 
@@ -301,6 +302,20 @@ class Training(Schema):
             cel(
                 "has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)",
                 "training.model.trainableParameters has no effect without training.lora or training.freeze; remove it",
+            ),
+            cel(
+                f"!{_EXPORTS_ADAPTER} || !has(self.export.dtype) || self.export.dtype != 'fp8'",
+                "training.export.dtype fp8 applies only to complete models; remove it, or set export.format to Merged",
+            ),
+            cel(
+                f"!{_EXPORTS_ADAPTER} || !has(self.model.config)",
+                "training.export.format Adapter would lose the changes of model.config; set it to Merged",
+            ),
+            cel(
+                f"!{_EXPORTS_ADAPTER} || self.model.biasUpdateRate in [0.0, {DEFAULT_BIAS_UPDATE_RATE}]"
+                " && !(has(self.model.updateRouterBias) && self.model.updateRouterBias)",
+                "training.export.format Adapter would lose the updated router biases; set it to Merged, or remove"
+                " model.updateRouterBias and model.biasUpdateRate",
             ),
             cel(
                 "has(self.lora) || !has(self.export) || !has(self.export.format)",

@@ -136,6 +136,12 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             {"microBatchSize": "auto", "accumulation": {"steps": 8, "mode": "ByStep"}},
             "training.microBatchSize auto requires a fixed number of samples per step",
         ),
+        ({"lora": {}}, "training.lora and training.freeze need a model to start from"),
+        ({"export": {"path": "/x", "format": "Adapter"}}, "training.export.format has no effect without training.lora"),
+        (
+            {"model": {"updateRouterBias": True}, "lora": {}, "export": {"path": "/x", "format": "Adapter"}},
+            "training.export.format Adapter would lose the updated router biases",
+        ),
         ({"profile": {"fromStep": 101}}, "training.profile.fromStep must not exceed steps; lower it"),
         ({"linearPrecision": {"bf16": ["lm_head"]}}, "training.linearPrecision.bf16 requires precision fp8; set that"),
         (

@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from safetensors.numpy import load_file
 
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store import __main__ as checkpoints
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.repository import CheckpointRepository
 from tests.component.train.jobs import commit_snapshot
@@ -37,7 +39,7 @@ def write_model(directory: Path, seed: int = 0) -> None:
 def describe_training(model: Path, data: Path, **changes: Any) -> dict[str, Any]:
     return {
         "steps": STEPS,
-        "model": {"pretrained": str(model), "biasUpdateRate": 0},
+        "model": {"pretrained": str(model)},
         "lora": LORA,
         "data": {"path": str(data)},
         "sequenceLength": 16,
@@ -109,9 +111,10 @@ def finished(
     context: ForkServerContext, model: Path, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt]]:
     directory = tmp_path_factory.mktemp("lora")
-    shutil.copytree(model, directory / "model")
-    with job(context, directory / "job", describe_training(directory / "model", data), memory_every=2) as running:
+    export = {"path": str(directory / "adapter"), "format": "Adapter"}
+    with job(context, directory / "job", describe_training(model, data, export=export), memory_every=2) as running:
         attempt = run(running)
+        commit_snapshot(running, CheckpointId(STEPS, 1), directory / "last")
         commit_snapshot(running, MIDDLE, directory / "run")
         yield running, attempt
 
@@ -125,18 +128,49 @@ def test_losses_match_a_plain_peft_loop(context: ForkServerContext, finished: tu
     assert attempt.records("checkpoint")[0]["bytes"] < 12 * start["parameters"] / 2 / 4, "only adapters are saved"
 
 
-def test_resumes_with_another_world_size(
-    context: ForkServerContext, finished: tuple[Job, Attempt], tmp_path: Path
+def test_resumes_with_another_world_size_and_merges(
+    context: ForkServerContext, model: Path, finished: tuple[Job, Attempt], tmp_path: Path
 ) -> None:
     written, first = finished
     config = parse_url(str(written.directory.parent / "run"))
     key = build_compatibility_key(written.training)
     store = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key)
-    fields = written.training.to_json() | {"microBatchSize": 4}
+    fields = written.training.to_json() | {"microBatchSize": 4, "export": {"path": str(tmp_path / "merged")}}
     with job(context, tmp_path, fields, world_size=1, memory_every=2) as running:
         snapshots.fetch_checkpoint({0: running.tier(0)}, MIDDLE, store, lambda: True)
         losses = run(running, 2, MIDDLE).losses()
     assert losses == pytest.approx({step: first.losses()[step] for step in (3, 4)}, abs=1e-5)
+    error, change = call(context, compare_exports, model, written.directory.parent / "adapter", tmp_path / "merged")
+    assert error < 1e-3 < 0.05 < change
+
+
+def compare_exports(source: Path, adapter: Path, merged: Path) -> tuple[float, float]:
+    """Return how far the logits of a source with its adapter are from those of the merged model, and of the source."""
+    import warnings
+
+    import torch
+    from peft import PeftModel
+    from transformers import AutoModelForCausalLM
+
+    tokens = torch.arange(16).view(1, -1)
+    base, complete = (AutoModelForCausalLM.from_pretrained(path) for path in (source, merged))
+    original = base(tokens).logits
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "Found missing adapter keys")
+        adapted = PeftModel.from_pretrained(base, adapter)(tokens).logits
+    return (adapted - complete(tokens).logits).abs().max().item(), (adapted - original).abs().max().item()
+
+
+def test_checkpoint_exports_as_adapter_and_merged(
+    context: ForkServerContext, model: Path, finished: tuple[Job, Attempt], tmp_path: Path
+) -> None:
+    directory = finished[0].directory.parent
+    for name, options in (("adapter", ["--adapter"]), ("merged", [])):
+        call(context, checkpoints.main, ["export", str(directory / "last"), str(tmp_path / name), *options])
+    for name in ("adapter_model.safetensors", "adapter_config.json"):
+        assert (tmp_path / "adapter" / name).read_bytes() == (directory / "adapter" / name).read_bytes()
+    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged")
+    assert error < 1e-5 < 0.05 < change
 
 
 def test_resume_with_dropout_is_exact_and_needs_the_same_weights(
@@ -180,7 +214,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
 def test_variant_matches_a_plain_loop_and_resumes(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path, variant: str
 ) -> None:
-    fields = describe_training(model, data, **VARIANTS[variant])
+    fields = describe_training(model, data, export={"path": str(tmp_path / "export")}, **VARIANTS[variant])
     with job(context, tmp_path, fields, memory_every=2, patch=limit_logits) as running:
         first, resumed = run(running), run(running, 2, MIDDLE)
     assert "chunked loss" in first.records("start")[0]["kernels"]
@@ -188,6 +222,9 @@ def test_variant_matches_a_plain_loop_and_resumes(
     assert list(first.losses().values()) == pytest.approx(losses, abs=1e-4)
     assert first.records("start")[0]["trainable_parameters"] == trained
     assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+    before, after = (load_file(path / "model.safetensors") for path in (model, tmp_path / "export"))
+    changed = sum(values.size for name, values in before.items() if (values != after[name]).any())
+    assert before.keys() == after.keys() and (changed == trained or running.training.lora)
 
 
 def plan(cases: list[dict[str, Any]]) -> list[int | str]:

@@ -26,6 +26,7 @@ from ciuic.snapshots.resharding import BUFFER_PREFIX, iter_partitions
 from ciuic.snapshots.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model, ScoringFunc
+from ciuic_api.training.spec import Lora
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest, RunMetadata, convert_strictly
@@ -40,6 +41,7 @@ from ciuic_store.run_options import (
 )
 from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
+from ciuic_trainer.export.adapters import merge_adapters, write_adapters
 from ciuic_trainer.export.description import Description, describe_model
 from ciuic_trainer.export.writer import Weight, write_model
 from ciuic_trainer.pretrained.folders import LocalFolder
@@ -102,6 +104,11 @@ def export(options: argparse.Namespace) -> None:
     model = read_model(manifest)
     if options.pretrained and model.pretrained is None:
         raise ExportError("the run did not start from a pretrained model; remove --pretrained")
+    lora = read_lora(manifest)
+    if options.adapter and lora is None:
+        raise ExportError("the run did not use training.lora; remove --adapter")
+    if options.adapter and (options.dtype == "fp8" or model.config is not None):
+        raise ExportError("an adapter can have neither --dtype=fp8 nor the changes of model.config; remove --adapter")
     origin, model = model.pretrained, model.model_copy(update={"pretrained": options.pretrained or model.pretrained})
     metadata = read_run_metadata(run, manifest)
     directory.parent.mkdir(parents=True, exist_ok=True)
@@ -123,21 +130,25 @@ def export(options: argparse.Namespace) -> None:
             shard = _open_shard(file)
             provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
             provenance["revision"] = metadata.pretrained_revision or revision
-            weights = list(list_weights(shard, description.dtype))
+            weights = list(list_weights(shard, torch.float32 if lora else description.dtype))
             source, shapes = None, {weight.name: weight.shape for weight in weights}
-            if model.pretrained and pretrained and description.needs_source(shapes):
+            if model.pretrained and pretrained and not options.adapter and (lora or description.needs_source(shapes)):
                 source = open_source_weights(options, model.pretrained, pretrained)
-            written = write_model(LocalFolder(staging), description, weights, provenance, source)
+                weights = merge_adapters(weights, lora, description, source) if lora else weights
+            if lora and options.adapter:
+                written = write_adapters(LocalFolder(staging), description, weights, lora, options.dtype, provenance)
+            else:
+                written = write_model(LocalFolder(staging), description, weights, provenance, source)
         staging.chmod(0o755)
         staging.rename(directory)
     except BaseException:
         shutil.rmtree(staging, ignore_errors=True)
         raise
     parameters = sum(math.prod(shape) for group in shard.state["layout"] for _, shape in group)
-    dtype_name = "fp8" if description.keeps_fp8 else str(description.dtype).removeprefix("torch.")
-    print(
-        f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {dtype_name}"
-    )
+    content = "fp8" if description.keeps_fp8 else str(description.dtype).removeprefix("torch.")
+    if options.adapter:
+        content = "adapters"
+    print(f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {content}")
 
 
 def _add_tokenizer(description: Description, options: argparse.Namespace, data: str) -> None:
@@ -160,6 +171,12 @@ def read_model(manifest: Manifest) -> Model:
         raise ExportError(
             f"checkpoint {manifest.checkpoint} was not written by this version of the built-in trainer: {error}"
         ) from error
+
+
+def read_lora(manifest: Manifest) -> Lora | None:
+    """Return the rank and alpha in a valid compatibility key, or None if the run has no adapters."""
+    stored = parse_key(manifest.compatibility_key).get("lora")
+    return Lora(rank=stored["r"], alpha=stored["lora_alpha"]) if stored else None
 
 
 def _decode_model(stored: dict[str, Any]) -> Model:

@@ -15,7 +15,7 @@ from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.digest import reduce_digests
 from ciuic.snapshots.snapshot import compute_state_digests, get_persistent_buffers
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import ExportFormat, Training
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.export.writer import Weight
 from ciuic_trainer.metrics.log import Log
@@ -24,6 +24,7 @@ from ciuic_trainer.preparation.job_data import JobData
 from ciuic_trainer.pretrained.folders import Folder, open_folder
 from ciuic_trainer.pretrained.source import Pretrained
 
+from .adapters import merge_adapters, write_adapters
 from .description import Description, describe_model, encode_json, require_dtype
 from .writer import PROVENANCE, Team, read_exporting_job, write_file, write_model
 
@@ -58,7 +59,8 @@ class CompletionExport:
             return
         model, directory = (pretrained.spec, pretrained.directory) if pretrained else (self._training.model, None)
         description = describe_model(model, self._training.get_sequence_length(), directory, export.dtype)
-        weights = list(_list_weights(engine, description.dtype, device))
+        lora = self._training.lora
+        weights = list(_list_weights(engine, torch.float32 if lora else description.dtype, device))
         env = self._env
         log.info(f"exporting the model to {export.path}")
         # Every rank plans the same files, so each needs the complete description.
@@ -68,12 +70,18 @@ class CompletionExport:
         digest = reduce_digests(compute_state_digests(engine, ("parameters",)), device.torch)["parameters"]
         provenance = {"job": env.job, "step": step, "pretrained": model.pretrained, "digest": f"{digest:016x}"}
         provenance["revision"] = pretrained.revision if pretrained else None
-        source = None
-        if pretrained is not None and description.needs_source({weight.name: weight.shape for weight in weights}):
+        source, is_adapter = None, export.format is ExportFormat.ADAPTER
+        shapes = {weight.name: weight.shape for weight in weights}
+        if pretrained is not None and not is_adapter and (lora or description.needs_source(shapes)):
             source = pretrained.open_weights()
+            weights = merge_adapters(weights, lora, description, source) if lora else weights
         team = Team(env.rank, env.world_size, can_write=env.local_rank == 0)
         with self._claim_destination(export.path) as folder:
-            size_bytes = write_model(folder, description, weights, provenance, source, team)
+            if lora and is_adapter:
+                writable = folder if env.rank == 0 else None
+                size_bytes = write_adapters(writable, description, weights, lora, export.dtype, provenance)
+            else:
+                size_bytes = write_model(folder, description, weights, provenance, source, team)
         log.record("export", step=step, path=export.path, bytes=size_bytes)
         log.info(f"exported step {step} to {export.path} ({size_bytes:,} bytes of weights)")
         # A rank that exited early would look stuck or finished while rank 0 is still uploading.

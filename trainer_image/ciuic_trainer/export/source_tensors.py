@@ -68,6 +68,30 @@ def list_entries(description: Description, weights: Sequence[Weight], source: We
     return entries
 
 
+def open_matrix_reader(
+    source: WeightFiles, description: Description, shapes: Mapping[str, tuple[int, ...]]
+) -> Callable[[str], torch.Tensor]:
+    """Return a function that reads one of the named parameters from the source, dequantized and in fp32."""
+    stored, parts = _index_source(source, description), description.map_tensors(shapes)
+
+    def read_part(name: str, shape: tuple[int, ...]) -> torch.Tensor:
+        if name not in stored or stored[name].shape != shape:
+            raise ConfigurationError(
+                f"{FIELD}: {source.name} has no {name} of shape {shape}; use the model that the job started from"
+            )
+        scale_name = name + SCALE_SUFFIX
+        tensors = _read(source, {key: stored[key] for key in (name, scale_name) if key in stored})
+        if scale_name not in tensors:
+            return tensors[name].float()
+        return tensors[name].float() * _expand(tensors[scale_name].float(), description.get_block(), shape)
+
+    def read_matrix(name: str) -> torch.Tensor:
+        pieces = [FileTensor(name, shapes[name])] if name in stored else parts[name]
+        return torch.cat([read_part(*piece).flatten() for piece in pieces]).view(shapes[name])
+
+    return read_matrix
+
+
 def _index_source(source: WeightFiles, description: Description) -> dict[str, _Stored]:
     stored = {}
     for file, start, header in read_headers(source):

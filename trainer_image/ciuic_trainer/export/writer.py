@@ -29,9 +29,10 @@ from ciuic_trainer.pretrained.folders import Folder
 from .description import Description, encode_json
 from .source_tensors import Entry, Tensors, Weight, list_entries
 
-__all__ = ["PROVENANCE", "Team", "Weight", "read_exporting_job", "write_file", "write_model"]
+__all__ = ["ADAPTER_CONFIG", "PROVENANCE", "Team", "Weight", "read_exporting_job", "write_file", "write_model"]
 
 MAX_FILE_BYTES = 5 * 10**9
+ADAPTER_CONFIG = "adapter_config.json"
 PROVENANCE = "ciuic_export.json"
 """This file records the job, step and pretrained model of an export."""
 
@@ -122,7 +123,7 @@ def _prepare_folder(folder: Folder, description: Description, provenance: dict[s
     previous.pop("nonce", None)
     weights = {name for name in existing if name.endswith(".safetensors") and "/" not in name}
     kept = weights if "digest" in provenance and previous == provenance else set()
-    for name in (*(name for name in (CONFIG, INDEX) if name in existing), *sorted(weights - kept)):
+    for name in (*(name for name in (ADAPTER_CONFIG, CONFIG, INDEX) if name in existing), *sorted(weights - kept)):
         folder.delete(name)
     nonce = uuid.uuid4().hex
     write_file(folder, PROVENANCE, encode_json(provenance | {"nonce": nonce}))

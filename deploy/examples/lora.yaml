@@ -1,0 +1,25 @@
+# Trains LoRA adapters for a published chat model on two CPU ranks. Upload chat.jsonl first; see docs/lora.md.
+apiVersion: ciuic.io/v1alpha1
+kind: DeepSeekJob
+metadata:
+  name: lora
+  labels: {ciuic.io/watchdog: "true"}
+spec:
+  nodes: 1
+  ranksPerNode: 2
+  accelerator: cpu # nvidia for GPUs
+  training:
+    model: {pretrained: HuggingFaceTB/SmolLM2-135M-Instruct}
+    lora: {rank: 16}
+    data: {path: "s3://ckpt/lora/chat.jsonl", heldOutEvery: 0}
+    epochs: 8
+    sequenceLength: 64
+    microBatchSize: 1
+    learningRate: {peak: 1.0e-3, warmupSteps: 0}
+    export: {path: "s3://ckpt/lora/adapter", format: Adapter} # or Merged
+  checkpoint:
+    path: s3://ckpt/lora
+    secretName: tiny-s3 # from tiny-secret.yaml
+    s3: {endpoint: "http://10.88.0.1:7070"} # the local cluster's store
+    memory: {everySteps: 2}
+  cache: {} # local disk for the model and the data

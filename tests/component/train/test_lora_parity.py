@@ -1,0 +1,47 @@
+"""Compares the first LoRA losses of a published model with those of TRL's SFTTrainer, which tokenizes the chats itself."""
+
+import json
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from typing import Any
+
+import pytest
+from huggingface_hub import snapshot_download
+
+from ciuic_api.training.spec import Training
+from tests.support import ROOT
+from tests.support.processes.ranks import call, job
+from tests.support.trl_reference import MODEL_ID, read_samples, train_with_trl
+
+pytestmark = [pytest.mark.suite("trl"), pytest.mark.timeout(1800)]
+CHAT_FILE = ROOT / "deploy/examples/chat.jsonl"
+
+
+def list_records_in_order(training: Training, dataset: Path) -> list[dict[str, Any]]:
+    """Return the conversation of each sample. Two of them do not fit into one sample."""
+    from transformers import AutoTokenizer
+
+    tokenizer: Any = AutoTokenizer.from_pretrained(training.model.pretrained)
+    records = [json.loads(line) for line in CHAT_FILE.read_text().splitlines()]
+    texts = tokenizer.batch_decode(read_samples(training, dataset))
+    return [record for text in texts for record in records if record["messages"][0]["content"] in text]
+
+
+def test_losses_equal_those_of_sft_trainer(context: ForkServerContext, tmp_path: Path) -> None:
+    model = snapshot_download(MODEL_ID, allow_patterns=["*.json", "*.txt", "model.safetensors"], ignore_patterns="*/*")
+    fields = {
+        "steps": 4,
+        "model": {"pretrained": model},
+        "lora": {},
+        "data": {"path": str(CHAT_FILE), "heldOutEvery": 0},
+        "sequenceLength": 64,
+        "microBatchSize": 1,
+        "learningRate": {"peak": 1e-3, "warmupSteps": 0},
+    }
+    with job(context, tmp_path, fields, world_size=1) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (0,), attempt.outputs()
+    records = call(context, list_records_in_order, running.training, tmp_path / "datasets/0")
+    expected, _ = call(context, train_with_trl, running.training, records)
+    print("trainer:", attempt.losses(), "SFTTrainer:", expected)
+    assert list(attempt.losses().values()) == pytest.approx(expected, abs=1e-5)

@@ -1,0 +1,82 @@
+"""Trains LoRA adapters with TRL's SFTTrainer, with the settings, samples and initial weights of a built-in job."""
+
+import itertools
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from ciuic_api.training.memory_estimate import ActivationCheckpointing
+from ciuic_api.training.spec import Training
+
+MODEL_ID = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+def read_samples(training: Training, dataset: Path) -> list[list[int]]:
+    """Return the tokens of all samples of a job with one rank, in the order of training."""
+    from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
+    from ciuic_trainer.data.mixture import Mixture
+    from ciuic_trainer.data.sampler import build_sample_order
+    from ciuic_trainer.data.sources import LocalFiles
+
+    split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
+    order = build_sample_order(split.sizes, training.seed, Mixture())
+    rows = read_batch(split, order, 0, training.get_steps() * training.get_micro_batch_size()) & TOKEN_MASK
+    return [row.tolist() for row in rows]
+
+
+def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[list[float], list[float]]:
+    """Train on the records in order. Return the loss of each step, and the seconds of each step but the first."""
+    import torch
+    from datasets import Dataset
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM, TrainerCallback
+    from trl import SFTConfig, SFTTrainer
+
+    assert training.lora is not None
+    losses: list[float] = []
+    times: list[float] = []
+
+    class Recorder(TrainerCallback):
+        def on_step_end(self, *_arguments: Any, **_options: Any) -> None:
+            times.append(time.monotonic())
+
+    class Trainer(SFTTrainer):
+        def training_step(self, *arguments: Any, **options: Any) -> torch.Tensor:
+            loss: torch.Tensor = super().training_step(*arguments, **options)
+            losses.append(loss.item())  # The log has only a few digits.
+            return loss
+
+    base = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    torch.manual_seed(training.seed)
+    lora = LoraConfig(
+        task_type="CAUSAL_LM", r=training.lora.rank, lora_alpha=training.lora.get_alpha(), target_modules="all-linear"
+    )
+    model = get_peft_model(base, lora)
+    optimizer = torch.optim.AdamW(
+        [parameter for parameter in model.parameters() if parameter.requires_grad],
+        lr=1,
+        betas=(training.adam.beta1, training.adam.beta2),
+        weight_decay=training.weight_decay,
+        fused=True,
+    )
+    schedule = torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda done: training.compute_learning_rate(done + 1, training.learning_rate.warmup_steps)
+    )
+    with tempfile.TemporaryDirectory() as directory:
+        config = SFTConfig(
+            directory,
+            max_steps=training.get_steps(),
+            per_device_train_batch_size=training.get_micro_batch_size(),
+            train_sampling_strategy="sequential",
+            assistant_only_loss="messages" in records[0],
+            activation_checkpointing=training.activation_checkpointing is not ActivationCheckpointing.NEVER,
+            use_cpu=True,
+            bf16=False,
+            save_strategy="no",
+            report_to="none",
+            disable_tqdm=True,
+        )
+        dataset = Dataset.from_list(records)
+        Trainer(model, config, train_dataset=dataset, optimizers=(optimizer, schedule), callbacks=[Recorder()]).train()
+    return losses, [end - start for start, end in itertools.pairwise(times)]

@@ -1,0 +1,94 @@
+"""Exports LoRA adapters, either in the format of peft or merged into the weights of their source."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import torch
+from safetensors.torch import save_file
+
+from ciuic_api.training.spec import ExportDtype, Lora
+from ciuic_trainer.model.trainable import build_peft_config, find_adapted_layer, name_adapter_parameters
+from ciuic_trainer.model.weight_files import CONFIG, INDEX, WeightFiles
+from ciuic_trainer.pretrained.folders import Folder
+
+from .description import DTYPES, Description, encode_json
+from .source_tensors import Weight, open_matrix_reader
+from .writer import ADAPTER_CONFIG, PROVENANCE, write_file
+
+ADAPTER_FILE = "adapter_model.safetensors"
+
+
+def _pair_adapters(weights: Sequence[Weight]) -> dict[str, tuple[Weight, Weight]]:
+    """Return the matrices A and B of each adapted layer."""
+    by_name, pairs = {weight.name: weight for weight in weights}, {}
+    for layer in dict.fromkeys(filter(None, map(find_adapted_layer, by_name))):
+        first, second = name_adapter_parameters(layer)
+        pairs[layer] = by_name[first], by_name[second]
+    return pairs
+
+
+def merge_adapters(
+    weights: Sequence[Weight], lora: Lora, description: Description, source: WeightFiles
+) -> list[Weight]:
+    """Replace the fp32 adapters among `weights` with the merged weights of their layers, W + alpha / rank * B A."""
+    pairs = _pair_adapters(weights)
+    shapes = {f"{layer}.weight": (up.shape[0], down.shape[1]) for layer, (down, up) in pairs.items()}
+    read_matrix = open_matrix_reader(source, description, shapes)
+
+    def merge(name: str, down: Weight, up: Weight) -> torch.Tensor:
+        first, second = down.load().view(down.shape), up.load().view(up.shape)
+        return torch.addmm(read_matrix(name), second, first, alpha=lora.get_alpha() / lora.rank).to(description.dtype)
+
+    merged = [
+        Weight(name, shape, description.dtype, partial(merge, name, *pair), partial(_skip, pair))
+        for (name, shape), pair in zip(shapes.items(), pairs.values(), strict=True)
+    ]
+    return merged + [weight for weight in weights if find_adapted_layer(weight.name) is None]
+
+
+def _skip(weights: Sequence[Weight]) -> None:
+    for weight in weights:
+        (weight.skip or weight.load)()
+
+
+def write_adapters(
+    folder: Folder | None,
+    description: Description,
+    weights: Sequence[Weight],
+    lora: Lora,
+    dtype: ExportDtype | None,
+    provenance: Mapping[str, object],
+) -> int:
+    """Write the adapters, replacing any earlier export, and return their size in bytes. They are fp32 by default.
+
+    All ranks must call this, and all but one with None as the folder. adapter_config.json comes last, so an incomplete
+    export cannot be loaded.
+    """
+    pairs = _pair_adapters(weights)
+    adapters = [weight for pair in pairs.values() for weight in pair]
+    if folder is None:
+        _skip(adapters)
+        return 0
+    stored_dtype = getattr(torch, DTYPES[dtype]) if dtype else torch.float32
+    tensors = {
+        f"base_model.model.{weight.name.removesuffix('.default.weight')}.weight": (
+            weight.load().view(weight.shape).to(stored_dtype, copy=True)
+        )
+        for weight in adapters
+    }
+    existing = folder.list_files()
+    old_weights = [name for name in existing if name.endswith(".safetensors") and "/" not in name]
+    for name in (*(name for name in (ADAPTER_CONFIG, CONFIG, INDEX) if name in existing), *old_weights):
+        folder.delete(name)
+    for name, content in (description.files | {PROVENANCE: encode_json(provenance)}).items():
+        write_file(folder, name, content)
+    folder.write(ADAPTER_FILE, partial(save_file, tensors, metadata={"format": "pt"}))
+    revision = str(provenance["revision"])
+    config = build_peft_config(lora, list(pairs)).to_dict() | {
+        "target_modules": list(pairs),
+        "inference_mode": True,
+        "base_model_name_or_path": provenance["pretrained"],
+        "revision": None if revision.startswith("sha256:") else revision,  # Only a model on a hub has a commit.
+    }
+    write_file(folder, ADAPTER_CONFIG, encode_json(config))
+    return sum(tensor.nbytes for tensor in tensors.values())
