@@ -1102,6 +1102,14 @@ class Reason(enum.StrEnum):
         ),
         alert=Alerting.ONCE,
     )
+    RECORDS_SKIPPED = Entry(
+        "RecordsSkipped",
+        Severity.WARNING,
+        Text("Some records of the training data are invalid.", "训练数据中的部分记录无效。"),
+        effect=Text("The job trains without them.", "任务将跳过这些记录继续训练。"),
+        remedy=Text("If you need them, correct them and start a new run.", "如需使用这些记录，请修正后重新开始训练。"),
+        alert=Alerting.ONCE,
+    )
     SPEC_IGNORED = Entry(
         "SpecIgnored",
         Severity.WARNING,

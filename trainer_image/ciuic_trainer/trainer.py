@@ -268,6 +268,8 @@ class Trainer:
         )
         self.samples = index_split(Split.TRAIN)
         self.held_out = index_split(Split.HELD_OUT, required=training.eval.every_steps > 0)
+        if self.data.skipped_records and self.env.rank == 0:
+            self._warn(WarningReason.RECORDS_SKIPPED, "; ".join(self.data.skipped_records))
         if packings := self.samples.packings:
             self.log.info(f"data: {describe_packing(packings, training.get_sequence_length())}")
             if self.env.rank == 0 and self.env.restore is None:

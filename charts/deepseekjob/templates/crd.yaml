@@ -314,7 +314,8 @@ spec:
                         && has(self.config.vocab_size) && has(self.config.hidden_size) && has(self.config.num_hidden_layers)'
                     - message: training.model.parameters has no effect without config or pretrained; remove it
                       rule: '!has(self.parameters) || has(self.config) || has(self.pretrained)'
-                    - message: training.model.revision applies only if pretrained is a Hugging Face model ID; remove it
+                    - message: training.model.revision applies only if pretrained is a Hugging Face or ModelScope model ID;
+                        remove it
                       rule: '!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith(''/'') && !self.pretrained.startsWith(''s3://'')'
                     - message: training.model.updateRouterBias contradicts biasUpdateRate; remove one of them
                       rule: '!has(self.updateRouterBias) || (self.updateRouterBias ? self.biasUpdateRate > 0.0 : self.biasUpdateRate
@@ -566,21 +567,24 @@ spec:
                           rule: self >= 1 && self <= 10000000000000
                       pretrained:
                         type: string
-                        description: 'The model to start from: a Hugging Face model ID, a directory that is mounted with podTemplate,
-                          or `s3://bucket/prefix`. The architecture comes from its config.json; fields in `config`, such as
-                          rope_theta, override it. The weights must be safetensors files in BF16, FP16, FP32, or block-scaled
-                          FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container''s environment. S3 is read
-                          with the endpoint, region and credentials of `checkpoint`.'
+                        description: 'The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory
+                          that is mounted with podTemplate, or `s3://bucket/prefix`. The architecture comes from its config.json;
+                          fields in `config`, such as rope_theta, override it. The weights must be safetensors files in BF16,
+                          FP16, FP32, or block-scaled FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container''s
+                          environment. S3 is read with the endpoint, region and credentials of `checkpoint`.'
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
-                        - message: training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a directory
-                            in the pod, such as /models/x, or an S3 URI, such as s3://bucket/x; change it to one of these
-                          rule: self.startsWith('/') || self.startsWith('s3://') || self.matches('^[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
+                        - message: training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a ModelScope
+                            ID, such as modelscope://Qwen/Qwen3-8B, a directory in the pod, such as /models/x, or an S3 URI,
+                            such as s3://bucket/x; change it to one of these
+                          rule: (self.startsWith('/') || self.startsWith('s3://') || self.matches('^[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$'))
+                            || self.matches('^modelscope://[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
                       revision:
                         type: string
-                        description: The branch, tag or commit of a Hugging Face model ID. Defaults to main. The commit is
-                          stored in each checkpoint, so restarts and exports use the same files even if the branch moves.
+                        description: The branch, tag or commit of a model ID. Defaults to main, or to master on ModelScope.
+                          The commit is stored in each checkpoint, so restarts and exports use the same files even if the
+                          branch moves.
                         minLength: 1
                         maxLength: 256
                       trustRemoteCode:
@@ -655,20 +659,47 @@ spec:
                       rule: '!has(self.sources) || self.sources.exists(s, s.weight > 0)'
                     - message: training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more
                       rule: self.heldOutEvery != 1
+                    - message: training.data.textField and columns must not both be set; use columns.text or columns.messages
+                        instead
+                      rule: '!has(self.columns) || self.textField == ''text'''
+                    - message: training.data.subset, split and revision apply only if the path next to them is a dataset ID;
+                        remove them
+                      rule: '!(has(self.subset) || has(self.split) || has(self.revision)) || !self.path.startsWith(''/'')
+                        && !self.path.startsWith(''s3://'')'
                     properties:
                       path:
                         type: string
-                        description: 'A path in the pod or an S3 URI. It names the output directory of `ciuic-tokenize`, or
-                          raw data: a file, a directory or a pattern such as `/data/train-*.parquet`. S3 data uses the endpoint,
-                          region and credentials of `checkpoint`, and needs `cache`. The default is sample text for the Tiny
-                          model only.'
+                        description: 'A path in the pod, an S3 URI, or the ID of a dataset: `owner/name` on the Hugging Face
+                          Hub, or `modelscope://owner/name`. A path or URI names the output directory of `ciuic-tokenize`,
+                          or raw data: a file, a directory or a pattern such as `/data/train-*.parquet`. S3 data uses the
+                          endpoint, region and credentials of `checkpoint`, and needs `cache`. The default is sample text
+                          for the Tiny model only.'
                         default: /opt/ciuic/data/kjv
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
-                        - message: training.data.path must be a directory in the pod, such as /data/x, or an S3 URI, such
-                            as s3://bucket/x; copy the files to one of these first
-                          rule: self.startsWith('/') || self.startsWith('s3://')
+                        - message: training.data.path must be a directory in the pod, such as /data/x, an S3 URI, such as
+                            s3://bucket/x, or a dataset ID, such as owner/name or modelscope://owner/name; change it to one
+                            of these
+                          rule: (self.startsWith('/') || self.startsWith('s3://')) || self.contains('/') && self.matches('^(modelscope://)?[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
+                            && !self.matches('[.](jsonl?|parquet|csv|txt|gz|zst)$')
+                      subset:
+                        type: string
+                        description: The subset of a dataset ID, which is also called its configuration. It is required if
+                          there are several and none is the default.
+                        minLength: 1
+                        maxLength: 256
+                      split:
+                        type: string
+                        description: The split of a dataset ID. Defaults to train.
+                        minLength: 1
+                        maxLength: 256
+                      revision:
+                        type: string
+                        description: The branch, tag or commit of a dataset ID. A run keeps the data that it started with,
+                          even if the branch moves.
+                        minLength: 1
+                        maxLength: 256
                       sources:
                         type: array
                         description: Several datasets that are mixed by weight, as an alternative to `path`. You can change
@@ -680,16 +711,97 @@ spec:
                           description: One dataset in a weighted mixture. All datasets must use the same tokenizer.
                           required:
                           - path
+                          x-kubernetes-validations:
+                          - message: training.data.sources[].subset, split and revision apply only if the path next to them
+                              is a dataset ID; remove them
+                            rule: '!(has(self.subset) || has(self.split) || has(self.revision)) || !self.path.startsWith(''/'')
+                              && !self.path.startsWith(''s3://'')'
                           properties:
                             path:
                               type: string
-                              description: The directory or S3 URI of the dataset, in the same format as `training.data.path`.
+                              description: The location of the dataset, in the same format as `training.data.path`.
                               minLength: 1
                               maxLength: 1024
                               x-kubernetes-validations:
-                              - message: training.data.sources[].path must be a directory in the pod, such as /data/x, or
-                                  an S3 URI, such as s3://bucket/x; copy the files to one of these first
-                                rule: self.startsWith('/') || self.startsWith('s3://')
+                              - message: training.data.sources[].path must be a directory in the pod, such as /data/x, an
+                                  S3 URI, such as s3://bucket/x, or a dataset ID, such as owner/name or modelscope://owner/name;
+                                  change it to one of these
+                                rule: (self.startsWith('/') || self.startsWith('s3://')) || self.contains('/') && self.matches('^(modelscope://)?[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
+                                  && !self.matches('[.](jsonl?|parquet|csv|txt|gz|zst)$')
+                            subset:
+                              type: string
+                              description: The subset of a dataset ID, as in `training.data.subset`.
+                              minLength: 1
+                              maxLength: 256
+                            split:
+                              type: string
+                              description: The split of a dataset ID. Defaults to train.
+                              minLength: 1
+                              maxLength: 256
+                            revision:
+                              type: string
+                              description: The branch, tag or commit of a dataset ID.
+                              minLength: 1
+                              maxLength: 256
+                            columns:
+                              type: object
+                              description: Names the columns of raw records, as `columns` does in LLaMA-Factory. The common
+                                names are recognized without it. Set `text`, or `messages`, or `prompt` and `response`.
+                              x-kubernetes-validations: &id001
+                              - message: columns.text is for plain text, so the other columns have no effect; remove either
+                                rule: '!has(self.text) || !(has(self.messages) || has(self.prompt) || has(self.query) || has(self.response)
+                                  || has(self.reasoning) || has(self.history) || has(self.system) || has(self.tools))'
+                              - message: columns.messages is the whole conversation, so prompt, query, response and history
+                                  have no effect; remove either
+                                rule: '!has(self.messages) || !(has(self.prompt) || has(self.query) || has(self.response)
+                                  || has(self.history))'
+                              properties:
+                                text:
+                                  type: string
+                                  description: The column with plain text, all of which is learned.
+                                  minLength: 1
+                                  maxLength: 253
+                                messages:
+                                  type: string
+                                  description: The column with the list of messages.
+                                  minLength: 1
+                                  maxLength: 253
+                                prompt:
+                                  type: string
+                                  description: The column with the question or instruction.
+                                  minLength: 1
+                                  maxLength: 253
+                                query:
+                                  type: string
+                                  description: The column with a second part of the question, which follows the prompt on
+                                    a new line.
+                                  minLength: 1
+                                  maxLength: 253
+                                response:
+                                  type: string
+                                  description: The column with the answer.
+                                  minLength: 1
+                                  maxLength: 253
+                                reasoning:
+                                  type: string
+                                  description: The column with the reasoning that leads to the last answer.
+                                  minLength: 1
+                                  maxLength: 253
+                                history:
+                                  type: string
+                                  description: The column with earlier turns, as a list of [question, answer] pairs.
+                                  minLength: 1
+                                  maxLength: 253
+                                system:
+                                  type: string
+                                  description: The column with the system prompt.
+                                  minLength: 1
+                                  maxLength: 253
+                                tools:
+                                  type: string
+                                  description: The column with the schemas of the tools.
+                                  minLength: 1
+                                  maxLength: 253
                             weight:
                               type: integer
                               description: The relative sampling weight of this dataset in the mixture.
@@ -716,6 +828,65 @@ spec:
                         default: text
                         minLength: 1
                         maxLength: 253
+                      columns:
+                        type: object
+                        description: Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names
+                          are recognized without it. Set `text`, or `messages`, or `prompt` and `response`.
+                        x-kubernetes-validations: *id001
+                        properties:
+                          text:
+                            type: string
+                            description: The column with plain text, all of which is learned.
+                            minLength: 1
+                            maxLength: 253
+                          messages:
+                            type: string
+                            description: The column with the list of messages.
+                            minLength: 1
+                            maxLength: 253
+                          prompt:
+                            type: string
+                            description: The column with the question or instruction.
+                            minLength: 1
+                            maxLength: 253
+                          query:
+                            type: string
+                            description: The column with a second part of the question, which follows the prompt on a new
+                              line.
+                            minLength: 1
+                            maxLength: 253
+                          response:
+                            type: string
+                            description: The column with the answer.
+                            minLength: 1
+                            maxLength: 253
+                          reasoning:
+                            type: string
+                            description: The column with the reasoning that leads to the last answer.
+                            minLength: 1
+                            maxLength: 253
+                          history:
+                            type: string
+                            description: The column with earlier turns, as a list of [question, answer] pairs.
+                            minLength: 1
+                            maxLength: 253
+                          system:
+                            type: string
+                            description: The column with the system prompt.
+                            minLength: 1
+                            maxLength: 253
+                          tools:
+                            type: string
+                            description: The column with the schemas of the tools.
+                            minLength: 1
+                            maxLength: 253
+                      onInvalid:
+                        type: string
+                        description: The policy for a raw record that cannot be used. `Fail`, the default, stops the job at
+                          the first one. `Skip` leaves such records out, and the job reports how many there are.
+                        enum:
+                        - Fail
+                        - Skip
                       promptFormat:
                         type: string
                         description: How raw records with a string `prompt` and `completion` are rendered. `Chat` applies
@@ -2191,7 +2362,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 45
+                      maxItems: 46
                       items:
                         type: string
                         enum:
@@ -2233,6 +2404,7 @@ spec:
                         - PrecisionUnavailable
                         - SnapshotMemoryLow
                         - RecordsTooLong
+                        - RecordsSkipped
                         - SpecIgnored
                         - UnknownField
                         - Unmanaged
@@ -2677,7 +2849,7 @@ spec:
                       type: object
                       description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
                         restarted at step 0.
-                      required: &id004
+                      required: &id005
                       - step
                       - attempt
                       properties:
@@ -2691,7 +2863,7 @@ spec:
                       type: string
                       description: 'The source of the restored checkpoint: memory, directory, peer (a replica in another pod),
                         store or none. Absent until the ranks restart.'
-                      enum: &id005
+                      enum: &id006
                       - memory
                       - directory
                       - automatic
@@ -2705,7 +2877,7 @@ spec:
                     start:
                       type: object
                       description: How the ranks of an attempt were started after a restart.
-                      required: &id001
+                      required: &id002
                       - attempt
                       - kind
                       properties:
@@ -2716,7 +2888,7 @@ spec:
                           type: string
                           description: Warm if the ranks were forked from parents that had done their imports, and Cold if
                             they started from the beginning.
-                          enum: &id002
+                          enum: &id003
                           - Warm
                           - Cold
                         cause:
@@ -2736,7 +2908,7 @@ spec:
                           type: string
                           description: Pending until training continues. Then Verified if the checkpoint was seen to be loaded,
                             Failed if it provably was not, and Unverified otherwise.
-                          enum: &id003
+                          enum: &id004
                           - Pending
                           - Verified
                           - Unverified
@@ -2787,7 +2959,7 @@ spec:
               start:
                 type: object
                 description: How the ranks of an attempt were started after a restart.
-                required: *id001
+                required: *id002
                 properties:
                   attempt:
                     type: integer
@@ -2796,7 +2968,7 @@ spec:
                     type: string
                     description: Warm if the ranks were forked from parents that had done their imports, and Cold if they
                       started from the beginning.
-                    enum: *id002
+                    enum: *id003
                   cause:
                     type: string
                     description: The reason for a cold start.
@@ -2814,7 +2986,7 @@ spec:
                     type: string
                     description: Pending until training continues. Then Verified if the checkpoint was seen to be loaded,
                       Failed if it provably was not, and Unverified otherwise.
-                    enum: *id003
+                    enum: *id004
                   cause:
                     type: string
                     description: The observation that the outcome is based on. The failure history omits it for Verified.
@@ -2825,7 +2997,7 @@ spec:
                   checkpoint:
                     type: object
                     description: The checkpoint that was restored. Absent if there was none.
-                    required: *id004
+                    required: *id005
                     properties:
                       step:
                         type: integer
@@ -2840,7 +3012,7 @@ spec:
                     type: object
                     description: The script's own checkpoint that was restored to its directory together with an automatic
                       save.
-                    required: *id004
+                    required: *id005
                     properties:
                       step:
                         type: integer
@@ -3206,7 +3378,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 39
+                maxItems: 40
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
@@ -3404,7 +3576,7 @@ spec:
                   lastCheckpoint:
                     type: object
                     description: The latest complete checkpoint, either in the memory of all pods or in the store.
-                    required: &id006
+                    required: &id007
                     - step
                     - attempt
                     - tier
@@ -3420,7 +3592,7 @@ spec:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
                           save in the pods.'
-                        enum: *id005
+                        enum: *id006
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
@@ -3428,7 +3600,7 @@ spec:
                     type: object
                     description: The latest checkpoint in the store that the job can resume from. While it is set, the job
                       never restarts at step 0.
-                    required: *id006
+                    required: *id007
                     properties:
                       step:
                         type: integer
@@ -3440,7 +3612,7 @@ spec:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
                           save in the pods.'
-                        enum: *id005
+                        enum: *id006
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
@@ -3461,7 +3633,7 @@ spec:
                     type: object
                     description: The checkpoint that was restored for the current attempt. `resume` says whether training
                       has continued from it.
-                    required: *id004
+                    required: *id005
                     properties:
                       step:
                         type: integer
@@ -3487,7 +3659,7 @@ spec:
                       limitation:
                         type: object
                         description: The reason why a kind of save is not made, or not at every step.
-                        required: &id007
+                        required: &id008
                         - cause
                         properties:
                           cause:
@@ -3516,7 +3688,7 @@ spec:
                           limitation:
                             type: object
                             description: The reason why a kind of save is not made, or not at every step.
-                            required: *id007
+                            required: *id008
                             properties:
                               cause:
                                 type: string
@@ -3558,7 +3730,7 @@ spec:
                       snapshot:
                         type: object
                         description: The in-memory snapshot that is uploaded for the request, if the job takes snapshots.
-                        required: *id004
+                        required: *id005
                         properties:
                           step:
                             type: integer
@@ -3569,7 +3741,7 @@ spec:
                       limitation:
                         type: object
                         description: The reason why a kind of save is not made, or not at every step.
-                        required: *id007
+                        required: *id008
                         properties:
                           cause:
                             type: string
@@ -3639,7 +3811,7 @@ spec:
                         restored:
                           type: object
                           description: The checkpoint from which it resumed. Absent if it started at step 0.
-                          required: *id004
+                          required: *id005
                           properties:
                             step:
                               type: integer
@@ -3656,7 +3828,7 @@ spec:
                             type: object
                             description: A range of samples on which training diverged. An attempt that restores an older
                               checkpoint skips them.
-                            required: &id008
+                            required: &id009
                             - start
                             - end
                             properties:
@@ -3687,7 +3859,7 @@ spec:
                         type: object
                         description: A range of samples on which training diverged. An attempt that restores an older checkpoint
                           skips them.
-                        required: *id008
+                        required: *id009
                         properties:
                           start:
                             type: integer
@@ -3841,6 +4013,30 @@ spec:
           message: training.data cannot be changed; delete the job and apply it again with another checkpoint.run, unless
             the same data has only moved
           fieldPath: .spec
+        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+            || self.spec.training.data.sources.map(s, has(s.subset)) == oldSelf.spec.training.data.sources.map(s, has(s.subset))
+            && self.spec.training.data.sources.map(s, has(s.subset), s.subset) == oldSelf.spec.training.data.sources.map(s,
+            has(s.subset), s.subset)'
+          message: training.data.sources[].subset cannot be changed; delete the job and apply it again with another checkpoint.run
+          fieldPath: .spec
+        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+            || self.spec.training.data.sources.map(s, has(s.split)) == oldSelf.spec.training.data.sources.map(s, has(s.split))
+            && self.spec.training.data.sources.map(s, has(s.split), s.split) == oldSelf.spec.training.data.sources.map(s,
+            has(s.split), s.split)'
+          message: training.data.sources[].split cannot be changed; delete the job and apply it again with another checkpoint.run
+          fieldPath: .spec
+        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+            || self.spec.training.data.sources.map(s, has(s.revision)) == oldSelf.spec.training.data.sources.map(s, has(s.revision))
+            && self.spec.training.data.sources.map(s, has(s.revision), s.revision) == oldSelf.spec.training.data.sources.map(s,
+            has(s.revision), s.revision)'
+          message: training.data.sources[].revision cannot be changed; delete the job and apply it again with another checkpoint.run
+          fieldPath: .spec
+        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+            || self.spec.training.data.sources.map(s, has(s.columns)) == oldSelf.spec.training.data.sources.map(s, has(s.columns))
+            && self.spec.training.data.sources.map(s, has(s.columns), s.columns) == oldSelf.spec.training.data.sources.map(s,
+            has(s.columns), s.columns)'
+          message: training.data.sources[].columns cannot be changed; delete the job and apply it again with another checkpoint.run
+          fieldPath: .spec
         - rule: has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes)
           message: nodes cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
@@ -3903,6 +4099,19 @@ spec:
           message: 'training.data.textField cannot be changed; delete the job and apply it again with another checkpoint.run:
             existing checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.columns)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.columns)) && (!(has(self.spec.training) &&
+            has(self.spec.training.data) && has(self.spec.training.data.columns)) || self.spec.training.data.columns == oldSelf.spec.training.data.columns)
+          message: 'training.data.columns cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.onInvalid)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.onInvalid)) && (!(has(self.spec.training)
+            && has(self.spec.training.data) && has(self.spec.training.data.onInvalid)) || self.spec.training.data.onInvalid
+            == oldSelf.spec.training.data.onInvalid)
+          message: 'training.data.onInvalid cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.promptFormat)) ==
             (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.promptFormat))
             && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.promptFormat)) ||
@@ -3915,6 +4124,25 @@ spec:
             && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.heldOutEvery)) ||
             self.spec.training.data.heldOutEvery == oldSelf.spec.training.data.heldOutEvery)
           message: 'training.data.heldOutEvery cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.subset)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.subset)) && (!(has(self.spec.training) &&
+            has(self.spec.training.data) && has(self.spec.training.data.subset)) || self.spec.training.data.subset == oldSelf.spec.training.data.subset)
+          message: 'training.data.subset cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.split)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.split)) && (!(has(self.spec.training) &&
+            has(self.spec.training.data) && has(self.spec.training.data.split)) || self.spec.training.data.split == oldSelf.spec.training.data.split)
+          message: 'training.data.split cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
+          fieldPath: .spec
+        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.revision)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.revision)) && (!(has(self.spec.training)
+            && has(self.spec.training.data) && has(self.spec.training.data.revision)) || self.spec.training.data.revision
+            == oldSelf.spec.training.data.revision)
+          message: 'training.data.revision cannot be changed; delete the job and apply it again with another checkpoint.run:
             existing checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))

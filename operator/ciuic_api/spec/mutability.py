@@ -4,7 +4,7 @@ from pydantic.alias_generators import to_camel
 
 from ciuic_api.reasons import Reason
 from ciuic_api.schema import cel
-from ciuic_api.training.spec import IMMUTABLE_FIELDS, RAW_DATA_FIELDS, Training
+from ciuic_api.training.spec import HUB_FIELDS, IMMUTABLE_FIELDS, RAW_DATA_FIELDS, Training
 
 _IS_NOT_COMPLETE = "!has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'"
 _AWAITS_RUN_CHOICE = (
@@ -60,6 +60,19 @@ def _build_data_path_rule() -> dict[str, str]:
     return cel(" == ".join(paths), message, field_path=".spec")
 
 
+def _build_source_rule(name: str) -> dict[str, str]:
+    """Build a CEL rule that forbids changing an optional field of any data source."""
+    has_sources = " && ".join(
+        f"has({side}.spec.training) && has({side}.spec.training.data.sources)" for side in ("self", "oldSelf")
+    )
+    comparisons = (
+        " == ".join(f"{side}.spec.training.data.sources.map(s, {items})" for side in ("self", "oldSelf"))
+        for items in (f"has(s.{name})", f"has(s.{name}), s.{name}")
+    )
+    message = f"training.data.sources[].{name} cannot be changed; delete the job and apply it again with another checkpoint.run"
+    return cel(f"!({has_sources}) || {' && '.join(comparisons)}", message, field_path=".spec")
+
+
 def _describe_resume(dotted: str) -> str:
     if dotted == DATA_PATH_FIELD:
         return "with another checkpoint.run, unless the same data has only moved"
@@ -75,7 +88,7 @@ def _describe_resume(dotted: str) -> str:
 DATA_PATH_FIELD = "training.data.path"
 COMPATIBILITY_FIELDS = (
     *(f"training.{name}" for name in IMMUTABLE_FIELDS),
-    *(f"training.data.{to_camel(name)}" for name in (*RAW_DATA_FIELDS, "overlong_records")),
+    *(f"training.data.{to_camel(name)}" for name in (*RAW_DATA_FIELDS, *HUB_FIELDS, "overlong_records")),
 )
 """The fields whose values must match a checkpoint for a job to resume from it."""
 
@@ -108,6 +121,7 @@ TRANSITIONS = (
         ".spec",
     ),
     _build_data_path_rule(),
+    *(_build_source_rule(name) for name in (*HUB_FIELDS, "columns")),
     *(_build_immutability_rule(dotted) for dotted in IMMUTABLE if dotted != DATA_PATH_FIELD),
     *(_build_immutability_rule(dotted, once_complete=True) for dotted in REPLACES_PODS),
 )

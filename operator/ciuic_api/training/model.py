@@ -280,7 +280,8 @@ CONFIG_INCOMPLETE = (
     "training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers, and training.model.parameters"
     " must be set; add them, or set training.model.pretrained"
 )
-_HUB_ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?"
+MODELSCOPE_SCHEME = "modelscope://"
+HUB_ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?"
 _RULES = (
     cel(
         f"!has(self.config) || !({_HAS_PRESET_FIELDS})",
@@ -298,7 +299,7 @@ _RULES = (
     cel(
         "!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith('/')"
         " && !self.pretrained.startsWith('s3://')",
-        "training.model.revision applies only if pretrained is a Hugging Face model ID; remove it",
+        "training.model.revision applies only if pretrained is a Hugging Face or ModelScope model ID; remove it",
     ),
     cel(
         "!has(self.updateRouterBias) || (self.updateRouterBias ? self.biasUpdateRate > 0.0"
@@ -457,20 +458,23 @@ class Model(Schema):
             max_length=1024,
             json_schema_extra=rules(
                 cel(
-                    f"self.startsWith('/') || self.startsWith('s3://') || self.matches('^{_HUB_ID_PATTERN}$')",
-                    "training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a directory in the pod,"
+                    f"(self.startsWith('/') || self.startsWith('s3://') || self.matches('^{HUB_ID_PATTERN}$'))"
+                    f" || self.matches('^{MODELSCOPE_SCHEME}{HUB_ID_PATTERN}$')",
+                    "training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a ModelScope ID, such"
+                    " as modelscope://Qwen/Qwen3-8B, a directory in the pod,"
                     " such as /models/x, or an S3 URI, such as s3://bucket/x; change it to one of these",
                 )
             ),
         ),
     ] = None
-    """The model to start from: a Hugging Face model ID, a directory that is mounted with podTemplate, or `s3://bucket/prefix`.
+    """The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory that is mounted with
+    podTemplate, or `s3://bucket/prefix`.
     The architecture comes from its config.json; fields in `config`, such as rope_theta, override it. The weights must be
     safetensors files in BF16, FP16, FP32, or block-scaled FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container's
     environment. S3 is read with the endpoint, region and credentials of `checkpoint`."""
     revision: Annotated[str | None, Field(min_length=1, max_length=256)] = None
-    """The branch, tag or commit of a Hugging Face model ID. Defaults to main. The commit is stored in each checkpoint, so
-    restarts and exports use the same files even if the branch moves."""
+    """The branch, tag or commit of a model ID. Defaults to main, or to master on ModelScope. The commit is stored in each
+    checkpoint, so restarts and exports use the same files even if the branch moves."""
     trust_remote_code: bool = False
     """If true, Python files that come with the pretrained model may run in the training pods. They are needed only if
     transformers does not implement the model or its tokenizer. Review the code and set `revision` first."""

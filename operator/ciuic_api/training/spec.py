@@ -15,19 +15,104 @@ from .deepspeed_config import ConfigMapKey, DeepSpeed, ParsedConfig, Precision, 
 from .deepspeed_overrides import compute_overrides
 from .learning_rate import LearningRate, compute_learning_rate
 from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH, ActivationCheckpointing
-from .model import AUX_LOSS_COEFFICIENTS, DEFAULT_BIAS_UPDATE_RATE, Model, Preset, size_in_cel
+from .model import (
+    AUX_LOSS_COEFFICIENTS,
+    DEFAULT_BIAS_UPDATE_RATE,
+    HUB_ID_PATTERN,
+    MODELSCOPE_SCHEME,
+    Model,
+    Preset,
+    size_in_cel,
+)
 
 Pattern = Annotated[str, Field(min_length=1, max_length=200)]
 Patterns = Annotated[tuple[Pattern, ...], Field(max_length=32)]
 
 
+ColumnName = Annotated[str | None, Field(min_length=1, max_length=253)]
+HubName = Annotated[str | None, Field(min_length=1, max_length=256)]
+HUB_FIELDS = ("subset", "split", "revision")
+"""The attributes of `Data` and `Source` that select files of a dataset on a hub."""
+
+
+def data_path_field(field: str) -> Any:
+    """Declare a field that must be an absolute path, an S3 URI or the ID of a dataset on a hub."""
+    rule = cel(
+        "(self.startsWith('/') || self.startsWith('s3://')) || self.contains('/')"
+        f" && self.matches('^({MODELSCOPE_SCHEME})?{HUB_ID_PATTERN}$')"
+        " && !self.matches('[.](jsonl?|parquet|csv|txt|gz|zst)$')",
+        f"{field} must be a directory in the pod, such as /data/x, an S3 URI, such as s3://bucket/x, or a dataset ID, such as"
+        " owner/name or modelscope://owner/name; change it to one of these",
+    )
+    return Field(min_length=1, max_length=1024, json_schema_extra=rules(rule))
+
+
+def _build_hub_rule(field: str) -> dict[str, str]:
+    return cel(
+        f"!({' || '.join(f'has(self.{name})' for name in HUB_FIELDS)})"
+        " || !self.path.startsWith('/') && !self.path.startsWith('s3://')",
+        f"{field}.subset, split and revision apply only if the path next to them is a dataset ID; remove them",
+    )
+
+
+class Columns(Schema):
+    """Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names are recognized without it. Set
+    `text`, or `messages`, or `prompt` and `response`."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            cel(
+                "!has(self.text) || !(has(self.messages) || has(self.prompt) || has(self.query) || has(self.response)"
+                " || has(self.reasoning) || has(self.history) || has(self.system) || has(self.tools))",
+                "columns.text is for plain text, so the other columns have no effect; remove either",
+            ),
+            cel(
+                "!has(self.messages) || !(has(self.prompt) || has(self.query) || has(self.response) || has(self.history))",
+                "columns.messages is the whole conversation, so prompt, query, response and history have no effect; remove"
+                " either",
+            ),
+        )
+    )
+
+    text: ColumnName = None
+    """The column with plain text, all of which is learned."""
+    messages: ColumnName = None
+    """The column with the list of messages."""
+    prompt: ColumnName = None
+    """The column with the question or instruction."""
+    query: ColumnName = None
+    """The column with a second part of the question, which follows the prompt on a new line."""
+    response: ColumnName = None
+    """The column with the answer."""
+    reasoning: ColumnName = None
+    """The column with the reasoning that leads to the last answer."""
+    history: ColumnName = None
+    """The column with earlier turns, as a list of [question, answer] pairs."""
+    system: ColumnName = None
+    """The column with the system prompt."""
+    tools: ColumnName = None
+    """The column with the schemas of the tools."""
+
+
 class Source(Schema):
     """One dataset in a weighted mixture. All datasets must use the same tokenizer."""
 
-    path: Annotated[str, directory_field("training.data.sources[].path")]
-    """The directory or S3 URI of the dataset, in the same format as `training.data.path`."""
+    model_config = ConfigDict(json_schema_extra=rules(_build_hub_rule("training.data.sources[]")))
+
+    path: Annotated[str, data_path_field("training.data.sources[].path")]
+    """The location of the dataset, in the same format as `training.data.path`."""
+    subset: HubName = None
+    """The subset of a dataset ID, as in `training.data.subset`."""
+    split: HubName = None
+    """The split of a dataset ID. Defaults to train."""
+    revision: HubName = None
+    """The branch, tag or commit of a dataset ID."""
+    columns: Columns | None = None
     weight: Annotated[int, bounded("training.data.sources[].weight", 0, 1000, "0 disables a source")] = 1
     """The relative sampling weight of this dataset in the mixture."""
+
+    def is_on_hub(self) -> bool:
+        return not self.path.startswith(("/", "s3://"))
 
 
 SAMPLE_DATA_PATH = "/opt/ciuic/data/kjv"
@@ -54,7 +139,20 @@ class OverlongRecords(enum.StrEnum):
     SKIP = "Skip"
 
 
-RAW_DATA_FIELDS = ("tokenizer", "chat_template", "text_field", "prompt_format", "held_out_every")
+class OnInvalid(enum.StrEnum):
+    FAIL = "Fail"
+    SKIP = "Skip"
+
+
+RAW_DATA_FIELDS = (
+    "tokenizer",
+    "chat_template",
+    "text_field",
+    "columns",
+    "on_invalid",
+    "prompt_format",
+    "held_out_every",
+)
 """The attributes of `Data` that determine how raw data is tokenized."""
 
 
@@ -80,13 +178,26 @@ class Data(Schema):
                 "self.heldOutEvery != 1",
                 "training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more",
             ),
+            cel(
+                "!has(self.columns) || self.textField == 'text'",
+                "training.data.textField and columns must not both be set; use columns.text or columns.messages instead",
+            ),
+            _build_hub_rule("training.data"),
         )
     )
 
-    path: Annotated[str, directory_field("training.data.path")] = SAMPLE_DATA_PATH
-    """A path in the pod or an S3 URI. It names the output directory of `ciuic-tokenize`, or raw data: a file, a
+    path: Annotated[str, data_path_field("training.data.path")] = SAMPLE_DATA_PATH
+    """A path in the pod, an S3 URI, or the ID of a dataset: `owner/name` on the Hugging Face Hub, or
+    `modelscope://owner/name`. A path or URI names the output directory of `ciuic-tokenize`, or raw data: a file, a
     directory or a pattern such as `/data/train-*.parquet`. S3 data uses the endpoint, region and credentials of
     `checkpoint`, and needs `cache`. The default is sample text for the Tiny model only."""
+    subset: HubName = None
+    """The subset of a dataset ID, which is also called its configuration. It is required if there are several and none is
+    the default."""
+    split: HubName = None
+    """The split of a dataset ID. Defaults to train."""
+    revision: HubName = None
+    """The branch, tag or commit of a dataset ID. A run keeps the data that it started with, even if the branch moves."""
     sources: Annotated[tuple[Source, ...] | None, Field(min_length=1, max_length=32)] = None
     """Several datasets that are mixed by weight, as an alternative to `path`. You can change the weights of an existing
     job; each dataset then resumes from its previous position."""
@@ -98,6 +209,10 @@ class Data(Schema):
     text_field: Annotated[str, Field(min_length=1, max_length=253)] = "text"
     """The field that holds the text or the list of messages in raw records. Records with `messages`, `conversations`,
     `prompt` and `completion`, or `instruction` and `output` are recognized without it."""
+    columns: Columns | None = None
+    on_invalid: OnInvalid | None = None
+    """The policy for a raw record that cannot be used. `Fail`, the default, stops the job at the first one. `Skip` leaves
+    such records out, and the job reports how many there are."""
     prompt_format: PromptFormat = PromptFormat.CHAT
     """How raw records with a string `prompt` and `completion` are rendered. `Chat` applies the chat template, if the
     tokenizer has one. `Plain` joins the two strings and appends the end token, as TRL does."""
@@ -115,7 +230,7 @@ class Data(Schema):
         return self.tokenizer is not None or self.chat_template is not None
 
     def all_sources(self) -> tuple[Source, ...]:
-        return self.sources or (Source(path=self.path),)
+        return self.sources or (Source(path=self.path, subset=self.subset, split=self.split, revision=self.revision),)
 
     def weights(self) -> tuple[int, ...]:
         return tuple(source.weight for source in self.all_sources())

@@ -283,6 +283,7 @@ class WarningReason(enum.StrEnum):
     PRECISION_UNAVAILABLE = "PrecisionUnavailable"
     RECORDS_TOO_LONG = "RecordsTooLong"
     SNAPSHOT_MEMORY_LOW = "SnapshotMemoryLow"
+    RECORDS_SKIPPED = "RecordsSkipped"
 
 
 class RankWarning(Message, frozen=True, kw_only=True, omit_defaults=True):

@@ -33,6 +33,11 @@ def job(training: Json, **spec: Any) -> Json:
         ({"data": {"path": "/elsewhere", "sources": [CODE]}}, "training.data.path has no effect when sources is set"),
         ({"data": {"sources": [{**CODE, "weight": 0}]}}, "training.data.sources needs a weight above 0"),
         ({"data": {"heldOutEvery": 1}}, "training.data.heldOutEvery 1 leaves no records for training"),
+        ({"data": {"path": "/data", "split": "test"}}, "apply only if the path next to them is a dataset ID"),
+        ({"data": {"sources": [{**CODE, "subset": "a"}]}}, "apply only if the path next to them is a dataset ID"),
+        ({"data": {"columns": {"text": "a", "response": "b"}}}, "columns.text is for plain text"),
+        ({"data": {"columns": {"messages": "a", "prompt": "b"}}}, "columns.messages is the whole conversation"),
+        ({"data": {"columns": {"text": "a"}, "textField": "b"}}, "textField and columns must not both be set"),
         ({"epochs": 2}, "training needs exactly one of steps and epochs"),
         ({"steps": None, "epochs": 2, "accumulation": {"mode": "Dynamic"}}, "training.epochs needs a known number"),
         ({"rankWeights": {"values": [1, 2, 3]}}, "training.rankWeights.values must have a number for each rank"),
@@ -44,6 +49,13 @@ def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json,
     assert result.returncode != 0 and message in result.stderr, result.stderr
 
 
+def test_ids_on_both_hubs_are_accepted(api: ApiServer) -> None:
+    sources = [{"path": "org/a", "subset": "b", "split": "c"}, {"path": "modelscope://org/a", "revision": "v1"}]
+    training = {"data": {"sources": sources, "tokenizer": "modelscope://org/b", "onInvalid": "Skip"}}
+    result = api.run("create", "--dry-run=server", "-f", "-", stdin=job(training))
+    assert result.returncode == 0, result.stderr
+
+
 def test_only_weights_can_change(api: ApiServer) -> None:
     def changed(*sources: Json, **settings: Any) -> str:
         body = job({"data": {"sources": list(sources), **settings}, "rankWeights": {"values": [1, 2]}}, cache={})
@@ -53,6 +65,7 @@ def test_only_weights_can_change(api: ApiServer) -> None:
     assert (result := api.run("apply", "-f", "-", stdin=first)).returncode == 0, result.stderr
     assert changed({**WEB, "weight": 5}, CODE) == ""
     assert "training.data cannot be changed" in changed({**WEB, "path": "s3://tokens/other"}, CODE)
+    assert "sources[].columns cannot be changed" in changed(WEB, {**CODE, "columns": {"text": "a"}})
     assert "training.data.chatTemplate cannot be changed" in changed(WEB, CODE, chatTemplate="x")
     assert "training.data.overlongRecords cannot be changed" in changed(WEB, CODE, overlongRecords="Skip")
     api.kubectl("delete", "dsj", "data-rules")

@@ -145,8 +145,8 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"profile": {"fromStep": 101}}, "training.profile.fromStep must not exceed steps; lower it"),
         ({"linearPrecision": {"bf16": ["lm_head"]}}, "training.linearPrecision.bf16 requires precision fp8; set that"),
         (
-            {"data": {"path": "HuggingFaceFW/fineweb"}},
-            "training.data.path must be a directory in the pod, such as /data/x, or an S3 URI",
+            {"data": {"path": "data/train.jsonl"}},
+            "training.data.path must be a directory in the pod, such as /data/x, an S3 URI",
         ),
         ({"data": {"sources": [{"path": "gs://x/y"}]}}, "training.data.sources[].path must be a directory in the pod"),
         (

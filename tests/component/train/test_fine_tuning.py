@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from multiprocessing.context import ForkServerContext
@@ -22,6 +23,7 @@ from ciuic_store import __main__ as checkpoints
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.train.jobs import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
+from tests.support.fakes.hub import serve_mirror
 from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
 from tests.support.processes.s3_server import S3Server
 
@@ -201,6 +203,7 @@ def open_data(directory: Path, data: dict[str, Any], model: Path | None = None) 
         opened = JobData(Training.model_validate(fields), model, env, lines.append)
     except ConfigurationError as error:
         return str(error), "", 0
+    lines += opened.skipped_records
     if model and opened.overrides_tokenizer:
         lines.append("the export gets the tokenizer of the data")
     return "\n".join(lines), opened.sources[0].manifest.digest(), phases.count(Phase.DATA)
@@ -242,6 +245,30 @@ def test_raw_data_is_tokenized_again_only_after_a_change(
     assert call(context, open_data, tmp_path, data)[0].startswith(
         f"training.data.path: {data['path']} line 41 is not valid"
     )
+
+
+def open_hub_data(directory: Path, data: dict[str, Any], endpoint: str) -> tuple[str, str, int]:
+    os.environ |= {"HF_ENDPOINT": endpoint, "HF_HUB_CACHE": str(directory / "hub")}
+    return open_data(directory, data)
+
+
+def test_a_restart_needs_no_hub_and_repeats_the_omissions(context: ForkServerContext, tmp_path: Path) -> None:
+    (tmp_path / "repository").mkdir()
+    (tmp_path / "repository/train.jsonl").write_text('{"q": "a", "a": "b", "id": 1}\n{"q": "a"}\n')
+    tokenizer = str(write_tokenizer(tmp_path / "model", TEMPLATE))
+    source = {"path": "org/x", "columns": {"prompt": "q", "response": "a"}}
+    data = {"sources": [source], "tokenizer": tokenizer, "onInvalid": "Skip"}
+    with serve_mirror("org/x") as mirror:
+        commit = mirror.publish(tmp_path / "repository")
+        first, digest, _ = call(context, open_hub_data, tmp_path, data, mirror.url)
+    assert f"data: org/x, revision {commit}" in first
+    second, same_digest, _ = call(context, open_hub_data, tmp_path, data, mirror.url)
+    assert same_digest == digest
+    for log in (first, second):
+        assert "these columns are not used: 'id'" in log
+        assert (
+            "1 of 2 records are invalid and were skipped. For example, org/x/train.jsonl line 2 has no field 'a'" in log
+        )
 
 
 def test_tokenizer_may_have_unused_tokens_that_the_model_lacks(context: ForkServerContext, tmp_path: Path) -> None:

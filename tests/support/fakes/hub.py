@@ -41,7 +41,8 @@ def serve_mirror(model_id: str, host: str = "127.0.0.1") -> Iterator[Mirror]:
             if not found or commit not in mirror.commits:
                 self._start(404, 0, {"X-Error-Code": "RevisionNotFound" if found else "RepoNotFound"})
                 return
-            files = {file.name: file for file in mirror.commits[commit].iterdir()}
+            root = mirror.commits[commit]
+            files = {str(file.relative_to(root)): file for file in root.rglob("*") if file.is_file()}
             if action == "resolve":
                 self._start(200, files[name].stat().st_size, {"X-Repo-Commit": commit, "ETag": _hash(commit, name)})
                 if self.command == "GET":

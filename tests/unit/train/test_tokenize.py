@@ -5,6 +5,7 @@ import pydoc_data.topics
 from dataclasses import replace
 from pathlib import Path
 
+import datasets
 import numpy as np
 import pyarrow
 import pyarrow.parquet
@@ -14,9 +15,19 @@ from tokenizers import Tokenizer, models, processors
 
 from ciuic.errors import ConfigurationError
 from ciuic_trainer.commands.tokenize import Options, main, tokenize
-from ciuic_trainer.data.dataset import DOCUMENT_START, MANIFEST, NO_LOSS, TOKEN_MASK, TOKENIZER, Manifest, Split
+from ciuic_trainer.data.dataset import (
+    DOCUMENT_START,
+    MANIFEST,
+    NO_LOSS,
+    TOKEN_MASK,
+    TOKENIZER,
+    Manifest,
+    Split,
+    read_manifest,
+)
 from ciuic_trainer.preparation import builder, readers
 from ciuic_trainer.preparation.encoder import END_TOKEN
+from ciuic_trainer.preparation.raw_files import find_local_files
 
 OPTIONS = Options(vocabulary=300, document_lines=1, held_out_every=4)
 TEXTS = [f"the {n}th of these\nhas two lines" for n in range(12)]
@@ -87,11 +98,47 @@ def test_all_file_formats_give_the_same_tokens(tmp_path: Path) -> None:
     (tmp_path / "array.json").write_text(json.dumps(records, indent=1))
     (tmp_path / "parts").mkdir()
     (tmp_path / "parts/README.md").write_text("This is not data.")
+    (tmp_path / "parts/index.csv").write_text("file\n0.parquet")
     for number in (0, 1):
         table = pyarrow.Table.from_pylist(records[6 * number : 6 * number + 6])
         pyarrow.parquet.write_table(table, tmp_path / f"parts/{number}.parquet")
     for name in ("a.jsonl.gz", "a.zst", "array.json", "parts", "parts/*.parquet"):
         assert tokenize([tmp_path / name], tmp_path / "out", OPTIONS) == expected, name
+
+
+def test_cells_of_a_csv_file_are_text(tmp_path: Path) -> None:
+    texts = ["007", "None", 'a "b",\nc', "2024-01-01", "1.50"]
+    content = '\ufefftext,id\n007,1\nNone,2\n"a ""b"",\nc",3\n2024-01-01,4\n1.50,5\n'
+    (tmp_path / "a[1].csv").write_text(content)
+    write_compressed(tmp_path / "a.csv.gz", "gzip", content.encode())
+    for name in ("a[1].csv", "a.csv.gz"):
+        manifest = tokenize([tmp_path / name], tmp_path / "out", replace(OPTIONS, held_out_every=0))
+        assert decoded(tmp_path / "out", manifest, Split.TRAIN) == texts
+
+
+def test_tables_that_the_datasets_library_wrote_keep_their_values(tmp_path: Path) -> None:
+    rows = [{"calls": [{"a": 1}, {"b": "x", "c": 0.5}]}]
+    table = datasets.Dataset.from_list(rows, features=datasets.Features({"calls": datasets.List(datasets.Json())}))
+    table.to_parquet(tmp_path / "a.parquet")
+    table.save_to_disk(tmp_path / "saved")
+    for pattern in ("a.parquet", "saved/*.arrow"):
+        (file,) = find_local_files(str(tmp_path / pattern))
+        assert [record.value for record in readers.read_records(file, "text", 1, lambda _: None)] == rows
+
+
+def test_invalid_records_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = lines_file(tmp_path / "a.jsonl", "body")
+    tokenize([file], tmp_path / "expected", replace(OPTIONS, field="body"))
+    file.write_text('{\n{"body": 7}\n' + file.read_text() + '{"body": "\\ud800"}')
+    arguments = [str(file), str(tmp_path / "out"), "--columns=text=body", "--held-out-every=4"]
+    arguments.append(f"--tokenizer={tmp_path / 'expected'}")
+    with pytest.raises(SystemExit, match=r"line 1 is not valid JSON.* Invalid records: 3 of the first 15\. .*Skip"):
+        main(arguments)
+    main([*arguments, "--on-invalid=Skip"])
+    output = capsys.readouterr().out
+    assert f"3 of 15 records are invalid and were skipped. For example, {file} line 1 is not" in output
+    assert "these columns are not used: 'id';" in output
+    assert decoded(tmp_path / "out", read_manifest(tmp_path / "out"), Split.HELD_OUT) == TEXTS[3::4]
 
 
 def test_existing_token_files_are_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,6 +223,8 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
         ("a.jsonl", '{"text": "a"}\n{"prompt": "a", "completion": "b"}', "a.jsonl line 2 is a conversation; put"),
         ("a.jsonl.gz", "not compressed", "a.jsonl.gz cannot be read: "),
         ("a.parquet", "not a table", "a.parquet cannot be read: "),
+        ("a.csv", "text,id\na,1\nb,2,3", "a.csv cannot be read: "),
+        ("a.csv", "text,id\na,b,1\nc,2", "a.csv cannot be read: "),
         ("a.txt", "", "a.txt has no records for training"),
         ("a.txt", b"fine\n\xff\xfe", "a.txt line 2 is not UTF-8 text"),
         ("a.jsonl", '{"text": "\\ud800"}', "a.jsonl line 1 contains invalid Unicode"),

@@ -10,13 +10,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from tensorboardX.crc32c import crc32c
 
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.metrics import rotating_file
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.metrics.rotating_file import RotatingFile
-from ciuic_trainer.metrics.trackers import EventFile, crc32c, extract_metrics, open_trackers
+from ciuic_trainer.metrics.trackers import EventFile, extract_metrics, open_trackers
 
 
 def test_only_finite_numbers_become_metrics() -> None:
@@ -123,10 +124,6 @@ def parse_message(data: bytes) -> list[tuple[int, bytes | int]]:
         parsed.append((field, data[:length]))
         data = data[length:]
     return parsed
-
-
-def test_crc32c_matches_the_reference_value() -> None:
-    assert crc32c(b"123456789") == 0xE3069283
 
 
 def test_tensorboard_metrics_round_trip(tmp_path: Path) -> None:

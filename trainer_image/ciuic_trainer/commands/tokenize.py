@@ -1,7 +1,8 @@
 """Convert raw data to token shards, with an existing or newly trained tokenizer: `ciuic-tokenize INPUT... DIRECTORY`.
 
 Writes the tokenizer, manifest.json and the shards to DIRECTORY, which you can then use as training.data.path. The input is
-UTF-8 text, JSON Lines or a JSON array (each optionally .gz or .zst), Parquet, or uint16 or uint32 tokens (.bin or .npy).
+UTF-8 text, JSON Lines or a JSON array (each optionally .gz or .zst), Parquet, Arrow, CSV, TSV, or uint16 or uint32
+tokens (.bin or .npy).
 A record holds text, messages, or a prompt and a completion. Conversations are rendered with the tokenizer's chat template, and
 only the assistant's tokens count toward the loss. One in every --held-out-every records is held out for evaluation.
 
@@ -19,12 +20,13 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from tqdm import tqdm
 
 from ciuic.errors import ConfigurationError
-from ciuic_api.training.spec import PromptFormat
+from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
 from ciuic_trainer.data.sources import LocalFiles
-from ciuic_trainer.preparation.builder import BuildOptions, build_dataset, read_examples, write_manifest
+from ciuic_trainer.preparation.builder import BuildOptions, Invalid, build_dataset, read_examples, write_manifest
 from ciuic_trainer.preparation.encoder import END_TOKEN, Encoder
 from ciuic_trainer.preparation.examples import Text
+from ciuic_trainer.preparation.omissions import Omissions
 from ciuic_trainer.preparation.preview import describe_sample, read_first_samples
 from ciuic_trainer.preparation.raw_files import TOKEN_SUFFIXES, RawFile, find_local_files, split_suffixes
 from ciuic_trainer.preparation.readers import OnRead
@@ -43,7 +45,6 @@ class Options(BuildOptions):
     end_token: str | None = None
     """This token is appended to each document. The default is the tokenizer's EOS token."""
     chat_template: Path | None = None
-    prompt_format: PromptFormat = PromptFormat.CHAT
 
 
 def tokenize(inputs: Sequence[Path], directory: Path, options: Options) -> Manifest:
@@ -92,7 +93,9 @@ def _train_tokenizer(files: Sequence[RawFile], options: Options, on_read: OnRead
     )
 
     def read_texts() -> Iterator[str]:
-        for number, (location, example) in enumerate(read_examples(files, options, on_read)):
+        examples = read_examples(files, options, on_read, Omissions())
+        valid = (located for located in examples if not isinstance(located[1], Invalid))  # Encoding reports the others.
+        for number, (location, example) in enumerate(valid):
             if not isinstance(example, Text):
                 raise ConfigurationError(f"{location} is a conversation, which needs a model's tokenizer; {remedy}")
             if options.choose_split(number) is Split.TRAIN:
@@ -141,8 +144,18 @@ def _print_summary(manifest: Manifest, directory: Path) -> None:
     for split in Split:
         records = sum(shard.records for shard in manifest.shards if shard.split is split)
         print(f"{split}: {manifest.tokens(split):,} tokens" + (f" in {records:,} records" if records else ""))
+    omissions = Omissions.read(directory)
+    for line in filter(None, (omissions.describe_skipped(), omissions.describe_unused_columns())):
+        print(line)
     if not manifest.tokens(Split.HELD_OUT):
         print("nothing is held out, so jobs will not evaluate the model")
+
+
+def _parse_columns(text: str) -> Columns:
+    pairs = dict(pair.partition("=")[::2] for pair in text.split(","))
+    if not all(purpose in Columns.model_fields and name for purpose, name in pairs.items()):
+        raise argparse.ArgumentTypeError(f"write PURPOSE=COLUMN, with the purposes {', '.join(Columns.model_fields)}")
+    return Columns.model_validate(pairs)
 
 
 def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -175,6 +188,16 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--document-lines", type=int, default=default.document_lines, help="lines per plain text document (%(default)s)"
     )
     parser.add_argument("--field", default=default.field, help="field that holds the text or messages (%(default)s)")
+    parser.add_argument(
+        "--columns", type=_parse_columns, metavar="PURPOSE=COLUMN,...", help="such as prompt=problem,response=solution"
+    )
+    parser.add_argument(
+        "--on-invalid",
+        type=OnInvalid,
+        choices=list(OnInvalid),
+        default=default.on_invalid,
+        help="whether an invalid record is an error, or is skipped and counted (%(default)s)",
+    )
     parser.add_argument(
         "--held-out-every",
         type=int,

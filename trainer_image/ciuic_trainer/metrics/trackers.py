@@ -2,10 +2,6 @@
 
 By default, all trackers work offline, and the agent uploads their files to S3. wandb and mlflow are imported only when they are
 enabled, and continue one run across attempts as they do in a custom script.
-
-TensorBoard's event files are written without depending on TensorBoard.
-An event file is a sequence of TFRecords, each with a length and two checksums. Each record is a protobuf Event with a timestamp,
-a step and named scalars. This module implements only that subset of both formats.
 """
 
 import importlib
@@ -24,67 +20,28 @@ from ciuic_trainer.metrics.rotating_file import RotatingFile
 
 VERSION = "brain.Event:2"
 """The first event of each TensorBoard file declares this format version."""
-_POLYNOMIAL = 0x82F63B78
-"""The CRC-32C polynomial in bit-reversed form."""
-_VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
-"""These are the protobuf wire types."""
 
 
 class EventFile:
+    """Writes TensorBoard events. The writer of tensorboardX is not used, because a full disk ends its thread and blocks it."""
+
     def __init__(self, directory: Path) -> None:
         start_time = round(time.time())
-        version = _record(_bytes(3, VERSION.encode()))
+        version = _encode_event(file_version=VERSION)
         self._file = RotatingFile(directory, lambda number: f"events.out.tfevents.{start_time}.{number:05d}", version)
 
     def add(self, step: int, metrics: Mapping[str, float]) -> None:
-        values = (_bytes(1, name.encode()) + _key(2, _FIXED32) + struct.pack("<f", n) for name, n in metrics.items())
-        summary = _bytes(5, b"".join(_bytes(1, value) for value in values))
-        self._file.write(_record(_key(2, _VARINT) + _varint(step) + summary))
+        values = [{"tag": name, "simple_value": value} for name, value in metrics.items()]
+        self._file.write(_encode_event(step=step, summary={"value": values}))
 
 
-def _record(payload: bytes) -> bytes:
-    event = _key(1, _FIXED64) + struct.pack("<d", time.time()) + payload
-    length = struct.pack("<Q", len(event))
-    return length + _checksum(length) + event + _checksum(event)
+def _encode_event(**fields: Any) -> bytes:
+    """Return an event as a TFRecord: its length and its content, each followed by a checksum."""
+    from tensorboardX.proto.event_pb2 import Event
+    from tensorboardX.record_writer import masked_crc32c
 
-
-def crc32c(data: bytes) -> int:
-    crc = 0xFFFFFFFF
-    for byte in data:
-        crc = crc >> 8 ^ _TABLE[(crc ^ byte) & 0xFF]
-    return crc ^ 0xFFFFFFFF
-
-
-def _remainder(byte: int) -> int:
-    for _ in range(8):
-        byte = byte >> 1 ^ (_POLYNOMIAL if byte & 1 else 0)
-    return byte
-
-
-_TABLE = tuple(map(_remainder, range(256)))
-
-
-def _checksum(data: bytes) -> bytes:
-    """Return the masked CRC-32C that the TFRecord format requires."""
-    crc = crc32c(data)
-    return struct.pack("<I", ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF)
-
-
-def _key(field: int, kind: int) -> bytes:
-    return bytes([field << 3 | kind])
-
-
-def _bytes(field: int, data: bytes) -> bytes:
-    return _key(field, _BYTES) + _varint(len(data)) + data
-
-
-def _varint(number: int) -> bytes:
-    """Encode a non-negative integer as a protobuf varint."""
-    encoded = bytearray()
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    return bytes([*encoded, number])
+    event = Event(wall_time=time.time(), **fields).SerializeToString()
+    return b"".join(part + struct.pack("<I", masked_crc32c(part)) for part in (struct.pack("<Q", len(event)), event))
 
 
 METRIC_PREFIXES = {"step": "train", "eval": "eval", "checkpoint": "checkpoint"}

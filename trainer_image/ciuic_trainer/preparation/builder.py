@@ -8,12 +8,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
 from ciuic.errors import ConfigurationError
 from ciuic.system.cgroup_cpu import count_usable_cpus
+from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import (
     DTYPE,
     FLAGGED_FORMAT,
@@ -31,6 +33,7 @@ from ciuic_trainer.data.packing import RECORD_DTYPE
 from .conversation import InvalidRecordError
 from .encoder import Encoder
 from .examples import Example, Text, parse_example
+from .omissions import Omissions
 from .raw_files import TOKEN_SUFFIXES, RawFile, split_suffixes
 from .readers import OnRead, read_records, read_token_documents
 
@@ -39,14 +42,27 @@ CHUNK_EXAMPLES = 256
 SERIAL_CHUNKS = 8
 """Input of at most this many chunks is encoded without starting worker processes."""
 MAX_WORKERS = 16
+COUNTED_RECORDS = 1000
+"""After an invalid record, this many more are checked before the error is raised, to show how common the problem is."""
 
-Located = tuple[str, Example]
+
+class Invalid(NamedTuple):
+    problem: str
+    """The location of the record, and why it cannot be used."""
+
+
+Located = tuple[str, Example | Invalid]
 """An example and its location in the input."""
+Encoded = list[Tokens] | Invalid
+"""The samples of one record."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class BuildOptions:
     field: str = "text"
+    columns: Columns | None = None
+    prompt_format: PromptFormat = PromptFormat.CHAT
+    on_invalid: OnInvalid = OnInvalid.FAIL
     document_lines: int = 64
     held_out_every: int = 20
     """With 0, nothing is held out."""
@@ -60,11 +76,12 @@ class BuildOptions:
 def build_dataset(
     files: Sequence[RawFile], encoder: Encoder, directory: Path, options: BuildOptions, on_read: OnRead
 ) -> Manifest:
-    """Write the tokenizer and shards to `directory`, and return their manifest. Raises ConfigurationError.
+    """Write the tokenizer, the shards and the `Omissions` to `directory`, and return their manifest. Raises ConfigurationError.
 
     The dataset is not complete until `write_manifest` is called.
     """
     records: Iterable[list[Tokens]]
+    omissions = Omissions()
     token_files = [file for file in files if split_suffixes(file.name)[0] in TOKEN_SUFFIXES]
     if token_files:
         if others := [file for file in files if file not in token_files]:
@@ -79,18 +96,26 @@ def build_dataset(
             for document in read_token_documents(file, encoder.end_token, encoder.vocabulary_size, on_read)
         )
     else:
-        examples = read_examples(files, options, on_read)
-        first = list(itertools.islice(examples, 1))
-        has_records = any(not isinstance(example, Text) for _, example in first)
+        examples = read_examples(files, options, on_read, omissions)
+        has_records = False
+
+        def note_kind(located: Located) -> Located:
+            nonlocal has_records
+            has_records = has_records or not isinstance(located[1], Text | Invalid)
+            return located
+
+        valid = _drop_invalid(_encode_all(encoder, map(note_kind, examples)), options.on_invalid, omissions)
+        records = itertools.chain(list(itertools.islice(valid, 1)), valid)  # The first record sets `has_records`.
         is_flagged = has_records or encoder.flags_text
-        records = _encode_all(encoder, itertools.chain(first, examples))
     writers = {split: _ShardWriter(directory, split, options.shard_tokens, has_records) for split in Split}
     for number, documents in enumerate(records):
         for document in documents:  # The samples of one conversation overlap, so they must be in the same split.
             writers[options.choose_split(number)].write(document)
     shards = tuple(shard for writer in writers.values() for shard in writer.finish())
     if not any(shard.split is Split.TRAIN for shard in shards):
-        raise ConfigurationError(f"{files[0].name} has no records for training; add some, or hold out fewer")
+        remedy = omissions.describe_skipped() or "add some, or hold out fewer"
+        raise ConfigurationError(f"{files[0].name} has no records for training; {remedy}")
+    omissions.write(directory)
     index = b"".join(part for writer in writers.values() for part in writer.index)
     highest_token = max(encoder.end_token, *(writer.highest_token for writer in writers.values()))
     return Manifest(
@@ -110,15 +135,22 @@ def write_manifest(directory: Path, manifest: Manifest) -> None:
     (directory / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(manifest)))
 
 
-def read_examples(files: Sequence[RawFile], options: BuildOptions, on_read: OnRead) -> Iterator[Located]:
+def read_examples(
+    files: Sequence[RawFile], options: BuildOptions, on_read: OnRead, omissions: Omissions
+) -> Iterator[Located]:
     """Yield the examples of all files, which must be either all text or all conversations. Raises ConfigurationError."""
     first_locations: dict[bool, str] = {}
     for file in files:
         for location, value in read_records(file, options.field, options.document_lines, on_read):
             try:
-                example = parse_example(value, options.field)
+                if isinstance(value, InvalidRecordError):
+                    raise value
+                example = parse_example(
+                    value, options.field, options.columns, options.prompt_format, omissions.add_unused_columns
+                )
             except InvalidRecordError as error:
-                raise ConfigurationError(f"{location} {error}") from error
+                yield location, Invalid(f"{location} {error}")
+                continue
             first_locations.setdefault(isinstance(example, Text), location)
             if len(first_locations) > 1:
                 raise ConfigurationError(
@@ -128,13 +160,29 @@ def read_examples(files: Sequence[RawFile], options: BuildOptions, on_read: OnRe
             yield location, example
 
 
-def _encode_all(encoder: Encoder, examples: Iterator[Located]) -> Iterator[list[Tokens]]:
+def _drop_invalid(records: Iterator[Encoded], policy: OnInvalid, omissions: Omissions) -> Iterator[list[Tokens]]:
+    """Yield the valid records and count the others. Raises ConfigurationError for those, unless the policy is Skip."""
+    for record in records:
+        omissions.records += 1
+        if not isinstance(record, Invalid):
+            yield record
+        elif policy is OnInvalid.SKIP:
+            omissions.add_invalid_record(record.problem)
+        else:
+            later = [isinstance(other, Invalid) for other in itertools.islice(records, COUNTED_RECORDS)]
+            raise ConfigurationError(
+                f"{record.problem}. Invalid records: {1 + sum(later):,} of the first {omissions.records + len(later):,}. To"
+                " leave them out, set training.data.onInvalid or --on-invalid to Skip"
+            )
+
+
+def _encode_all(encoder: Encoder, examples: Iterator[Located]) -> Iterator[Encoded]:
     """Encode examples in order. Chat templates run in Python, so only processes can render them in parallel."""
     chunks = iter(lambda: list(itertools.islice(examples, CHUNK_EXAMPLES)), [])
     workers = min(count_usable_cpus(), MAX_WORKERS)
     for chunk in itertools.islice(chunks, SERIAL_CHUNKS if workers > 1 else None):
         yield from _encode_chunk(encoder, chunk)
-    pending: deque[Future[list[list[Tokens]]]] = deque()
+    pending: deque[Future[list[Encoded]]] = deque()
     with ProcessPoolExecutor(workers, multiprocessing.get_context("fork"), _worker_encoder.append, (encoder,)) as pool:
         for chunk in chunks:
             pending.append(pool.submit(_encode_in_worker, chunk))
@@ -148,17 +196,17 @@ _worker_encoder: list[Encoder] = []
 """In a worker process, this holds the encoder that it inherited."""
 
 
-def _encode_in_worker(chunk: list[Located]) -> list[list[Tokens]]:
+def _encode_in_worker(chunk: list[Located]) -> list[Encoded]:
     return _encode_chunk(_worker_encoder[0], chunk)
 
 
-def _encode_chunk(encoder: Encoder, chunk: list[Located]) -> list[list[Tokens]]:
-    documents = []
+def _encode_chunk(encoder: Encoder, chunk: list[Located]) -> list[Encoded]:
+    documents: list[Encoded] = []
     for location, example in chunk:
         try:
-            documents.append(encoder.encode(example))
+            documents.append(example if isinstance(example, Invalid) else encoder.encode(example))
         except InvalidRecordError as error:
-            raise ConfigurationError(f"{location} {error}") from error
+            documents.append(Invalid(f"{location} {error}"))
     return documents
 
 

@@ -1,10 +1,32 @@
-"""Recognizes the common record formats and converts them to text, prompt and completion pairs, or conversations."""
+"""Converts the columns of a raw record to text, a prompt and a completion, or a conversation.
 
+`training.data.columns` names the columns. Otherwise they are recognized by the names that TRL, LLaMA-Factory and ms-swift use.
+Nothing is guessed: a record with two possible questions or answers is invalid.
+"""
+
+import json
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
+
+from ciuic_api.training.spec import Columns, PromptFormat
 
 from .conversation import Conversation, InvalidRecordError, parse_conversation
 
-MEDIA_FIELDS = ("image", "images", "videos", "audios")
+MESSAGE_COLUMNS = ("messages", "conversations")
+QUESTION_COLUMNS = ("query", "prompt", "instruction", "question", "problem", "input")
+ANSWER_COLUMNS = ("response", "output", "completion", "answer", "solution", "target", "targets")
+OPTIONAL_COLUMNS = {
+    "system": ("system", "system_prompt"),
+    "history": ("history",),
+    "reasoning": ("reasoning_content", "reasoning"),
+    "tools": ("tools",),
+    "chat_template_kwargs": ("chat_template_kwargs",),
+}
+REJECTED_COLUMNS = ("rejected", "rejected_response", "rejected_messages")
+LABEL_COLUMNS = ("label", "kto_tag")
+MEDIA_COLUMNS = ("image", "images", "videos", "audios")
+MAX_LISTED_COLUMNS = 20
+_REMEDY = "training.data.columns or --columns"
 
 
 class Text(NamedTuple):
@@ -19,54 +41,196 @@ class Completion(NamedTuple):
 Example = Text | Completion | Conversation
 
 
-def parse_example(record: object, text_field: str) -> Example:
-    """Convert a decoded record. Raises InvalidRecordError."""
+def parse_example(
+    record: object,
+    text_field: str = "text",
+    columns: Columns | None = None,
+    prompt_format: PromptFormat = PromptFormat.CHAT,
+    on_unused: Callable[[list[str]], object] = lambda names: None,
+) -> Example:
+    """Convert a decoded record, and pass the columns that have a value but no effect to `on_unused`.
+
+    Raises InvalidRecordError.
+    """
     if not isinstance(record, dict):
         raise InvalidRecordError(f"must be an object, not {type(record).__name__}")
-    fields = {name: value for name, value in record.items() if value is not None}
-    if media := [name for name in MEDIA_FIELDS if isinstance(fields.get(name), list) and fields[name]]:
+    row = _Row(record, columns.to_json() if columns else {})
+    if media := [name for name in MEDIA_COLUMNS if isinstance(record.get(name), list | dict) and record[name]]:
         raise InvalidRecordError(f"has {media[0]!r}, but only text is supported; remove the record")
-    # Chat datasets often have a `text` column too, which was rendered for another model.
-    if text_field == "text" and (example := _parse_dialog(fields)) is not None:
-        return example
-    if text_field not in fields:
+    if text_field != "text":
+        row.names["messages" if isinstance(record.get(text_field), list) else "text"] = text_field
+    if not row.names.keys() & {"text", "messages", "response"}:
+        _refuse_preference_pair(row)
+        _recognize_columns(row)
+    example: Example
+    if "text" in row.names:
+        example = Text(row.take_string("text"))
+    else:
+        _refuse_bad_answer(row)
+        example = _build_dialog(row, prompt_format)
+    on_unused([name for name, value in row.values.items() if name not in row.used and value not in ("", [], {})])
+    return example
+
+
+def format_columns(names: Sequence[str]) -> str:
+    """Return a list of column names for a message, of bounded length."""
+    listed = ", ".join(repr(name[:60]) for name in names[:MAX_LISTED_COLUMNS])
+    return f"{listed} and more" if len(names) > MAX_LISTED_COLUMNS else listed
+
+
+class _Row:
+    """Reads the values of a record by their purpose, and remembers which columns were read."""
+
+    def __init__(self, record: dict[str, Any], names: dict[str, str]) -> None:
+        self.values = {name: value for name, value in record.items() if value is not None}
+        self.names = names
+        """The column for each purpose, such as `response`."""
+        self.used: set[str] = set()
+
+    def find(self, candidates: Sequence[str]) -> list[str]:
+        """Return the candidates that the record has, and that have no purpose yet."""
+        return [name for name in candidates if name in self.values and name not in self.names.values()]
+
+    def take(self, purpose: str) -> Any:
+        """Return a value, or None if an optional column is absent."""
+        name = self.names.get(purpose)
+        if name is not None and name in self.values:
+            self.used.add(name)
+            return self.values[name]
+        if purpose in ("text", "messages", "prompt", "response"):
+            raise InvalidRecordError(
+                f"has no field {name or purpose!r}, only {format_columns(list(self.values)) or 'null values'}; use"
+                f" `messages`, or `prompt` and `completion`, or name the fields with {_REMEDY}"
+            )
+        return None
+
+    def take_string(self, purpose: str) -> str:
+        value = self.take(purpose)
+        if not isinstance(value, str | None):
+            raise InvalidRecordError(f"has {type(value).__name__} in {self.names[purpose]!r}; it must be a string")
+        return value or ""
+
+    def take_list(self, purpose: str) -> list[Any]:
+        """Return a list, which a table may hold as a JSON string."""
+        value = self.take(purpose) or []
+        try:
+            value = json.loads(value) if isinstance(value, str) else value
+        except (ValueError, RecursionError) as error:
+            raise InvalidRecordError(f"has invalid JSON in {self.names[purpose]!r}: {error}") from error
+        if not isinstance(value, list):
+            raise InvalidRecordError(f"has {type(value).__name__} in {self.names[purpose]!r}; it must be a list")
+        return value
+
+
+def _refuse_preference_pair(row: _Row) -> None:
+    if rejected := [name for name in REJECTED_COLUMNS if row.values.get(name)]:
         raise InvalidRecordError(
-            f"has no field {text_field!r}, only {', '.join(map(repr, fields)) or 'null values'}; use `messages`, or `prompt`"
-            " and `completion`, or name the field with training.data.textField or --field"
+            f"is preference data, because it has {rejected[0]!r}, but the trainer does only supervised training; use TRL for"
+            f" DPO, or name the preferred answer as `response` or `messages` in {_REMEDY}"
         )
-    if isinstance(fields[text_field], list):
-        return parse_conversation(fields, fields[text_field])
-    return Text(_get_string(fields, text_field))
 
 
-def _parse_dialog(fields: dict[str, Any]) -> Example | None:
-    for name in ("messages", "conversations"):
-        if name in fields:
-            return parse_conversation(fields, _get_list(fields, name))
-    if "prompt" in fields and "completion" in fields:
-        if isinstance(fields["prompt"], str):
-            return Completion(_get_string(fields, "prompt"), _get_string(fields, "completion"))
-        prompt = _get_list(fields, "prompt")
-        return parse_conversation(fields, prompt + _get_list(fields, "completion"), first_trained=len(prompt))
-    if "instruction" in fields and "output" in fields:  # This is the Alpaca format.
-        question = "\n".join(filter(None, (_get_string(fields, name) for name in ("instruction", "input"))))
-        turns = [*_get_list(fields, "history"), [question, _get_string(fields, "output")]]
-        if not all(isinstance(turn, list) and len(turn) == 2 for turn in turns):
-            raise InvalidRecordError("has an invalid 'history'; write it as a list of [question, answer] pairs")
-        pairs = (pair for turn in turns for pair in zip(("user", "assistant"), turn, strict=True))
-        return parse_conversation(fields, [{"role": role, "content": content} for role, content in pairs])
-    return None
+def _refuse_bad_answer(row: _Row) -> None:
+    for name in row.find(LABEL_COLUMNS):
+        if str(row.values[name]).lower() == "false" or (name == "kto_tag" and row.values[name] in (0, "0")):
+            raise InvalidRecordError(
+                f"is preference data, because {name!r} marks its answer as bad, but the trainer would learn that answer; use"
+                " TRL for KTO, or remove such records"
+            )
 
 
-def _get_string(fields: dict[str, Any], name: str) -> str:
-    value = fields.get(name, "")
-    if not isinstance(value, str):
-        raise InvalidRecordError(f"has {type(value).__name__} in {name!r}; it must be a string")
-    return value
+def _recognize_columns(row: _Row) -> None:
+    """Find the column with the messages, the answer or the text."""
+    values, names = row.values, row.names
+    if "prompt" in names:
+        names["response"] = _choose_column(row, ANSWER_COLUMNS, "response")
+    # Chat datasets often have a `text` column too, which was rendered for another model.
+    elif found := row.find(MESSAGE_COLUMNS):
+        names["messages"] = found[0]
+    elif "prompt" in values and "completion" in values:
+        names |= {"prompt": "prompt", "response": "completion"}
+    elif "instruction" in values and "output" in values:
+        names |= {"prompt": "instruction", "response": "output"}
+    elif "text" in values:
+        names["messages" if isinstance(values["text"], list) else "text"] = "text"
+    elif isinstance(values.get("conversation"), list):
+        names["messages"] = "conversation"
+    elif row.find(QUESTION_COLUMNS) and row.find(ANSWER_COLUMNS):
+        names["response"] = _choose_column(row, ANSWER_COLUMNS, "response")
+    else:
+        names["text"] = "text"
 
 
-def _get_list(fields: dict[str, Any], name: str) -> list[Any]:
-    value = fields.get(name, [])
-    if not isinstance(value, list):
-        raise InvalidRecordError(f"has {type(value).__name__} in {name!r}; it must be a list")
-    return value
+def _choose_column(row: _Row, candidates: Sequence[str], purpose: str) -> str:
+    found = row.find(candidates)
+    if len(found) > 1:
+        raise InvalidRecordError(f"has {format_columns(found)}, and each could be the {purpose}; name one in {_REMEDY}")
+    return found[0] if found else purpose
+
+
+def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conversation:
+    names, first_trained = row.names, 0
+    has_named_reasoning = "reasoning" in names
+    for purpose, candidates in OPTIONAL_COLUMNS.items():
+        if found := [name for name in row.find(candidates) if row.values[name]]:
+            names.setdefault(purpose, found[0])
+    if "messages" in names:
+        messages = [message for turn in row.take_list("messages") for message in _expand_turn(turn)]
+    else:
+        if "prompt" not in names:
+            has_instruction = "instruction" in row.values  # Then `input` is the second part of the question.
+            names["prompt"] = _choose_column(row, QUESTION_COLUMNS[: -1 if has_instruction else None], "prompt")
+        if names["prompt"] == "instruction":
+            names.setdefault("query", "input")
+        if _is_plain_pair(row, prompt_format):
+            return Completion(_take_question(row), row.take_string("response"))
+        messages = _take_history(row)
+        if isinstance(prompt := row.take("prompt"), list):  # TRL does not train on the answers in such a prompt.
+            messages += prompt
+            first_trained = len(messages)
+        else:
+            messages.append({"role": "user", "content": _take_question(row)})
+        response = row.take("response")
+        messages += (
+            response if isinstance(response, list) else [{"role": "assistant", "content": row.take_string("response")}]
+        )
+    if "reasoning" in names and messages and isinstance(last := messages[-1], dict):
+        # Datasets often repeat the reasoning of the answer in a column.
+        is_repeated = last.get("reasoning_content") or "</think>" in str(last.get("content", last.get("value")))
+        if (has_named_reasoning or not is_repeated) and (reasoning := row.take_string("reasoning")):
+            messages[-1] = last | {"reasoning_content": reasoning}
+    options = {purpose: row.take(purpose) for purpose in ("system", "tools", "chat_template_kwargs")}
+    return parse_conversation({name: value for name, value in options.items() if value}, messages, first_trained)
+
+
+def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
+    """Return whether the record is two strings that `promptFormat` applies to. Alpaca records are always conversations."""
+    prompt, response = row.names["prompt"], row.names["response"]
+    if not isinstance(row.values.get(prompt), str) or (prompt, response) == ("instruction", "output"):
+        return False
+    has_context = bool(row.names.keys() & OPTIONAL_COLUMNS.keys())
+    return prompt_format is PromptFormat.PLAIN or (response == "completion" and not has_context)
+
+
+def _expand_turn(turn: Any) -> list[Any]:
+    """Split the `{"human": ..., "assistant": ...}` pairs of ms-swift into messages."""
+    if isinstance(turn, dict) and turn.keys() == {"human", "assistant"}:
+        return _build_turn(turn["human"], turn["assistant"])
+    return [turn]
+
+
+def _build_turn(question: object, answer: object) -> list[Any]:
+    return [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+
+
+def _take_history(row: _Row) -> list[Any]:
+    turns = row.take_list("history")
+    if not all(isinstance(turn, list) and len(turn) == 2 for turn in turns):
+        raise InvalidRecordError(
+            f"has an invalid {row.names['history']!r}; write it as a list of [question, answer] pairs"
+        )
+    return [message for turn in turns for message in _build_turn(*turn)]
+
+
+def _take_question(row: _Row) -> str:
+    return "\n".join(filter(None, (row.take_string("prompt"), row.take_string("query"))))

@@ -4,7 +4,8 @@ Rank 0 tokenizes the files and uploads the dataset to the run's store. One rank 
 serves later attempts, and the store's copy serves new pods.
 
 A run keeps the tokens that it started with, because it cannot resume with others. The name of the store's copy therefore depends
-only on the raw files, the tokenizer and the settings that the user has changed, and never on the version of this code.
+only on the raw files, the tokenizer and the settings that the user has changed, and never on the version of this code. For
+a dataset on a hub, its ID stands for the files, so a restart needs no hub and is not affected by new commits.
 """
 
 import hashlib
@@ -22,7 +23,7 @@ from ciuic import progress
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_api.training.spec import RAW_DATA_FIELDS, Training
+from ciuic_api.training.spec import RAW_DATA_FIELDS, OnInvalid, Source, Training
 from ciuic_store.data_requests import RUN_SCHEME, DataFile, Operation
 from ciuic_trainer.data import remote_files
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
@@ -31,6 +32,8 @@ from ciuic_trainer.pretrained.source import open_tokenizer
 
 from .builder import BuildOptions, build_dataset, write_manifest
 from .encoder import Encoder, list_tokenizer_files
+from .hub_datasets import download_dataset
+from .omissions import Omissions
 from .preview import describe_sample, read_first_samples
 from .raw_files import RawFile, find_local_files, find_remote_files
 
@@ -74,14 +77,26 @@ class JobData:
         """The location of each source's dataset. For raw data, it is a URL relative to the run."""
         self.first_directory = self.locations[0]
         """The directory or S3 prefix from which a rank can read the first dataset's tokenizer."""
+        self.skipped_records: list[str] = []
+        """A description of the skipped records, for each source that has some."""
+        sources = training.data.all_sources()
         with progress.phase(Phase.DATA):
-            opened = [open_dataset(path, index, env) for index, path in enumerate(self.locations)]
+            opened = [
+                None if source.is_on_hub() else open_dataset(source.path, index, env)
+                for index, source in enumerate(sources)
+            ]
+            for source, files in zip(sources, opened, strict=True):
+                if files is not None and source.columns is not None:
+                    raise ConfigurationError(
+                        f"training.data.sources[].columns applies only to raw data, but {source.path} is already tokenized;"
+                        " remove the field"
+                    )
             if None not in opened:
                 self._reject_unused_settings()
             elif training.data.tokenizer is not None:
                 self._tokenizer_dir = open_tokenizer(training.data.tokenizer, env)
             self.sources: tuple[TokenFiles, ...] = tuple(
-                files or self._open_raw(index) for index, files in enumerate(opened)
+                files or self._open_raw(index, sources[index]) for index, files in enumerate(opened)
             )
             tokenized = [files for files in opened if files is not None]
             if tokenized and self._tokenizer_dir is not None and env.rank == 0 and env.restore is None:
@@ -142,15 +157,15 @@ class JobData:
                 " model's directory to `ciuic-tokenize --tokenizer`"
             )
 
-    def _open_raw(self, index: int) -> TokenFiles:
-        env, path = self._env, self.locations[index]
+    def _open_raw(self, index: int, source: Source) -> TokenFiles:
+        env, path = self._env, source.path
         directory = env.dataset_dir / str(index)
         # Without a store, every pod tokenizes for itself, and all start at once.
         goes_first = env.rank == 0 or not env.has_store
         for is_my_turn in (goes_first, not goes_first):
             if is_my_turn and env.local_rank == 0:
                 try:
-                    self._provide_dataset(path, directory)
+                    self._provide_dataset(source, directory)
                 except ConfigurationError as error:
                     raise ConfigurationError(f"{FIELD}: {error}") from error
                 except OSError as error:
@@ -162,32 +177,48 @@ class JobData:
         self.locations[index] = _get_store_url(msgspec.json.decode((directory / _STAMP).read_bytes(), type=_Stamp).key)
         if index == 0:
             self.first_directory = str(directory)
+        omissions = Omissions.read(directory)
+        if unused := omissions.describe_unused_columns():
+            self._log(f"data: in {path}, {unused}")
+        if skipped := omissions.describe_skipped():
+            self.skipped_records.append(skipped)
         return LocalFiles(directory, name=path)
 
-    def _provide_dataset(self, path: str, directory: Path) -> None:
-        """Make `directory` hold the dataset for the raw files at `path`."""
-        is_remote = path.startswith(remote_files.S3)
-        files = find_remote_files(path, self._request_dir(path)) if is_remote else find_local_files(path)
-        signature = self._hash(f"{file.name} {file.size_bytes} {file.version}".encode() for file in files)
+    def _provide_dataset(self, source: Source, directory: Path) -> None:
+        """Make `directory` hold the dataset for a source of raw data."""
+        path, files = source.path, []
+        selection = source.model_dump(mode="json", exclude={"path", "weight"}, exclude_none=True)
+        parts = [msgspec.json.encode(selection, order="sorted")] if selection else []
+        if source.is_on_hub():
+            parts.append(path.encode())
+        elif path.startswith(remote_files.S3):
+            files = find_remote_files(path, self._request_dir(path))
+        else:
+            files = find_local_files(path)
+        signature = self._hash([*parts, *(f"{file.name} {file.size_bytes} {file.version}".encode() for file in files)])
         stamp = directory / _STAMP
         if stamp.exists() and msgspec.json.decode(stamp.read_bytes(), type=_Stamp).signature == signature:
             self._log(f"data: using the cached tokens of {path}")
             return
-        key = signature if is_remote else self._hash(map(self._hash_content, files))
+        is_local = any(file.local_path for file in files)
+        key = self._hash([*parts, *map(self._hash_content, files)]) if is_local else signature
         stamp.unlink(missing_ok=True)
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
         if self._env.has_store and self._download(key, directory):
             self._log(f"data: downloaded the cached tokens of {path} from the checkpoint store")
         else:
-            self._tokenize(files, directory)
+            if source.is_on_hub():
+                commit, files = download_dataset(source, self._send_heartbeat)
+                self._log(f"data: {path}, revision {commit}")
+            self._tokenize(source, files, directory)
             if self._env.has_store and self._env.rank == 0:
                 self._upload(key, directory)
         partial_stamp = stamp.with_suffix(".partial")
         partial_stamp.write_bytes(msgspec.json.encode(_Stamp(signature, key)))
         partial_stamp.rename(stamp)
 
-    def _tokenize(self, files: Sequence[RawFile], directory: Path) -> None:
+    def _tokenize(self, source: Source, files: Sequence[RawFile], directory: Path) -> None:
         data, total_bytes = self._training.data, sum(file.size_bytes for file in files)
         others = f" and {len(files) - 3} more files" if len(files) > 3 else ""
         self._log(f"data: tokenizing {', '.join(file.name for file in files[:3])}{others} ({total_bytes:,} bytes)")
@@ -207,7 +238,13 @@ class JobData:
             prompt_format=data.prompt_format,
             trust_remote_code=self._training.model.trust_remote_code,
         )
-        options = BuildOptions(field=data.text_field, held_out_every=data.held_out_every)
+        options = BuildOptions(
+            field=data.text_field,
+            columns=source.columns or data.columns,
+            prompt_format=data.prompt_format,
+            on_invalid=data.on_invalid or OnInvalid.FAIL,
+            held_out_every=data.held_out_every,
+        )
         write_manifest(directory, build_dataset(files, encoder, directory, options, on_read))
 
     def _download(self, key: str, directory: Path) -> bool:

@@ -18,8 +18,11 @@ from ciuic_trainer.data import remote_files
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}
 JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 TOKEN_SUFFIXES = (".bin", ".npy")
-TEXT_SUFFIX, PARQUET_SUFFIX = ".txt", ".parquet"
-DATA_SUFFIXES = (*JSON_SUFFIXES, PARQUET_SUFFIX, TEXT_SUFFIX, *TOKEN_SUFFIXES)
+SECONDARY_SUFFIXES = (".arrow", ".csv", ".tsv")
+"""In a directory, these files count only if there are no others. They are often metadata, and existing runs ignore them."""
+TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
+TEXT_SUFFIX = ".txt"
+DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, TEXT_SUFFIX, *TOKEN_SUFFIXES)
 REMOTE_BLOCK_BYTES = 16 * 1024**2
 _WILDCARD = re.compile(r"[*?\[]")
 
@@ -31,6 +34,7 @@ class RawFile(NamedTuple):
     """The modification time or ETag, which changes when the content does."""
     open: Callable[[], IO[bytes]]
     """Opens the stored bytes as a seekable stream, without decompressing them."""
+    local_path: Path | None = None
 
 
 def split_suffixes(name: str) -> tuple[str, str | None]:
@@ -53,9 +57,10 @@ def find_local_files(path: str) -> list[RawFile]:
     except OSError as error:
         raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}") from error
     found = [
-        RawFile(name, stat.st_size, str(stat.st_mtime_ns), partial(_open_local, name)) for name, stat in stats.items()
+        RawFile(name, stat.st_size, str(stat.st_mtime_ns), partial(_open_local, name), Path(name))
+        for name, stat in stats.items()
     ]
-    return _require_files(path, found)
+    return _require_files(path, _drop_secondary_files(found) if Path(path).is_dir() else found)
 
 
 def find_remote_files(url: str, request_dir: Path) -> list[RawFile]:
@@ -71,12 +76,16 @@ def find_remote_files(url: str, request_dir: Path) -> list[RawFile]:
         if matches or (name.startswith(f"{url}/") and _is_data_file(name.removeprefix(f"{url}/"))):
             opener = partial(_open_remote, name, entry.size_bytes, request_dir)
             found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
-    return _require_files(url, found)
+    return _require_files(url, found if _WILDCARD.search(url) else _drop_secondary_files(found))
 
 
 def _is_data_file(relative_path: str) -> bool:
     is_hidden = any(part.startswith((".", "_")) for part in relative_path.split("/"))
     return not is_hidden and split_suffixes(relative_path)[0] in DATA_SUFFIXES
+
+
+def _drop_secondary_files(files: list[RawFile]) -> list[RawFile]:
+    return [file for file in files if split_suffixes(file.name)[0] not in SECONDARY_SUFFIXES] or files
 
 
 def _require_files(path: str, files: list[RawFile]) -> list[RawFile]:

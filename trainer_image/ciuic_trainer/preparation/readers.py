@@ -1,27 +1,33 @@
-"""Streams records from text, JSON and Parquet files, and documents from token files. pyarrow decodes the binary formats."""
+"""Streams records from tables, JSON and text files, and documents from token files.
+
+The datasets library reads the tables. JSON is decoded one record at a time instead, because the library forces all records into
+one table: that changes values, and one bad line fails the whole file. See decision 0103.
+"""
 
 import io
 import itertools
 import json
 import re
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 import numpy as np
 import pyarrow
-import pyarrow.parquet
 
 from ciuic.errors import ConfigurationError
 from ciuic_trainer.data.dataset import Tokens
 
-from .raw_files import JSON_SUFFIXES, PARQUET_SUFFIX, TEXT_SUFFIX, RawFile, split_suffixes
+from .conversation import InvalidRecordError
+from .raw_files import JSON_SUFFIXES, TABLE_SUFFIXES, TEXT_SUFFIX, RawFile, split_suffixes
 
 OnRead = Callable[[int], object]
 """Receives the number of stored bytes that were read since the previous call."""
 
-UNSUPPORTED_SUFFIXES = (".csv", ".tsv", ".arrow")
-PARQUET_BATCH_ROWS = 1024
+TABLE_BATCH_ROWS = 1024
+COPY_BLOCK_BYTES = 16 * 1024**2
 TOKEN_BLOCK_BYTES = 1024**2
 MAX_DOCUMENT_TOKENS = 2**18
 """A token file without end tokens is cut after about this many tokens, so that it can be sharded and held out."""
@@ -34,18 +40,17 @@ class Record(NamedTuple):
     location: str
     """The file and line or row, for error messages."""
     value: object
+    """The decoded record, or an InvalidRecordError if only this record cannot be decoded."""
 
 
 def read_records(file: RawFile, text_field: str, document_lines: int, on_read: OnRead) -> Iterator[Record]:
     """Yield a file's records. Plain text becomes a record for every `document_lines` lines. Raises ConfigurationError."""
     suffix, _ = split_suffixes(file.name)
-    if suffix in UNSUPPORTED_SUFFIXES:
-        raise ConfigurationError(f"{file.name} has an unsupported format; convert it to JSON Lines or Parquet")
+    if suffix in TABLE_SUFFIXES:
+        yield from _read_table(file, on_read)
+        return
     with _open(file, on_read) as (stream, report):
-        if suffix == PARQUET_SUFFIX:
-            records = _read_parquet(stream, file.name)
-        else:
-            records = _read_text(stream, file.name, text_field, document_lines)
+        records = _read_text(stream, file.name, text_field, document_lines)
         for number, record in enumerate(records):
             yield record
             if number % 64 == 0:
@@ -116,15 +121,58 @@ def _detect_token_type(stream: IO[bytes], name: str) -> tuple[np.dtype[Any], byt
     return dtype, header.read()
 
 
-def _read_parquet(stream: IO[bytes], name: str) -> Iterator[Record]:
-    batches = pyarrow.parquet.ParquetFile(stream, pre_buffer=False).iter_batches(PARQUET_BATCH_ROWS, use_threads=False)
-    rows = itertools.chain.from_iterable(batch.to_pylist() for batch in batches)
-    for number, row in enumerate(rows, 1):
-        yield Record(f"{name} row {number}", _drop_nulls(row))
+def _read_table(file: RawFile, on_read: OnRead) -> Iterator[Record]:
+    suffix, codec = split_suffixes(file.name)
+    with tempfile.TemporaryDirectory() as scratch:
+        # The library needs a path, and would treat some characters of the real one as a pattern.
+        path = Path(scratch, f"table{suffix}")
+        if file.local_path is not None and codec is None:
+            path.symlink_to(file.local_path.resolve())
+        else:
+            with _open(file, lambda _: on_read(0)) as (stream, report), path.open("wb") as copy:
+                while block := stream.read(COPY_BLOCK_BYTES):
+                    copy.write(block)
+                    report()
+        try:
+            for number, row in enumerate(_load_rows(path), 1):
+                yield Record(f"{file.name} row {number}", _drop_nulls(row))
+                if number % 64 == 0:
+                    on_read(0)
+        except ImportError as error:
+            raise ConfigurationError(
+                f"{file.name} needs a decoder that the image lacks ({error}); remove its columns with images, audio or video"
+            ) from error
+        except (OSError, ValueError, TypeError, pyarrow.ArrowException) as error:
+            cause = " ".join(str(error).replace(str(path), file.name).split())
+            raise ConfigurationError(f"{file.name} cannot be read: {cause[:500]}") from error
+    on_read(file.size_bytes)
+
+
+def _load_rows(path: Path) -> Iterator[dict[str, Any]]:
+    import datasets  # This import takes seconds.
+
+    def load(kind: str, **options: Any) -> Any:
+        cache = str(path.parent / "cache")
+        builder = datasets.load_dataset_builder(kind, data_files=str(path), cache_dir=cache, **options)
+        return builder.as_streaming_dataset("train")
+
+    if path.suffix == ".parquet":
+        yield from load("parquet", batch_size=TABLE_BATCH_ROWS)
+    elif path.suffix == ".arrow":
+        yield from load("arrow")
+    else:
+        # Every cell is text: by default, "007" would become a number and "None" a missing value. The header is read as a
+        # row, because pandas would shift all columns if the first record had one cell too many.
+        options = {"sep": "\t" if path.suffix == ".tsv" else ",", "header": None, "na_filter": False}
+        positions = list(next(iter(load("csv", nrows=1, **options))))
+        features = datasets.Features({position: datasets.Value("string") for position in positions})
+        rows = iter(load("csv", names=positions, features=features, **options))
+        names = list(next(rows).values())
+        yield from (dict(zip(names, row.values(), strict=True)) for row in rows)
 
 
 def _drop_nulls(value: Any) -> Any:
-    """Remove the null fields that a Parquet schema adds because other rows have them."""
+    """Remove the null fields that the schema of a table adds because other rows have them."""
     if isinstance(value, dict):
         return {key: _drop_nulls(item) for key, item in value.items() if item is not None}
     return [_drop_nulls(item) for item in value] if isinstance(value, list) else value
@@ -164,7 +212,7 @@ def _read_json_lines(lines: Iterable[str], name: str) -> Iterator[Record]:
         try:
             value = json.loads(line)
         except json.JSONDecodeError as error:
-            raise _build_json_error(name, number, error.pos + 1, error) from error
+            value = InvalidRecordError(f"is not valid JSON: {error.msg} (column {error.pos + 1}); correct or remove it")
         yield Record(f"{name} line {number}", value)
 
 
@@ -175,16 +223,12 @@ def _read_json_array(text: str, name: str) -> Iterator[Record]:
         try:
             value, end = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
-            raise _build_json_error(name, error.lineno, error.colno, error) from error
+            raise ConfigurationError(
+                f"{name} line {error.lineno} is not valid JSON: {error.msg} (column {error.colno}); correct it"
+            ) from error
         line, counted = line + text.count("\n", counted, start), start
         yield Record(f"{name} line {line}", value)
     if text[end:].replace(",", "").strip() != "]":
         raise ConfigurationError(
             f"{name} has more content after the array that ends near line {line}; write one array, or one object per line"
         )
-
-
-def _build_json_error(name: str, line: int, column: int, error: json.JSONDecodeError) -> ConfigurationError:
-    return ConfigurationError(
-        f"{name} line {line} is not valid JSON: {error.msg} (column {column}); correct or remove it"
-    )

@@ -1,20 +1,29 @@
-"""Downloads models from the Hugging Face Hub, or from the mirror in HF_ENDPOINT, into the Hugging Face cache."""
+"""Downloads models and datasets from the Hugging Face Hub, or from the mirror in HF_ENDPOINT, into the Hugging Face cache.
 
+Names that start with `modelscope://` are passed on to `modelscope.py`.
+"""
+
+import glob
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub import constants, snapshot_download
+from huggingface_hub import HfApi, constants, snapshot_download
 from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError, RevisionNotFoundError
 from tqdm import tqdm
 
 from ciuic.errors import ConfigurationError
+from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_trainer.model.weight_files import FIELD
 
+from . import modelscope
 from .model_files import CHAT_TEMPLATES_PATTERN, IGNORED_PATTERNS, PATTERNS
+
+DATASET_FIELD = "dataset ID"
 
 
 def is_model_id(name: str) -> bool:
@@ -37,6 +46,26 @@ def download_weights(model_id: str, commit: str, names: Sequence[str], on_progre
     return _download(model_id, commit, names, (), on_progress)
 
 
+def list_dataset_files(dataset_id: str, revision: str | None) -> tuple[str, list[str]]:
+    """Return the commit of a dataset's revision, and the paths of its files. Raises ConfigurationError."""
+    if dataset_id.startswith(MODELSCOPE_SCHEME):
+        commit, files = modelscope.list_files(dataset_id, "dataset", revision, DATASET_FIELD)
+        return commit, list(files)
+    with _explain_errors(dataset_id, "dataset", revision, DATASET_FIELD) as endpoint:
+        api = HfApi(endpoint)
+        commit = str(api.dataset_info(dataset_id, revision=revision).sha)
+        return commit, api.list_repo_files(dataset_id, repo_type="dataset", revision=commit)
+
+
+def download_dataset_files(
+    dataset_id: str, commit: str, names: Sequence[str], on_progress: Callable[[], object]
+) -> Path:
+    """Download files of a dataset and return their directory. Raises ConfigurationError."""
+    return _download(
+        dataset_id, commit, [glob.escape(name) for name in names], (), on_progress, DATASET_FIELD, "dataset"
+    )
+
+
 def _download(
     model_id: str,
     revision: str | None,
@@ -44,7 +73,10 @@ def _download(
     ignored: Sequence[str],
     on_progress: Callable[[], object],
     field: str = FIELD,
+    kind: str = "model",
 ) -> Path:
+    if model_id.startswith(MODELSCOPE_SCHEME):
+        return modelscope.download_files(model_id, kind, revision, patterns, ignored, on_progress, field)
     lock = threading.Lock()
 
     class Heartbeat(tqdm):  # type: ignore[misc]
@@ -57,11 +89,11 @@ def _download(
             with lock:
                 on_progress()
 
-    endpoint = (os.environ.get("HF_ENDPOINT") or constants.ENDPOINT).rstrip("/")
-    try:
+    with _explain_errors(model_id, kind, revision, field) as endpoint:
         return Path(
             snapshot_download(
                 model_id,
+                repo_type=kind,
                 revision=revision,
                 endpoint=endpoint,
                 cache_dir=_choose_cache_directory(),
@@ -70,24 +102,33 @@ def _download(
                 tqdm_class=Heartbeat,
             )
         )
+
+
+@contextmanager
+def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) -> Iterator[str]:
+    """Yield the endpoint, and convert the client's errors to ConfigurationError."""
+    endpoint = (os.environ.get("HF_ENDPOINT") or constants.ENDPOINT).rstrip("/")
+    try:
+        yield endpoint
     except GatedRepoError as error:
         raise ConfigurationError(
             f"{field}: access to {model_id} is restricted; accept its license, and set HF_TOKEN from a Secret in spec.env"
         ) from error
     except RepositoryNotFoundError as error:
         raise ConfigurationError(
-            f"{field}: {endpoint} has no model {model_id}; correct the name, set HF_TOKEN for a private model, or use an"
+            f"{field}: {endpoint} has no {kind} {model_id}; correct the name, set HF_TOKEN for a private {kind}, or use an"
             " absolute path for a directory"
         ) from error
     except RevisionNotFoundError as error:
+        field = "training.model.revision" if kind == "model" else field
         raise ConfigurationError(
-            f"training.model.revision: {model_id} has no revision {revision} at {endpoint}; use an existing branch, tag or commit"
+            f"{field}: {model_id} has no revision {revision} at {endpoint}; use an existing branch, tag or commit"
         ) from error
     except Exception as error:  # The HTTP and Xet clients raise their own error types.
         cause = " ".join(str(error.__cause__ or error).split())
         raise ConfigurationError(
             f"{field}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space, set"
-            " HF_ENDPOINT to a mirror, or copy the model to a volume or S3"
+            f" HF_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
         ) from error
 
 

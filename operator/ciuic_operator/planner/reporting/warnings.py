@@ -378,6 +378,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.PRECISION_UNAVAILABLE: partial(_check_startup_warning, WarningReason.PRECISION_UNAVAILABLE),
     Reason.RECORDS_TOO_LONG: partial(_check_startup_warning, WarningReason.RECORDS_TOO_LONG),
     Reason.SNAPSHOT_MEMORY_LOW: partial(_check_startup_warning, WarningReason.SNAPSHOT_MEMORY_LOW),
+    Reason.RECORDS_SKIPPED: partial(_check_startup_warning, WarningReason.RECORDS_SKIPPED),
     Reason.STAGE_SIZE_MISMATCH: _check_stage_size,
     Reason.CODE_CHANGED: _check_script,
     Reason.SLOW_RANK: _check_straggler,

@@ -1,0 +1,65 @@
+"""Tests that the columns of other tools are recognized, and that nothing is guessed or dropped silently."""
+
+import json
+from typing import Any
+
+import pytest
+
+from ciuic_api.training.spec import Columns, PromptFormat
+from ciuic_trainer.preparation.conversation import Conversation, InvalidRecordError
+from ciuic_trainer.preparation.examples import Completion, Example, Text, parse_example
+
+Json = dict[str, Any]
+ASK, REPLY = {"role": "user", "content": "q"}, {"role": "assistant", "content": "a"}
+SYSTEM, REASONED = {"role": "system", "content": "s"}, REPLY | {"reasoning_content": "r"}
+
+
+def list_contents(example: Example) -> list[tuple[object, ...]]:
+    assert isinstance(example, Conversation)
+    return [(message.role, message.reasoning, message.content, message.is_trained) for message in example.messages]
+
+
+@pytest.mark.parametrize(
+    ("record", "columns", "messages", "unused"),
+    [
+        ({"query": "q", "response": "a", "system": "s", "history": [["q", "a"]]}, {}, [SYSTEM, *[ASK, REPLY] * 2], []),
+        ({"problem": "q", "steps": "r", "solution": "a"}, {}, [ASK, REPLY], ["steps"]),
+        ({"problem": "q", "steps": "r", "solution": "a"}, {"reasoning": "steps"}, [ASK, REASONED], []),
+        ({"instruction": "q", "input": "", "reasoning_content": "r", "output": "a"}, {}, [ASK, REASONED], []),
+        ({"instruction": "q", "input": "i", "response": "a"}, {}, [ASK | {"content": "q\ni"}, REPLY], []),
+        ({"input": "q", "output": "a", "history": ""}, {}, [ASK, REPLY], []),
+        ({"prompt": "q", "completion": "a", "system": "s"}, {}, [SYSTEM, ASK, REPLY], []),
+        ({"conversation": [{"human": "q", "assistant": "a"}]}, {}, [ASK, REPLY], []),
+        ({"messages": json.dumps([ASK, REPLY]), "text": "rendered"}, {}, [ASK, REPLY], ["text"]),
+        ({"messages": [ASK, REASONED], "reasoning": "other"}, {}, [ASK, REASONED], ["reasoning"]),
+        ({"x": "q", "y": "a", "messages": [ASK]}, {"prompt": "x", "response": "y"}, [ASK, REPLY], ["messages"]),
+        ({"prompt": "q", "chosen": "a", "rejected": "b"}, {"response": "chosen"}, [ASK, REPLY], ["rejected"]),
+    ],
+)
+def test_columns_become_messages(record: Json, columns: Json, messages: list[Json], unused: list[str]) -> None:
+    reported: list[str] = []
+    example = parse_example(record, columns=Columns.model_validate(columns), on_unused=reported.extend)
+    assert list_contents(example) == list_contents(parse_example({"messages": messages})) and reported == unused
+
+
+def test_text_and_plain_pairs() -> None:
+    assert parse_example({"text": "t", "question": "q", "answer": "a", "label": False}) == Text("t")
+    assert parse_example({"query": "q", "response": "a"}, prompt_format=PromptFormat.PLAIN) == Completion("q", "a")
+
+
+@pytest.mark.parametrize(
+    ("record", "problem"),
+    [
+        ({"prompt": "q", "chosen": "a", "rejected": "b"}, "is preference data"),
+        ({"messages": [ASK, REPLY], "rejected_response": "b"}, "is preference data"),
+        ({"messages": [ASK, REPLY], "label": False}, "is preference data"),
+        ({"instruction": "q", "output": "a", "kto_tag": "False"}, "is preference data"),
+        ({"problem": "q", "solution": "a", "answer": "b"}, "has 'answer', 'solution', and each could be the response"),
+        ({"question": "q", "input": "i", "answer": "b"}, "each could be the prompt"),
+        ({"query": "q", "response": "a", "history": [["q"]]}, "has an invalid 'history'"),
+        ({"x": "q"}, "has no field 'text', only 'x'.*training.data.columns"),
+    ],
+)
+def test_unusable_records_are_refused(record: Json, problem: str) -> None:
+    with pytest.raises(InvalidRecordError, match=problem):
+        parse_example(record)
