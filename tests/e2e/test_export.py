@@ -19,7 +19,7 @@ import torch, transformers
 from pathlib import Path
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
-from ciuic_trainer.model.document_mask import compute_position_ids
+from ciuic_trainer.data.batch import compute_position_ids
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import LocalFiles

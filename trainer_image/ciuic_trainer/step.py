@@ -1,4 +1,8 @@
-"""Runs one optimizer step on all ranks: a forward and backward pass per micro-batch, then the update."""
+"""Runs one optimizer step on all ranks: a forward and backward pass per micro-batch, then the update.
+
+The host must stay ahead of the device, so nothing here reads from it before the last backward pass has been queued. Copies to the
+device go through `Device.copy_from_host`, because `torch.tensor(..., device=...)` waits for all queued work.
+"""
 
 import time
 from collections.abc import Callable, Sequence
@@ -88,16 +92,19 @@ class Stepper:
     def read_micro_batch(self, order: SampleOrder, cursor: int, positions: range) -> Batch:
         """Read a micro-batch into host memory. Without positions, it holds the sample at `cursor` but no labels."""
         samples = read_batch(self.samples, order, positions.start if positions else cursor, len(positions) or 1)
-        batch = Batch.from_samples(samples, flagged=self.samples.flagged)
+        batch = Batch.from_samples(samples, flagged=self.samples.flagged, end_token=self.samples.end_token)
         return batch if positions else batch.without_labels()
 
-    def count_labels(self, batches: Sequence[Batch], micro_steps: int) -> int:
-        """Return the number of tokens that count toward a step's loss on all ranks. All ranks must call this."""
+    def count_labels(self, batches: Sequence[Batch], micro_steps: int) -> torch.Tensor:
+        """Count the labels of a step on all ranks, as an fp32 scalar on the device. All ranks must call this."""
         if not self.samples.flagged:
-            return self.tokens_per_step(micro_steps)
-        count = torch.tensor(sum(batch.count_labels() for batch in batches), device=self.device.torch)
+            return self._build_scalar(self.tokens_per_step(micro_steps))
+        count = torch.full((), sum(batch.count_labels() for batch in batches), device=self.device.torch)
         torch.distributed.all_reduce(count)
-        return max(1, int(count))
+        return count.clamp(min=1).float()
+
+    def _build_scalar(self, value: float) -> torch.Tensor:
+        return torch.full((), value, dtype=torch.float32, device=self.device.torch)
 
     @torch.no_grad()
     def recompute_loss(self, order: SampleOrder, cursor: int, micro_steps: int) -> float:
@@ -109,7 +116,7 @@ class Stepper:
             total += compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
         self.engine.train()
         torch.distributed.all_reduce(total)
-        return float(total.item()) / self.count_labels(batches, micro_steps)
+        return float(total) / float(self.count_labels(batches, micro_steps))
 
     def run_step(self, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier) -> StepResult:
         """Run one optimizer step on the samples starting at `cursor`. The update is skipped if `classify` rejects the step."""
@@ -120,29 +127,33 @@ class Stepper:
         labels = self.count_labels(batches, micro_steps)
         # The balance loss is a sum over all tokens, including those without a label.
         balance_weight = labels / self.tokens_per_step(micro_steps)
+        # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
+        scale = self._build_scalar(self.env.world_size) / labels
         micro_losses = torch.zeros(len(batches), device=self.device.torch)
         for micro_step, batch in enumerate(batches):
             timing = self.compute_timer.measure() if micro_step == 0 else nullcontext()
             on_device = batch.move(self.device.copy_from_host)
             with self.balance.forward(on_device.padding) if positions[micro_step] else nullcontext(), timing:
                 loss = compute_loss_sum(self.engine, on_device)
-            # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
-            objective = (loss + balance_weight * self.balance.take_loss()) * (self.env.world_size / labels)
+            objective = (loss + balance_weight * self.balance.take_loss()) * scale
             self.engine.backward(objective, last=micro_step == len(batches) - 1)
             micro_losses[micro_step] = loss.detach()
             self.progress.micro_step(micro_step + 1)
-        sums = torch.stack((micro_losses.sum(), torch.tensor(float(self.stop_requested()), device=self.device.torch)))
+        sums = torch.stack((micro_losses.sum(), self._build_scalar(float(self.stop_requested()))))
         torch.distributed.all_reduce(sums)
-        mean_loss = float((sums[0] / labels).item())
+        mean = sums[0] / labels
         load = self.balance.reduce_load()
+        mean_loss = float(mean)
         self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / len(batches)))
         self.step_hook.step(lambda norm: classify(mean_loss, norm))
         self.balance.update(applied=self.step_hook.verdict is Verdict.GOOD)
+        # This read must follow the update: DeepSpeed gathers the next weights on a stream that does not wait for it.
+        stop = bool(sums[1])
         return StepResult(
             loss=mean_loss,
             gradient_norm=self.step_hook.norm,
             verdict=self.step_hook.verdict,
-            stop=bool(sums[1].item()),
+            stop=stop,
             micro_steps=micro_steps,
             positions=positions,
             micro_losses=micro_losses,

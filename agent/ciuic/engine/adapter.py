@@ -101,12 +101,9 @@ class Engine:
 
     # --- Training ---
 
-    def __call__(
-        self, *, input_ids: torch.Tensor, use_cache: bool, position_ids: torch.Tensor | None = None
-    ) -> CausalLMOutput:
-        """Run a forward pass. `input_ids` and `position_ids` have the shape (samples, length)."""
-        positions = {} if position_ids is None else {"position_ids": position_ids}
-        return self.wrapped(input_ids=input_ids, use_cache=use_cache, **positions)
+    def __call__(self, *, input_ids: torch.Tensor, use_cache: bool, **inputs: object) -> CausalLMOutput:
+        """Run a forward pass on `input_ids` of shape (samples, length). The model also receives the other `inputs`."""
+        return self.wrapped(input_ids=input_ids, use_cache=use_cache, **inputs)
 
     def train(self) -> None:
         self.wrapped.train()

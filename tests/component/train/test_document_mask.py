@@ -54,7 +54,7 @@ def test_preceding_document_affects_the_loss_without_isolation(context: ForkServ
 def compute_example_positions() -> list[list[int]]:
     import torch
 
-    from ciuic_trainer.model.document_mask import compute_position_ids
+    from ciuic_trainer.data.batch import compute_position_ids
 
     return compute_position_ids(
         torch.tensor([[4, 4, END, 4, END, END, 4, 4], [END, 4, 4, 4, 4, 4, 4, END]]), END

@@ -104,6 +104,33 @@ def test_special_attention_keeps_the_dense_mask(
     assert call(context, compare_gradients, config, "attention") == reason
 
 
+def count_attention_shapes(samples: int) -> int:
+    """Return the number of distinct shapes in 200 micro-batches, whose median document has 500 of 4,096 tokens."""
+    import numpy as np
+    import torch
+
+    from ciuic_trainer.data.batch import Batch
+
+    generator, shapes = np.random.default_rng(0), set()
+    for _ in range(200):
+        ends = (1 + generator.lognormal(6.2, 0.8, (samples, 64)).astype(int)).cumsum(axis=1)
+        tokens = np.array([np.where(np.isin(np.arange(1, 4098), row), END, 1) for row in ends])
+        documents = Batch.from_samples(tokens, flagged=False, end_token=END).move(torch.clone).documents
+        assert documents is not None
+        lengths = documents.cu_seq_lens_q.diff().tolist()
+        expected = [length for row in ends for length in np.diff([0, *row[row < 4096], 4096])]
+        assert lengths == expected + [0] * (len(lengths) - len(expected))
+        assert max(expected) <= documents.max_length_q <= 4096
+        shapes.add((len(lengths), documents.max_length_q))
+    return len(shapes)
+
+
+@pytest.mark.parametrize("samples", [1, 4])
+def test_attention_gets_exact_documents_in_few_shapes(context: ForkServerContext, samples: int) -> None:
+    """cuDNN builds an execution plan for each shape."""
+    assert call(context, count_attention_shapes, samples) <= 8
+
+
 def call_real_kernel() -> list[int]:
     """Call PyTorch's kernel without a GPU, which checks the arguments and computes only the output shape."""
     import torch

@@ -10,6 +10,42 @@ import torch
 from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK
 
 IGNORED_LABEL = -100
+MIN_DOCUMENTS, MIN_DOCUMENT_TOKENS = 8, 512
+"""Smaller shapes of variable-length attention are rounded up to these."""
+
+
+def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
+    """Return each token's position within its document, which ends with `end_token`. Both tensors have shape (samples, length)."""
+    indices = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
+    document_starts = torch.zeros_like(indices)
+    document_starts[:, 1:] = torch.where(tokens[:, :-1] == end_token, indices[:, 1:], 0)
+    return indices - document_starts.cummax(dim=1).values
+
+
+class Documents(NamedTuple):
+    """Locates the documents of a flattened batch for variable-length attention, under the names that transformers uses.
+
+    cuDNN builds and keeps an execution plan for each pair of document count and longest length, so both are rounded up to a
+    power of two. One fixed pair would need the worst case of both, for which the kernel launches mostly idle blocks.
+    """
+
+    cu_seq_lens_q: torch.Tensor
+    """The int32 offset of each document, followed by the token count. The added documents are empty and come last."""
+    max_length_q: int
+    """An upper bound for the length of a document."""
+
+    @classmethod
+    def from_positions(cls, position_ids: torch.Tensor) -> Self:
+        """Find the documents, given position IDs of shape (samples, length) in host memory."""
+        starts = (position_ids.flatten() == 0).nonzero().flatten()
+        offsets = torch.full((_round_up(len(starts), MIN_DOCUMENTS) + 1,), position_ids.numel(), dtype=torch.int32)
+        offsets[: len(starts)] = starts
+        longest = _round_up(int(offsets.diff().max()), MIN_DOCUMENT_TOKENS)
+        return cls(offsets, min(longest, position_ids.shape[1]))
+
+
+def _round_up(number: int, minimum: int) -> int:
+    return max(minimum, 1 << (number - 1).bit_length())
 
 
 def _find_padding(samples: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
@@ -31,6 +67,8 @@ class Batch(NamedTuple):
     """Each token's position within its document, or None if end tokens determine the documents."""
     padding: torch.Tensor | None = None
     """Whether each input token only fills the sample after its last record, or None if the data has no records."""
+    documents: Documents | None = None
+    """`move` derives this from the position IDs while they are on the host, which needs no device synchronization."""
 
     @classmethod
     def from_tokens(cls, tokens: torch.Tensor) -> Self:
@@ -38,21 +76,30 @@ class Batch(NamedTuple):
         return cls(tokens[:, :-1], tokens[:, 1:])
 
     @classmethod
-    def from_samples(cls, samples: npt.NDArray[np.int64], *, flagged: bool) -> Self:
-        """Build a batch from stored samples of shape (samples, length + 1), whose tokens have flag bits if `flagged`."""
+    def from_samples(cls, samples: npt.NDArray[np.int64], *, flagged: bool, end_token: int | None = None) -> Self:
+        """Build a batch from stored samples of shape (samples, length + 1), whose tokens have flag bits if `flagged`.
+
+        Without flag bits, each `end_token` ends a document.
+        """
         if not flagged:
-            return cls.from_tokens(torch.from_numpy(samples))
+            batch = cls.from_tokens(torch.from_numpy(samples))
+            if end_token is None:
+                return batch
+            return batch._replace(position_ids=compute_position_ids(batch.input_ids, end_token))
         inputs, targets = samples[:, :-1], samples[:, 1:]
         labels = np.where(targets & NO_LOSS, IGNORED_LABEL, targets & TOKEN_MASK)
         indices = np.arange(inputs.shape[1])
         positions = indices - np.maximum.accumulate(np.where(inputs & DOCUMENT_START, indices, 0), axis=1)
-        return cls(*map(torch.from_numpy, (inputs & TOKEN_MASK, labels, positions, _find_padding(samples))))
+        input_ids, padding = torch.from_numpy(inputs & TOKEN_MASK), torch.from_numpy(_find_padding(samples))
+        return cls(input_ids, torch.from_numpy(labels), torch.from_numpy(positions), padding)
 
     def move(self, copy: Callable[[torch.Tensor], torch.Tensor]) -> "Batch":
-        """Return the batch with `copy` applied to each tensor."""
-        positions = None if self.position_ids is None else copy(self.position_ids)
-        padding = None if self.padding is None else copy(self.padding)
-        return Batch(copy(self.input_ids), copy(self.labels), positions, padding)
+        """Return a batch in host memory with `copy` applied to each tensor."""
+        moved = Batch._make(copy(field) if isinstance(field, torch.Tensor) else field for field in self)
+        if self.position_ids is None:
+            return moved
+        offsets, longest = Documents.from_positions(self.position_ids)
+        return moved._replace(documents=Documents(copy(offsets), longest))
 
     def without_labels(self) -> "Batch":
         """Return a batch that adds nothing to the loss. It lets a rank without samples take part in the collectives."""

@@ -172,6 +172,7 @@ class TokenSplit:
         self._length = length
         self.flagged = any(files.manifest.format == FLAGGED_FORMAT for files in sources)
         """Whether the tokens of all samples have flag bits."""
+        self.end_token = sources[0].manifest.end_token
         with progress.phase(Phase.DATA):
             shards = [shard for files in sources for shard in _index_shards(files, split, length, overlong)]
         self.packings = [shard.packing for shard in shards if shard.packing is not None]

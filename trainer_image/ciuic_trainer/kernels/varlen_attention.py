@@ -1,4 +1,4 @@
-"""Runs attention separately for each packed document, with PyTorch's variable-length FlashAttention kernel.
+"""Runs attention separately for each packed document, with PyTorch's variable-length kernel (FlashAttention or cuDNN).
 
 A dense document mask needs memory and time that grow with the square of the sequence length, and it rules out FlashAttention.
 """
@@ -12,6 +12,7 @@ from torch.nn.functional import pad, scaled_dot_product_attention
 from transformers import AttentionInterface
 
 from ciuic.engine.adapter import Engine
+from ciuic_trainer.data.batch import Documents
 
 from .checks import UnavailableError, describe_failure, require_close
 
@@ -21,8 +22,8 @@ _RECORDER = "ciuic_recorder"
 _LAYER_TYPES = frozenset({"full_attention", "sliding_attention"})
 _UNSUPPORTED_OPTIONS = ("softcap", "s_aux", "position_bias")
 _ATTENTION_DROPOUT = re.compile(r"att(n|ention)_.*drop")
-_PROBE_DOCUMENTS = ((1, 70, 25), (96,), (33, 63))
-"""The document lengths in each sample of the test batch."""
+_PROBE_DOCUMENTS = ((1, 70, 25), (90, 6), (33, 63))
+"""The document lengths in each sample of the test batch. Both their count and the longest length get rounded up."""
 _PROBE_WINDOW = 9
 _TOLERANCE = 0.03
 """The allowed relative error. Rounding to bf16 gives less than 0.01, and a wrong mask gives more than 0.1."""
@@ -59,6 +60,12 @@ def enable_varlen_attention(engine: Engine) -> None:
         raise
     AttentionInterface.register(IMPLEMENTATION, _attend)
     config._attn_implementation = IMPLEMENTATION
+
+
+def uses_varlen_attention(model: Any) -> bool:
+    """Return whether a model or an engine has been switched to variable-length attention."""
+    config = model.model_config if isinstance(model, Engine) else model.config
+    return bool(config._attn_implementation == IMPLEMENTATION)
 
 
 def run_kernel(
@@ -102,15 +109,15 @@ def _attend(
 
 
 def _add_document_boundaries(_model: Any, arguments: Any, options: dict[str, Any]) -> Any:
+    """Add the documents to a forward pass outside of the training step, such as a check. This synchronizes."""
+    if "cu_seq_lens_q" in options:
+        return arguments, options
     return arguments, options | _find_boundaries(options["position_ids"])
 
 
 def _find_boundaries(position_ids: torch.Tensor) -> dict[str, Any]:
-    """Return the document offsets in the flattened batch and the longest length, as transformers passes them to a layer."""
-    is_start = position_ids.diff(dim=1, prepend=position_ids[:, :1]) != 1
-    starts = is_start.flatten().nonzero().flatten()
-    boundaries = pad(starts, (0, 1), value=position_ids.numel()).int()
-    return {"cu_seq_lens_q": boundaries, "max_length_q": int(boundaries.diff().max())}
+    offsets, longest = Documents.from_positions(position_ids.cpu())
+    return Documents(offsets.to(position_ids.device), longest)._asdict()
 
 
 def _require_plain_attention(model: Any, config: Any) -> None:

@@ -49,7 +49,7 @@ class Evaluation:
         for number in range(batches or self._batch_split.micro_steps):
             positions = self._batch_split.get_positions(0, number, self._env.rank)
             samples = read_batch(self._split, self._order, positions.start if positions else 0, len(positions) or 1)
-            batch = Batch.from_samples(samples, flagged=self._split.flagged)
+            batch = Batch.from_samples(samples, flagged=self._split.flagged, end_token=self._split.end_token)
             batch = batch if positions else batch.without_labels()
             sums[0] += compute_loss_sum(engine, batch.move(self._device.copy_from_host))
             sums[1] += batch.count_labels()

@@ -20,6 +20,7 @@ from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Preset, ScoringFunc
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy
+from ciuic_trainer.kernels.varlen_attention import uses_varlen_attention
 from ciuic_trainer.model.pretrained_config import coerce_floats
 
 from .parts import find_biased_routers
@@ -155,4 +156,7 @@ def choose_expert_implementation(config: Any, device: torch.device, dtype: torch
 
 def compute_loss_sum(model: Any, batch: Batch) -> torch.Tensor:
     """Return the cross-entropy in nats, summed over the batch's labels, as an fp32 scalar."""
-    return compute_cross_entropy(model, batch.labels, **batch.model_inputs(), use_cache=False)
+    inputs = batch.model_inputs()
+    if batch.documents is not None and uses_varlen_attention(model):
+        inputs |= batch.documents._asdict()
+    return compute_cross_entropy(model, batch.labels, **inputs, use_cache=False)

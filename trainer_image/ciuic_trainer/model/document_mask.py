@@ -14,6 +14,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from ciuic.engine.adapter import Engine
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model
+from ciuic_trainer.data.batch import compute_position_ids
 
 PROBE_TOKENS = 4
 """The number of tokens per document in the test for cross-document attention."""
@@ -24,19 +25,13 @@ On a CPU it measured exactly 0 for models that isolate documents, and at least 0
 """
 
 
-def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
-    """Return each token's position within its document, which ends with `end_token`. Both tensors have shape (samples, length)."""
-    indices = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
-    document_starts = torch.zeros_like(indices)
-    document_starts[:, 1:] = torch.where(tokens[:, :-1] == end_token, indices[:, 1:], 0)
-    return indices - document_starts.cummax(dim=1).values
-
-
 def isolate_documents(model: torch.nn.Module, end_token: int) -> None:
-    """Register a hook that passes per-document position IDs to every forward pass of the model."""
+    """Register a hook that passes per-document position IDs to every forward pass that has none."""
 
     def add_positions(_model: torch.nn.Module, arguments: Any, options: dict[str, Any]) -> Any:
-        return arguments, {"position_ids": compute_position_ids(options["input_ids"], end_token), **options}
+        if "position_ids" in options:
+            return arguments, options
+        return arguments, options | {"position_ids": compute_position_ids(options["input_ids"], end_token)}
 
     model.register_forward_pre_hook(add_positions, with_kwargs=True)
 
