@@ -1134,6 +1134,8 @@ spec:
                       schedule: Cosine
                       minRatio: 0.1
                     x-kubernetes-validations:
+                    - message: training.learningRate.warmupSteps has no effect when warmupRatio is set; remove one of them
+                      rule: '!has(self.warmupRatio) || self.warmupSteps == 10'
                     - message: training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove
                         multiStep
                       rule: '!has(self.multiStep) || self.schedule == ''MultiStep'''
@@ -1155,6 +1157,13 @@ spec:
                         x-kubernetes-validations:
                         - message: training.learningRate.warmupSteps must be from 0 to 1000000000; 1000 is common
                           rule: self >= 0 && self <= 1000000000
+                      warmupRatio:
+                        type: number
+                        description: The length of the warmup as a fraction of all steps, rounded up. It is an alternative
+                          to warmupSteps.
+                        x-kubernetes-validations:
+                        - message: training.learningRate.warmupRatio must be from 0 to 1; 0.03 to 0.1 is common
+                          rule: self >= 0 && self <= 1
                       warmup:
                         type: string
                         description: '`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted
@@ -1369,8 +1378,53 @@ spec:
                   eval:
                     type: object
                     description: Configures periodic evaluation of the loss on held-out data.
-                    default: {}
+                    default:
+                      everySteps: 20
+                      batches: 4
+                    x-kubernetes-validations:
+                    - message: training.eval.everySteps has no effect when everyEpochs is set; remove one of them
+                      rule: '!has(self.everyEpochs) || self.everySteps == 20'
+                    - message: training.eval.batches has no effect when full is true; remove one of them
+                      rule: '!has(self.full) || !self.full || self.batches == 4'
+                    - message: training.eval.everySteps 0 turns evaluation off, so its other fields have no effect; remove
+                        them
+                      rule: self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))
+                    - message: training.eval.split applies only if eval.path is a dataset ID; remove it
+                      rule: '!has(self.split) || has(self.path) && !self.path.startsWith(''/'') && !self.path.startsWith(''s3://'')'
                     properties:
+                      path:
+                        type: string
+                        description: Validation data that replaces the held-out records, in the same format as `training.data.path`.
+                          Raw data is read with the settings of `training.data`. To train on all records, also set `training.data.heldOutEvery`
+                          to 0.
+                        minLength: 1
+                        maxLength: 1024
+                        x-kubernetes-validations:
+                        - message: training.eval.path must be a directory in the pod, such as /data/x, an S3 URI, such as
+                            s3://bucket/x, or a dataset ID, such as owner/name or modelscope://owner/name; change it to one
+                            of these
+                          rule: self.startsWith('/') || self.startsWith('s3://') || self.contains('/') && self.matches('^(modelscope://)?[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
+                            && !self.matches('[.](jsonl?|parquet|csv|txt|gz|zst)$')
+                      split:
+                        type: string
+                        description: The split of a dataset ID in `path`. Defaults to validation.
+                        minLength: 1
+                        maxLength: 256
+                      everyEpochs:
+                        type: number
+                        description: The number of epochs between evaluations, which may be a fraction. It is an alternative
+                          to everySteps.
+                        x-kubernetes-validations:
+                        - message: training.eval.everyEpochs must be from 0.001 to 1000000; 0.5 evaluates twice per epoch
+                          rule: self >= 0.001 && self <= 1000000
+                      full:
+                        type: boolean
+                        description: If true, each evaluation uses every held-out or validation sample once, instead of a
+                          number of batches.
+                      saveBest:
+                        type: boolean
+                        description: If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best
+                          one is kept. Defaults to true with `model.pretrained`, or if the best checkpoint is exported.
                       everySteps:
                         type: integer
                         description: The number of optimizer steps between evaluations. 0 disables evaluation.
@@ -1386,6 +1440,13 @@ spec:
                         x-kubernetes-validations:
                         - message: training.eval.batches must be from 1 to 1000000; 4 is the default
                           rule: self >= 1 && self <= 1000000
+                  checkpointEveryEpochs:
+                    type: number
+                    description: The number of epochs between checkpoints, which may be a fraction. These are in addition
+                      to those of `checkpoint.everySteps`.
+                    x-kubernetes-validations:
+                    - message: training.checkpointEveryEpochs must be from 0.001 to 1000000; 1 saves at the end of each epoch
+                      rule: self >= 0.001 && self <= 1000000
                   export:
                     type: object
                     description: Writes the model in Hugging Face format after the last step. The job completes only if the
@@ -1411,6 +1472,13 @@ spec:
                         enum:
                         - Merged
                         - Adapter
+                      checkpoint:
+                        type: string
+                        description: The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint
+                          with the lowest evaluation loss.
+                        enum:
+                        - Last
+                        - Best
                       dtype:
                         type: string
                         description: The data type of the exported weights. Defaults to that of the pretrained model, or to
@@ -4449,6 +4517,13 @@ spec:
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.eval cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.checkpointEveryEpochs)) && (!(has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs))
+            || self.spec.training.checkpointEveryEpochs == oldSelf.spec.training.checkpointEveryEpochs)) || !has(oldSelf.status)
+            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: training.checkpointEveryEpochs cannot be changed after the job has completed; delete the job and apply
+            it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.export)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.export))
             && (!(has(self.spec.training) && has(self.spec.training.export)) || self.spec.training.export == oldSelf.spec.training.export))

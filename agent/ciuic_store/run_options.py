@@ -15,6 +15,9 @@ from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.pins import PinRefusedError
 from ciuic_store.repository import CheckpointRepository
 
+BEST = "best"
+"""Selects the checkpoint with the lowest evaluation loss."""
+Selection = CheckpointId | int | str | None
 READER_PIN_DURATION = timedelta(hours=24)
 """The pin of a fork or an export expires after this time, in case its process is killed."""
 
@@ -36,7 +39,10 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
 
 def add_checkpoint_option(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
-        "--checkpoint", type=parse_checkpoint, metavar="STEP[.aATTEMPT]", help="checkpoint to use (default: newest)"
+        "--checkpoint",
+        type=parse_checkpoint,
+        metavar="STEP[.aATTEMPT]",
+        help="checkpoint to use, or best (default: newest)",
     )
 
 
@@ -55,7 +61,9 @@ def add_export_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
 
 
-def parse_checkpoint(text: str) -> CheckpointId | int:
+def parse_checkpoint(text: str) -> Selection:
+    if text == BEST:
+        return BEST
     checkpoint = int(text) if text.isdecimal() else CheckpointId.parse(text)
     if checkpoint is None:
         raise argparse.ArgumentTypeError(
@@ -75,8 +83,10 @@ def find_last_attempt(run: CheckpointRepository) -> int:
     return max([*writers, *(link.attempt for link in run.list_attempts())], default=0)
 
 
-def select_checkpoint(run: CheckpointRepository, requested: CheckpointId | int | None) -> Manifest:
+def select_checkpoint(run: CheckpointRepository, requested: Selection) -> Manifest:
     """Return the manifest of the requested checkpoint. A step, or None for the newest, refers to the current lineage."""
+    if requested == BEST:
+        requested = _find_best(run)
     committed = sorted(run.list_checkpoints(), reverse=True)
     if isinstance(requested, CheckpointId):
         matches = [checkpoint for checkpoint in committed if checkpoint == requested]
@@ -99,8 +109,19 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointId | int |
         ) from error
 
 
+def _find_best(run: CheckpointRepository) -> CheckpointId:
+    """Return the committed checkpoint that the newest manifests name as the best. Raises ExportError."""
+    current = list_current_checkpoints(run)
+    for checkpoint in current:
+        with suppress(DamagedCheckpointError, ObjectNotFoundError):
+            best = run.get_manifest(checkpoint).shards[0].best
+            if best is not None and best in current:
+                return best
+    raise ExportError("the run has no checkpoint that the built-in trainer has evaluated; choose a step instead")
+
+
 @contextmanager
-def hold_checkpoint(run: CheckpointRepository, requested: CheckpointId | int | None, reason: str) -> Iterator[Manifest]:
+def hold_checkpoint(run: CheckpointRepository, requested: Selection, reason: str) -> Iterator[Manifest]:
     """Select a checkpoint and pin it while it is read. A store that is full or read-only can still be read without a pin."""
     manifest, key = select_checkpoint(run, requested), None
     try:

@@ -25,6 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+import msgspec
 import torch
 import torch.distributed
 
@@ -45,14 +46,14 @@ from ciuic_api.training.spec import RankWeightsMode, Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_store.manifest import RunMetadata
-from ciuic_trainer.checkpoints.manager import CheckpointManager, require_consistent_ranks
+from ciuic_trainer.checkpoints.manager import CheckpointManager, require_consistent_ranks, update_best_checkpoint
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.data.dataset import Split, TokenSplit
-from ciuic_trainer.data.epochs import count_total_steps, describe_short_run
+from ciuic_trainer.data.epochs import count_total_steps, crosses_interval, describe_short_run
 from ciuic_trainer.data.packing import describe_overlong_records, describe_packing
 from ciuic_trainer.data.sampler import build_sample_order
-from ciuic_trainer.data.sources import compute_data_digest
+from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.metrics.evaluate import Evaluation, is_better
@@ -75,7 +76,7 @@ from ciuic_trainer.optim.guards import advance_past_skips, apply_rollbacks, rese
 from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
-from ciuic_trainer.preparation.job_data import JobData
+from ciuic_trainer.preparation.job_data import JobData, open_validation_data
 from ciuic_trainer.pretrained.source import open_pretrained, resolve_model
 from ciuic_trainer.rank_setup import join_process_group, measure_available_memory, open_device, seed_everything
 
@@ -118,6 +119,7 @@ class Trainer:
         self.log = Log(env, os.environ, sys.stdout, training.trackers)
         self.start_time = time.monotonic()
         self.state = TrainState()
+        self.stop_requested = stop_requested
 
         self.device = open_device(env, deterministic=training.deterministic)
         join_process_group(env, self.device)
@@ -128,9 +130,16 @@ class Trainer:
         model_dir = self.pretrained.directory if self.pretrained else None
         self.data = JobData(training, model_dir, env, self.log.info)
         self.sources = self.data.sources
-        if training.eval.every_steps and not any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources):
+        self.validation = open_validation_data(training, model_dir, env, self.log.info)
+        if (
+            self.validation is None
+            and training.eval.every_steps
+            and not any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources)
+        ):
             self.log.info("data: no records are held out, so the model is not evaluated")
             training = training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
+        if error := training.find_checkpoint_error(uploads=env.checkpoint_every_steps > 0):
+            raise ConfigurationError(error)
         self._setup_memory(training)
         self.export = CompletionExport(self.training, self.pretrained, self.data, env)
         self.export.check_destination(restored)
@@ -153,13 +162,18 @@ class Trainer:
         self.evaluation = Evaluation(
             self.held_out,
             training.seed,
-            training.eval.batches,
+            None if training.eval.full else training.eval.batches,
             training.get_micro_batch_size(),
             self.env,
             self.device,
         )
         samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
         apply_spec_changes(self.state, training, self.env.skips, samples_per_step, self.evaluation.samples)
+        eval_data = compute_data_digest(self.validation.sources) if self.validation else msgspec.UNSET
+        if eval_data != self.state.eval_data:  # Losses on different data are not comparable.
+            self.state.best_eval_loss = self.state.best_eval_step = self.state.best_checkpoint_loss = None
+            self.state.eval_data = eval_data
+        self.last_batch_size = samples_per_step
         self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture)
         self._resolve_steps()
         if not rng_restored:
@@ -198,6 +212,7 @@ class Trainer:
 
         previous_epoch = self.order.epoch(state.consumed_samples)
         state.step += 1
+        self.last_batch_size = batch_size
         state.get_data().trained_samples += batch_size
         state.consumed_samples = cursor + batch_size
         if self.order.epoch(state.consumed_samples) != previous_epoch:
@@ -262,12 +277,22 @@ class Trainer:
         training = self.training
         index_split = partial(
             TokenSplit,
-            self.sources,
+            sources=self.sources,
             length=training.get_sequence_length(),
             overlong=training.data.overlong_records,
         )
-        self.samples = index_split(Split.TRAIN)
-        self.held_out = index_split(Split.HELD_OUT, required=training.eval.every_steps > 0)
+        self.samples = index_split(split=Split.TRAIN)
+        if self.validation is None:
+            self.held_out = index_split(split=Split.HELD_OUT, required=training.eval.every_steps > 0)
+        else:
+            require_compatible_sources((*self.sources, *self.validation.sources), training.model)
+            self.held_out = index_split(sources=self.validation.sources, split=Split.TRAIN)
+            if any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources):
+                self.log.info(
+                    "data: eval.path replaces the held-out records, which are not used; see data.heldOutEvery"
+                )
+            for description in self.validation.skipped_records:
+                self.log.info(f"validation data: {description}")
         if self.data.skipped_records and self.env.rank == 0:
             self._warn(WarningReason.RECORDS_SKIPPED, "; ".join(self.data.skipped_records))
         if packings := self.samples.packings:
@@ -281,14 +306,15 @@ class Trainer:
     def _resolve_steps(self) -> None:
         """Convert `training.epochs` to steps, and report the total to the agent."""
         sources = zip(self.samples.sizes, self.training.data.weights(), strict=True)
+        self.epoch_samples = sum(sum(sizes) for sizes, weight in sources if weight)
         steps = count_total_steps(
             self.training,
-            epoch_samples=sum(sum(sizes) for sizes, weight in sources if weight),
+            epoch_samples=self.epoch_samples,
             micro_step_samples=self.stepper.samples_per_step(1),
             completed_steps=self.state.step,
             trained_samples=self.state.get_data().trained_samples,
         )
-        self.training = self.training.model_copy(update={"steps": steps})
+        self.training = self.training.with_steps(steps)
         self.progress.set_total_steps(steps)
         if self.training.epochs is not None:
             self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
@@ -401,19 +427,40 @@ class Trainer:
         if self._is_evaluation_due(final=False) and self.state.last_eval_step != self.state.step:
             self.evaluation.loss(self.engine, batches=1)
             self.evaluate()
+            if self.env.restore is not None and self.checkpoints.is_new_best(self.state):
+                update_best_checkpoint(self.state, self.env.restore)
         if self.precision.fp8 and self.device.benefits_from_compile:
             problem = compile_fp8(self.engine.module, self.device.torch)
             if problem:
                 self.log.info(problem)
 
     def _is_evaluation_due(self, *, final: bool) -> bool:
-        interval = self.training.eval.every_steps
-        return interval > 0 and (final or self.state.step % interval == 0)
+        settings = self.training.eval
+        if not settings.every_steps:
+            return False
+        if settings.every_epochs is not None:
+            return final or self._crosses_interval(settings.every_epochs)
+        return final or self.state.step % settings.every_steps == 0
+
+    def _crosses_interval(self, every_epochs: float) -> bool:
+        return crosses_interval(
+            every_epochs,
+            epoch_samples=self.epoch_samples,
+            trained_samples=self.state.get_data().trained_samples,
+            step_samples=self.last_batch_size,
+        )
 
     def _save_if_due(self, *, final: bool, stopping: bool) -> None:
-        if self.checkpoints.is_due(self.state.step, final=final):
-            with progress.phase(Phase.CHECKPOINT):
-                self.checkpoints.save(self.state, final=final, stopping=stopping)
+        every_epochs = self.training.checkpoint_every_epochs
+        upload = self.checkpoints.is_new_best(self.state) or bool(every_epochs and self._crosses_interval(every_epochs))
+        if not upload and not self.checkpoints.is_due(self.state.step, final=final):
+            return
+        with progress.phase(Phase.CHECKPOINT):
+            # The final checkpoint never waits for another one, and could replace a best one that is not uploaded yet.
+            must_wait = self.training.exports_best() if final else upload
+            if must_wait and not stopping:
+                self.checkpoints.wait_for_upload(self.stop_requested)
+            self.checkpoints.save(self.state, final=final, stopping=stopping, upload=upload)
 
     def _stop_early(self) -> None:
         """Handle a stop request. The checkpoint comes first, because the grace period is short."""
@@ -427,11 +474,26 @@ class Trainer:
         state = self.state
         if self.training.export is not None:
             self.progress.enter(Phase.EXPORT)
-        self.export.run(self.engine, state.step, self.device, self.log)
+        step = self._load_best() if self.training.exports_best() else state.step
+        self.export.run(self.engine, step, self.device, self.log)
         self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
         evaluation = f", held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
         self.log.info(f"complete: {state.step} steps{evaluation if state.eval_loss is not None else ''}")
         self.progress.enter(Phase.EXIT)
+
+    def _load_best(self) -> int:
+        """Put the weights of the best checkpoint into the engine, and return its step."""
+        state, best = self.state, self.state.best_checkpoint
+        step = state.step
+        if best is not None and best.step != step:
+            self.log.info(f"loading checkpoint {best.step}, which has the lowest held-out loss")
+            step = self.checkpoints.load_best(best)
+        if step != state.best_eval_step and self.env.rank == 0:
+            message = f"The held-out loss was lowest at step {state.best_eval_step}, which has no checkpoint."
+            if state.best_eval_step is None:
+                message = "No evaluation had a finite loss."
+            self._warn("BestCheckpointMissing", f"{message} Step {step} is exported instead.")
+        return step
 
     def _seed_epoch(self) -> None:
         seed_everything(self.device, self.training.seed, self.order.epoch(self.state.consumed_samples), self.env.rank)

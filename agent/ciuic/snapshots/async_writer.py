@@ -236,16 +236,24 @@ class SnapshotWriter:
             for every in (self._env.checkpoint_every_steps, self._env.memory_every_steps)
         )
 
-    def reserve(self, step: int, *, final: bool, stopping: bool) -> PendingSnapshot | None:
+    def wait_for_upload(self, should_wait: Callable[[], bool]) -> None:
+        """Wait until no rank has a snapshot that awaits upload, or until `should_wait` is false on any rank."""
+        self._commit_task.join()
+        while not self.all_ranks_agree(not self._tier.upload_pending()) and self.all_ranks_agree(should_wait()):
+            with self._phase():
+                time.sleep(_POLL_SECONDS)
+
+    def reserve(self, step: int, *, final: bool, stopping: bool, upload: bool = False) -> PendingSnapshot | None:
         """Reserve a snapshot buffer on every rank, or return None on all ranks if any has no free buffer.
 
         A `final` snapshot waits for a free buffer and is uploaded. With `stopping`, the grace period limits that wait.
+        With `upload`, the snapshot is uploaded even if the step is not a multiple of the interval.
         An error from the background commit of the previous snapshot is raised here.
         """
         self._commit_task.join()
         started = time.monotonic()
         interval_steps = self._env.checkpoint_every_steps
-        persist = interval_steps > 0 and (final or step % interval_steps == 0)
+        persist = interval_steps > 0 and (final or upload or step % interval_steps == 0)
         if persist and not final and not self.all_ranks_agree(not self._tier.upload_pending()):
             persist = False
             self._on_skipped(

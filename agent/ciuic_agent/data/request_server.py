@@ -173,7 +173,7 @@ class DataRequestServer:
     def _read_content(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
         if file.pieces:
             parts = [(f"{key}/{piece.file}", range(piece.start, piece.end)) for piece in file.pieces]
-            return self._get_store(bucket).read_ranges(parts, lambda: True)
+            return self._select_store(bucket).read_ranges(parts, lambda: True)
         try:
             return [self._select_store(bucket).get(key)[0]]
         except StoreAuthenticationError:

@@ -34,7 +34,7 @@ app = typer.Typer(help="Save, list, verify, export, fork, pin and prune a job's 
 Run = Annotated[str | None, typer.Option(help="Use another run under the job's checkpoint.path, such as team/old-job.")]
 Step = Annotated[
     str | None,
-    typer.Option("--step", "--checkpoint", help="A step, or a checkpoint such as 1000.a2 (default: newest)."),
+    typer.Option("--step", "--checkpoint", help="A step, a checkpoint such as 1000.a2, or best (default: newest)."),
 ]
 
 
@@ -265,7 +265,7 @@ def prune_run(
 def _build_selection(step: str | None) -> list[str]:
     if step is None:
         return []
-    if not step.isdecimal() and CheckpointId.parse(step) is None:
+    if step != "best" and not step.isdecimal() and CheckpointId.parse(step) is None:
         raise CliError(f"--step is {step!r}; use a step such as 1000, or a checkpoint such as 1000.a2")
     return [f"--checkpoint={step}"]
 

@@ -35,6 +35,7 @@ class Chart:
 
 def build_chart(training: Training, points: int) -> Chart:
     """Sample the learning rate at `points` evenly spaced steps and at notable steps such as the end of warmup."""
+    training = training.with_steps(training.get_steps())
     config, last = training.learning_rate, training.get_steps()
     named = (
         ("first step", 1),

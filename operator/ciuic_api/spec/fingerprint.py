@@ -28,7 +28,17 @@ MAX_FIELD_CHARACTERS = 6000
 SHOWN_DIGEST_CHARACTERS = len("sha256:") + 16
 MAX_ARCHIVED_CHARACTERS = 12_000
 OMITTED_TRAINING_FIELDS = frozenset(
-    {"activationCheckpointing", "steps", "epochs", "rankWeights", "eval", "export", "profile", "trackers"}
+    {
+        "activationCheckpointing",
+        "steps",
+        "epochs",
+        "rankWeights",
+        "eval",
+        "checkpointEveryEpochs",
+        "export",
+        "profile",
+        "trackers",
+    }
 )
 """These fields set the length of training, depend on the number of nodes, or do not affect the weights."""
 

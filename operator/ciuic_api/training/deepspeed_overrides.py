@@ -57,6 +57,9 @@ def find_deepspeed_error(training: "Training", world_size: int) -> str | None:
     optimizer = training.deepspeed.parsed.settings.optimizer
     if optimizer.type == "Adam" and not optimizer.params.adam_w_mode and resolved.weight_decay:
         problems.append("optimizer.params.adam_w_mode is false, which is not supported with weight decay (remove it)")
+    scheduler = training.deepspeed.parsed.settings.scheduler
+    if training.learning_rate.warmup_ratio is not None and scheduler.params.warmup_num_steps is not None:
+        problems.append('scheduler.params.warmup_num_steps conflicts with learningRate.warmupRatio (set it to "auto")')
     return "; ".join(problems) or None
 
 

@@ -3,7 +3,8 @@
 import enum
 import itertools
 import math
-from typing import Annotated, NamedTuple
+from fractions import Fraction
+from typing import Annotated, NamedTuple, Self
 
 from pydantic import ConfigDict, Field
 
@@ -89,6 +90,10 @@ class LearningRate(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
             cel(
+                "!has(self.warmupRatio) || self.warmupSteps == 10",
+                "training.learningRate.warmupSteps has no effect when warmupRatio is set; remove one of them",
+            ),
+            cel(
                 "!has(self.multiStep) || self.schedule == 'MultiStep'",
                 "training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove multiStep",
             ),
@@ -103,6 +108,10 @@ class LearningRate(Schema):
     """The learning rate at the end of warmup."""
     warmup_steps: Annotated[int, bounded("training.learningRate.warmupSteps", 0, 10**9, "1000 is common")] = 10
     """The number of optimizer steps for learning rate warmup."""
+    warmup_ratio: Annotated[
+        float | None, bounded("training.learningRate.warmupRatio", 0, 1, "0.03 to 0.1 is common")
+    ] = None
+    """The length of the warmup as a fraction of all steps, rounded up. It is an alternative to warmupSteps."""
     warmup: Warmup = Warmup.UNIFORM
     """`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted from 1) for warmupSteps * i /
     layers steps, so early layers reach the peak first. Each layer's schedule starts when its own warmup ends."""
@@ -117,6 +126,12 @@ class LearningRate(Schema):
     min_ratio: Annotated[float, bounded("training.learningRate.minRatio", 0, 1, "0.1 is common")] = 0.1
     """The minimum scheduled learning rate, as a fraction of peak."""
     reduce_on_plateau: ReduceOnPlateau | None = None
+
+    def resolve_warmup(self, steps: int) -> Self:
+        """Return the settings with `warmup_ratio`, if any, converted to steps for a run of `steps` steps."""
+        if self.warmup_ratio is None:
+            return self
+        return self.model_copy(update={"warmup_steps": math.ceil(Fraction(str(self.warmup_ratio)) * steps)})
 
 
 class LayerGroup(NamedTuple):

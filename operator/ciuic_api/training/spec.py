@@ -251,6 +251,41 @@ class TrackerKind(enum.StrEnum):
 class Evaluation(Schema):
     """Configures periodic evaluation of the loss on held-out data."""
 
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            cel(
+                "!has(self.everyEpochs) || self.everySteps == 20",
+                "training.eval.everySteps has no effect when everyEpochs is set; remove one of them",
+            ),
+            cel(
+                "!has(self.full) || !self.full || self.batches == 4",
+                "training.eval.batches has no effect when full is true; remove one of them",
+            ),
+            cel(
+                "self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))",
+                "training.eval.everySteps 0 turns evaluation off, so its other fields have no effect; remove them",
+            ),
+            cel(
+                "!has(self.split) || has(self.path) && !self.path.startsWith('/') && !self.path.startsWith('s3://')",
+                "training.eval.split applies only if eval.path is a dataset ID; remove it",
+            ),
+        )
+    )
+
+    path: Annotated[str | None, data_path_field("training.eval.path")] = None
+    """Validation data that replaces the held-out records, in the same format as `training.data.path`. Raw data is read
+    with the settings of `training.data`. To train on all records, also set `training.data.heldOutEvery` to 0."""
+    split: HubName = None
+    """The split of a dataset ID in `path`. Defaults to validation."""
+    every_epochs: Annotated[
+        float | None, bounded("training.eval.everyEpochs", 0.001, 10**6, "0.5 evaluates twice per epoch")
+    ] = None
+    """The number of epochs between evaluations, which may be a fraction. It is an alternative to everySteps."""
+    full: bool | None = None
+    """If true, each evaluation uses every held-out or validation sample once, instead of a number of batches."""
+    save_best: bool | None = None
+    """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. Defaults to true
+    with `model.pretrained`, or if the best checkpoint is exported."""
     every_steps: Annotated[int, bounded("training.eval.everySteps", 0, 10**9, "0 turns evaluation off")] = 20
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is the default")] = 4
@@ -291,6 +326,11 @@ class ExportFormat(enum.StrEnum):
     ADAPTER = "Adapter"
 
 
+class ExportCheckpoint(enum.StrEnum):
+    LAST = "Last"
+    BEST = "Best"
+
+
 class Export(Schema):
     """Writes the model in Hugging Face format after the last step. The job completes only if the export succeeds."""
 
@@ -301,6 +341,8 @@ class Export(Schema):
     format: ExportFormat | None = None
     """The output of a job with `lora`. `Merged`, the default, is a complete model with the adapters added to its weights.
     `Adapter` is only the adapters, in the format of the peft library."""
+    checkpoint: ExportCheckpoint | None = None
+    """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation loss."""
     dtype: ExportDtype | None = None
     """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16. `fp8` keeps the
     block format of a pretrained FP8 model, such as DeepSeek-R1."""
@@ -575,6 +617,11 @@ class Training(Schema):
     """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS, cuDNN
     and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
     eval: Evaluation = Evaluation()
+    checkpoint_every_epochs: Annotated[
+        float | None, bounded("training.checkpointEveryEpochs", 0.001, 10**6, "1 saves at the end of each epoch")
+    ] = None
+    """The number of epochs between checkpoints, which may be a fraction. These are in addition to those of
+    `checkpoint.everySteps`."""
     export: Export | None = None
     profile: Profile | None = None
     trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=5)] = ()
@@ -590,6 +637,36 @@ class Training(Schema):
         if self.steps is None:
             raise ValueError("training.steps is not known before the trainer has read the data")
         return self.steps
+
+    def with_steps(self, steps: int) -> Self:
+        """Return the settings for a run of `steps` steps, with the warmup in steps."""
+        return self.model_copy(update={"steps": steps, "learning_rate": self.learning_rate.resolve_warmup(steps)})
+
+    def exports_best(self) -> bool:
+        return self.export is not None and self.export.checkpoint is ExportCheckpoint.BEST
+
+    def saves_best(self) -> bool:
+        """Return whether a checkpoint is uploaded whenever the evaluation loss improves."""
+        if self.eval.save_best is not None:
+            return self.eval.save_best
+        return self.exports_best() or self.model.pretrained is not None
+
+    def find_checkpoint_error(self, *, uploads: bool) -> str | None:
+        """Return an error if a setting needs evaluations, or checkpoints in the store, that the job does not have."""
+        if self.exports_best() and not (self.eval.every_steps and self.saves_best()):
+            return (
+                "training.export.checkpoint is Best, but the job saves no evaluated checkpoints; provide held-out data or"
+                " eval.path, and remove eval.everySteps: 0 and eval.saveBest: false"
+            )
+        settings = {
+            "export.checkpoint": self.exports_best(),
+            "eval.saveBest": self.eval.save_best,
+            "checkpointEveryEpochs": self.checkpoint_every_epochs,
+        }
+        name = next((name for name, value in settings.items() if value), None)
+        if name is not None and not uploads:
+            return f"training.{name} needs checkpoints in the store; set checkpoint.path and checkpoint.everySteps"
+        return None
 
     def get_micro_batch_size(self) -> int:
         """Return the micro-batch size per rank, or its lower bound of 1 if `auto` has not been resolved yet."""

@@ -310,7 +310,7 @@ def _find_s3_input(spec: JobSpec) -> str | None:
     """Return the first S3 URL among the training data, the pretrained model and the export, or None."""
     if spec.training is None:
         return None
-    paths = [*spec.training.data.paths(), spec.training.model.pretrained or ""]
+    paths = [*spec.training.data.paths(), spec.training.eval.path or "", spec.training.model.pretrained or ""]
     paths += [spec.training.export.path] if spec.training.export else []
     return next((path for path in paths if path.startswith("s3://")), None)
 

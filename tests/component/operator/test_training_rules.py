@@ -37,6 +37,11 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
     [
         ({"model": {"preset": "V3"}}, 'supported values: "Tiny", "DeepSeek-V2-Lite", "DeepSeek-V2", "DeepSeek-V3"'),
         ({"model": {"preset": "DeepSeek-V3", "nGroup": 7}}, "nRoutedExperts must be a multiple of nGroup"),
+        ({"learningRate": {"warmupRatio": 0.1, "warmupSteps": 5}}, "warmupSteps has no effect when warmupRatio is set"),
+        ({"eval": {"everyEpochs": 1, "everySteps": 5}}, "everySteps has no effect when everyEpochs is set"),
+        ({"eval": {"full": True, "batches": 9}}, "batches has no effect when full is true"),
+        ({"eval": {"path": "/validation", "everySteps": 0}}, "turns evaluation off, so its other fields"),
+        ({"eval": {"path": "/validation", "split": "test"}}, "split applies only if eval.path is a dataset ID"),
         ({"model": {"preset": "DeepSeek-V2", "topkGroup": 9}}, "topkGroup must not exceed nGroup"),
         (
             {"model": {"firstKDenseReplace": 4}},

@@ -6,6 +6,7 @@ import shutil
 from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,11 +20,12 @@ from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands import export
+from ciuic_trainer.export import writer
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.pretrained import WeightIndex, read_tensors
-from ciuic_trainer.model.weight_files import LocalWeightFiles
-from ciuic_trainer.pretrained import hub
+from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles
+from ciuic_trainer.pretrained import hub, shared_download
 from ciuic_trainer.pretrained.model_files import compute_revision
 from ciuic_trainer.pretrained.source import Pretrained, resolve_model
 from tests.component.train.jobs import SHORT_RUN, commit_snapshot, training
@@ -131,6 +133,57 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
     assert torch.equal(weights.pop("model.layers.3.eh_proj.weight"), torch.zeros(4, 4))
     torch.testing.assert_close(weights, initial, rtol=0, atol=0.012)  # Two updates move a weight at most this far.
     assert not torch.equal(weights["lm_head.weight"], initial["lm_head.weight"])
+
+
+def act_as_pod(url: str, directory: Path) -> None:
+    """Give this rank its own cache, use small files and batches, and print the files that it exports."""
+    use_mirror(url, directory / f"cache-{os.environ['RANK']}")
+    patch, save = pytest.MonkeyPatch(), writer._save_files
+    patch.setattr(writer, "MAX_FILE_BYTES", 200_000)
+    patch.setattr(shared_download, "ROUND_BYTES", 100_000)
+    patch.setattr(writer, "_save_files", lambda *arguments: (save(*arguments), print("SAVED", flush=True)))
+
+
+@pytest.mark.suite("trainer")
+def test_pods_share_the_download_and_the_export(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    published, exported = tmp_path / "published", tmp_path / "exported"
+    save_like_deepseek_v3(published, tmp_path / "dequantized")
+    stored = load_file(published / "model.safetensors")
+    files = {name: f"part-{number % 3}.safetensors" for number, name in enumerate(stored)}
+    for file in set(files.values()):
+        save_file({name: stored[name] for name in stored if files[name] == file}, published / file)
+    (published / INDEX).write_text(json.dumps({"weight_map": files}))
+    settings = {
+        "steps": 1,
+        "model": {"pretrained": "org/tiny", "biasUpdateRate": 0},
+        "learningRate": {"peak": 0},
+        "export": {"path": str(exported), "dtype": "fp8"},
+    }
+    with serve_mirror("org/tiny") as mirror, job(context, tmp_path, training(data, **SHORT_RUN | settings)) as running:
+        commit = mirror.publish(published)
+        attempt = running.start(1, patch=partial(act_as_pod, mirror.url, tmp_path), local_rank=0, local_world_size=1)
+        assert attempt.wait() == (0, 0), attempt.outputs()
+    downloads = [
+        request for request in mirror.requests if request.startswith("GET") and request.endswith("safetensors")
+    ]
+    assert sorted(downloads) == [f"GET /org/tiny/resolve/{commit}/part-{number}.safetensors" for number in range(3)]
+    assert all("SAVED" in attempt.output(rank) for rank in (0, 1))
+    tensors = {name: value for file in exported.glob("*.safetensors") for name, value in load_file(file).items()}
+    assert json.loads((exported / INDEX).read_text())["weight_map"].keys() == tensors.keys() == stored.keys()
+    for name, value in stored.items():
+        assert tensors[name].dtype == value.dtype
+        torch.testing.assert_close(tensors[name].float(), value.float(), rtol=1e-6, atol=0)
+
+
+def test_disk_is_checked_before_a_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory = tmp_path / "snapshots" / "commit"
+    directory.mkdir(parents=True)
+    (directory / "cached").touch()
+    monkeypatch.setattr(hub, "list_file_sizes", lambda *_: {"cached": 9e9, "a": 2e9, "b": 2e9})
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=3e9))
+    shared_download.require_disk_space("org/tiny", directory, ["cached", "a"])
+    with pytest.raises(ConfigurationError, match=r"must download 4\.0 GB of org/tiny, .* only 3\.0 GB free"):
+        shared_download.require_disk_space("org/tiny", directory, ["cached", "a", "b"])
 
 
 @pytest.mark.parametrize(("start", "length"), [(0, 5000), (0, 1), (99, 2), (2350, 151), (4999, 1)])

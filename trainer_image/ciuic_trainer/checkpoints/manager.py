@@ -7,7 +7,7 @@ differ, for example after a bit flip or with mixed versions, the ranks silently 
 import hashlib
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -27,11 +27,14 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.state import TrainState, restore_snapshot, take_snapshot
+from ciuic_trainer.checkpoints.stored import open_best_shard
 from ciuic_trainer.metrics.evaluate import is_better
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import build_rollback
 
 _SIGN = 1 << 63
+UPLOAD_WAIT_SECONDS, EXPORTED_UPLOAD_WAIT_SECONDS = 10.0, 600.0
+"""The best checkpoint waits this long for an earlier upload, or longer if it is to be exported. After that it is skipped."""
 
 
 def require_consistent_ranks(engine: Engine, train: TrainState, training: Training, device: Device) -> None:
@@ -107,7 +110,22 @@ class CheckpointManager:
     def is_due(self, step: int, *, final: bool) -> bool:
         return self._writer.is_due(step, final=final)
 
-    def save(self, train: TrainState, *, final: bool, stopping: bool) -> None:
+    def is_new_best(self, train: TrainState) -> bool:
+        """Return whether this step must be uploaded because its evaluation is the best so far."""
+        return self._env.checkpoint_every_steps > 0 and self._training.saves_best() and has_best_loss(train)
+
+    def wait_for_upload(self, stop_requested: Callable[[], bool]) -> None:
+        """Let an earlier upload finish, so that it neither prevents nor is replaced by the next one."""
+        timeout_seconds = EXPORTED_UPLOAD_WAIT_SECONDS if self._training.exports_best() else UPLOAD_WAIT_SECONDS
+        deadline = time.monotonic() + timeout_seconds
+        self._writer.wait_for_upload(lambda: time.monotonic() < deadline and not stop_requested())
+
+    def load_best(self, best: CheckpointId) -> int:
+        """Replace the engine's state with the best checkpoint in the store, and return its step."""
+        with open_best_shard(self._env, best) as shard:
+            return restore_snapshot(shard, self._engine, self._device, self._run).step
+
+    def save(self, train: TrainState, *, final: bool, stopping: bool, upload: bool = False) -> None:
         """Check the training state and write a snapshot. See `SnapshotWriter.reserve` for `final` and `stopping`.
 
         The logged duration is the time that training was blocked, including the wait for the previous snapshot.
@@ -118,7 +136,7 @@ class CheckpointManager:
             message = f"step {train.step}: parameters or Adam moments are not finite, so no checkpoint was written"
             raise DivergedError(message, build_rollback(train.guard.latest_step, train.consumed_samples, message))
         require_consistent_ranks(self._engine, train, self._training, self._device)
-        pending = self._writer.reserve(train.step, final=final, stopping=stopping)
+        pending = self._writer.reserve(train.step, final=final, stopping=stopping, upload=upload)
         if pending is None:
             return
         if pending.persist:
@@ -140,10 +158,15 @@ class CheckpointManager:
         self._log.info(f"step {step}: {message}")
 
 
-def update_best_checkpoint(train: TrainState, checkpoint: CheckpointId) -> None:
+def has_best_loss(train: TrainState) -> bool:
+    """Return whether the current step was evaluated, with a lower loss than that of the best checkpoint."""
     loss = train.eval_loss
-    if train.last_eval_step == train.step and loss is not None and is_better(loss, train.best_checkpoint_loss):
-        train.best_checkpoint, train.best_checkpoint_loss = checkpoint, loss
+    return train.last_eval_step == train.step and loss is not None and is_better(loss, train.best_checkpoint_loss)
+
+
+def update_best_checkpoint(train: TrainState, checkpoint: CheckpointId) -> None:
+    if has_best_loss(train):
+        train.best_checkpoint, train.best_checkpoint_loss = checkpoint, train.eval_loss
 
 
 def _elapsed_milliseconds(started: float) -> float:

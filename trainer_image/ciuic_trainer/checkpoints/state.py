@@ -46,6 +46,8 @@ class TrainState(msgspec.Struct, kw_only=True):
     eval_loss: float | None = None
     eval_samples: int = msgspec.field(default=0, name="eval_samples")
     """The number of samples on which the evaluation losses were measured, or 0 if unknown."""
+    eval_data: str | msgspec.UnsetType = msgspec.UNSET
+    """The digest of the validation data, if the losses were not measured on the held-out records."""
     best_eval_loss: float | None = None
     best_eval_step: int | None = None
     best_checkpoint: CheckpointId | None = None

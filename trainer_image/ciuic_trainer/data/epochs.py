@@ -27,6 +27,12 @@ def count_total_steps(
     return step
 
 
+def crosses_interval(every_epochs: float, *, epoch_samples: int, trained_samples: int, step_samples: int) -> bool:
+    """Return whether the last step, which had `step_samples` samples, reached a multiple of `every_epochs`."""
+    interval = Fraction(str(every_epochs)) * epoch_samples
+    return trained_samples // interval > (trained_samples - step_samples) // interval
+
+
 def describe_short_run(training: Training) -> str | None:
     """Return a warning if training ends before the warmup does. Packing often leaves fewer steps than users expect."""
     steps, warmup = training.get_steps(), training.learning_rate.warmup_steps

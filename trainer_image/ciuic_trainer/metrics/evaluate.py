@@ -1,4 +1,4 @@
-"""Computes the mean loss on a fixed set of held-out samples, with equal weight for every data source."""
+"""Computes the mean loss on all held-out samples, or on a fixed set with equal weight for every data source."""
 
 import math
 from dataclasses import replace
@@ -27,17 +27,19 @@ class Evaluation:
         self,
         split: TokenSplit,
         seed: int,
-        batches: int,
+        batches: int | None,
         micro_batch: int,
         env: RankEnv,
         device: Device,
     ):
         self._split = split
-        equal = Mixture(weights=(1,) * len(split.sizes), consumed_per_source=(0,) * len(split.sizes))
-        self._order = replace(build_sample_order(split.sizes, seed, equal), prefetch_next_window=False)
+        # With the sizes as weights, one round of the mixture has each sample exactly once.
+        weights = tuple(1 if batches else max(1, sum(sizes)) for sizes in split.sizes)
+        mixture = Mixture(weights=weights, consumed_per_source=(0,) * len(split.sizes))
+        self._order = replace(build_sample_order(split.sizes, seed, mixture), prefetch_next_window=False)
         self._env = env
         self._device = device
-        self.samples = batches * micro_batch * env.full_world_size
+        self.samples = batches * micro_batch * env.full_world_size if batches else sum(weights)
         """The number of evaluation samples. The order is fixed, so an equal count means the same samples."""
         self._batch_split = BatchSplit(self.samples, (micro_batch,) * env.world_size)
 

@@ -43,9 +43,9 @@ def list_weight_files(directory: Path) -> list[str]:
 
 
 class LocalWeightFiles:
-    def __init__(self, name: str, directory: Path) -> None:
+    def __init__(self, name: str, directory: Path, names: list[str] | None = None) -> None:
         self.name = name
-        self.names = list_weight_files(directory)
+        self.names = list_weight_files(directory) if names is None else names
         self._directory = directory
         self._mapped: dict[str, memoryview] = {}
         if missing := [file for file in self.names if not (directory / file).is_file()]:
@@ -71,7 +71,7 @@ class RemoteWeightFiles:
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         batches = []
-        for batch in _batches(pieces):
+        for batch in split_batches(pieces, BATCH_BYTES):
             self._batches += 1
             batches.append(DataFile(name=f"{self._requester}-{self._batches}", url=self.name, pieces=tuple(batch)))
         for number, file in enumerate(batches):
@@ -83,11 +83,11 @@ class RemoteWeightFiles:
         data_requests.request_files(self._directory, self._requester, ())
 
 
-def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
+def split_batches(pieces: Sequence[ObjectRange], limit_bytes: int) -> Iterator[list[ObjectRange]]:
     batch: list[ObjectRange] = []
     size_bytes = 0
     for piece in pieces:
-        if batch and size_bytes + piece.size_bytes > BATCH_BYTES:
+        if batch and size_bytes + piece.size_bytes > limit_bytes:
             yield batch
             batch, size_bytes = [], 0
         batch.append(piece)

@@ -8,6 +8,7 @@ only on the raw files, the tokenizer and the settings that the user has changed,
 a dataset on a hub, its ID stands for the files, so a restart needs no hub and is not affected by new commits.
 """
 
+import dataclasses
 import hashlib
 import shutil
 import time
@@ -58,6 +59,9 @@ class _Stamp(msgspec.Struct, frozen=True):
 class JobData:
     """Holds the datasets of a job. All ranks must construct it together."""
 
+    _FIRST_INDEX = 0
+    """The number of the first source in the names of downloaded files."""
+
     def __init__(
         self,
         training: Training,
@@ -82,7 +86,7 @@ class JobData:
         sources = training.data.all_sources()
         with progress.phase(Phase.DATA):
             opened = [
-                None if source.is_on_hub() else open_dataset(source.path, index, env)
+                None if source.is_on_hub() else open_dataset(source.path, self._FIRST_INDEX + index, env)
                 for index, source in enumerate(sources)
             ]
             for source, files in zip(sources, opened, strict=True):
@@ -312,6 +316,34 @@ class JobData:
                 digest.update(block)
                 self._send_heartbeat()
         return digest.digest()
+
+
+class _ValidationData(JobData):
+    _FIRST_INDEX = 1000
+
+    def _reject_unused_settings(self) -> None:
+        """Accept all settings, because they were written for the training data."""
+
+
+def open_validation_data(
+    training: Training, model_dir: Path | None, env: RankEnv, log: Callable[[str], None]
+) -> JobData | None:
+    """Open `training.eval.path`, if it is set, as one source whose training split has all records.
+
+    All ranks must call this. Raises ConfigurationError.
+    """
+    path = training.eval.path
+    if path is None:
+        return None
+    changes = {"path": path, "sources": None, "held_out_every": 0, "split": training.eval.split or "validation"}
+    if path != training.data.path:
+        changes |= {"subset": None, "revision": None}
+    validation = training.model_copy(update={"data": training.data.model_copy(update=changes)})
+    env = dataclasses.replace(env, dataset_dir=env.dataset_dir / "validation")
+    try:
+        return _ValidationData(validation, model_dir, env, log)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"training.eval.path: {str(error).removeprefix(f'{FIELD}: ')}") from error
 
 
 def _get_store_url(key: str) -> str:

@@ -46,6 +46,17 @@ def download_weights(model_id: str, commit: str, names: Sequence[str], on_progre
     return _download(model_id, commit, names, (), on_progress)
 
 
+def list_file_sizes(model_id: str, commit: str) -> dict[str, int]:
+    """Return the size in bytes of each file of a model. Raises ConfigurationError."""
+    if model_id.startswith(MODELSCOPE_SCHEME):
+        return {
+            name: file.size_bytes for name, file in modelscope.list_files(model_id, "model", commit, FIELD)[1].items()
+        }
+    with _explain_errors(model_id, "model", commit, FIELD) as endpoint:
+        entries = HfApi(endpoint).list_repo_tree(model_id, revision=commit, recursive=True)
+        return {entry.path: getattr(entry, "size", 0) for entry in entries}
+
+
 def list_dataset_files(dataset_id: str, revision: str | None) -> tuple[str, list[str]]:
     """Return the commit of a dataset's revision, and the paths of its files. Raises ConfigurationError."""
     if dataset_id.startswith(MODELSCOPE_SCHEME):

@@ -27,6 +27,7 @@ from ciuic_trainer.model.weight_files import FIELD, LocalWeightFiles, RemoteWeig
 from ciuic_trainer.pretrained import hub
 from ciuic_trainer.pretrained.folders import open_folder
 from ciuic_trainer.pretrained.model_files import compute_revision, copy_model_files
+from ciuic_trainer.pretrained.shared_download import open_hub_weights
 
 
 @dataclass(frozen=True)
@@ -99,13 +100,7 @@ def _open_from_hub(
     torch.distributed.broadcast_object_list(commits)
     (commit,) = commits
     directory = hub.download_model_files(model_id, commit, on_progress)
-
-    def open_weights() -> WeightFiles:
-        return LocalWeightFiles(
-            model_id, hub.download_weights(model_id, commit, list_weight_files(directory), on_progress)
-        )
-
-    return Pretrained(model, directory, commit, open_weights)
+    return Pretrained(model, directory, commit, lambda: open_hub_weights(model_id, directory, env))
 
 
 MAX_PEAK_LEARNING_RATE, LARGE_MODEL_PARAMETERS = 0.002, 100_000_000

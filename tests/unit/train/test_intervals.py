@@ -1,0 +1,40 @@
+"""Tests the settings that depend on the length of training, and those that need checkpoints."""
+
+from typing import Any
+
+import pytest
+
+from ciuic_api.training.spec import Training
+from ciuic_trainer.data.epochs import crosses_interval
+
+
+def test_intervals_in_epochs_do_not_drift() -> None:
+    due = [
+        step for step in range(11) if crosses_interval(0.5, epoch_samples=20, trained_samples=4 * step, step_samples=4)
+    ]
+    assert due == [0, 3, 5, 8, 10]
+
+
+@pytest.mark.parametrize(("ratio", "expected"), [(None, 10), (0, 0), (0.07, 7), (0.001, 1)])
+def test_warmup_ratio_is_converted_to_steps(ratio: float | None, expected: int) -> None:
+    training = Training.model_validate({"epochs": 1, "learningRate": {"warmupRatio": ratio}})
+    assert training.with_steps(100).learning_rate.warmup_steps == expected
+
+
+def test_only_fine_tuning_saves_the_best_checkpoint_by_default() -> None:
+    assert not Training.model_validate({}).saves_best()
+    assert Training.model_validate({"model": {"pretrained": "/m"}}).saves_best()
+    assert not Training.model_validate({"model": {"pretrained": "/m"}, "eval": {"saveBest": False}}).saves_best()
+
+
+@pytest.mark.parametrize(
+    ("settings", "uploads", "message"),
+    [
+        ({"everySteps": 0}, True, "no evaluated"),
+        ({"saveBest": False}, True, "no evaluated"),
+        ({}, False, "checkpoint.path"),
+    ],
+)
+def test_best_export_needs_evaluated_checkpoints(settings: dict[str, Any], uploads: bool, message: str) -> None:
+    training = Training.model_validate({"eval": settings, "export": {"path": "/out", "checkpoint": "Best"}})
+    assert message in (training.find_checkpoint_error(uploads=uploads) or "")
