@@ -50,6 +50,7 @@ from ciuic_trainer.model.init import (
     verify_dtypes,
     verify_initialization,
 )
+from ciuic_trainer.model.parts import list_parameters_without_gradient
 from ciuic_trainer.model.precision import PrecisionChoice, compute_in_fp8, compute_in_fp32, select_layers
 from ciuic_trainer.model.pretrained import load_pretrained_weights
 from ciuic_trainer.model.trainable import add_adapters, freeze_parameters, select_adapted_layers
@@ -101,11 +102,17 @@ def _build_zero_overrides(training: Training) -> dict[str, Any]:
 
 
 def build_engine(
-    training: Training, device: Device, precision: PrecisionChoice, pretrained: Pretrained | None, fresh: bool
+    training: Training,
+    device: Device,
+    precision: PrecisionChoice,
+    pretrained: Pretrained | None,
+    fresh: bool,
+    freezes_indexers: bool = False,
 ) -> Engine:
     """Build the model and its DeepSpeed engine. All ranks must call this. Raises ConfigurationError.
 
     If `fresh` is false, the trained weights are placeholders that the caller must overwrite from a checkpoint.
+    `freezes_indexers` also freezes the parameters that can get no gradient, which weight decay would only shrink.
     """
     import_lazy_modules()
     dtype = precision.dtype
@@ -131,6 +138,8 @@ def build_engine(
             distribute_experts(model, training.expert_parallel)
     if training.activation_checkpointing is ActivationCheckpointing.NEVER:
         model.activation_checkpointing_disable()
+    for name in list_parameters_without_gradient(model) if freezes_indexers else ():
+        model.get_parameter(name).requires_grad_(False)
     freeze_parameters(model, training.freeze)
     adapted_layers = select_adapted_layers(model, training.lora) if training.lora else []
     if pretrained is not None and (adapted_layers or not all(weight.requires_grad for weight in model.parameters())):

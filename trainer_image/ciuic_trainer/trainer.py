@@ -61,7 +61,7 @@ from ciuic_trainer.metrics.log import Log, format_fp32
 from ciuic_trainer.metrics.mfu import UsageMeter
 from ciuic_trainer.metrics.profiling import Profiler
 from ciuic_trainer.model.moe_balance import ExpertBalance
-from ciuic_trainer.model.parts import find_biased_routers, find_moe_layers
+from ciuic_trainer.model.parts import find_biased_routers, find_moe_layers, list_parameters_without_gradient
 from ciuic_trainer.model.precision import choose_precision, compile_fp8, get_effective_precision
 from ciuic_trainer.model.trainable import compute_frozen_digest, count_parameters, verify_frozen_digest
 from ciuic_trainer.optim.dynamic_accumulation import (
@@ -324,10 +324,16 @@ class Trainer:
     def _setup_model(self) -> None:
         model = self.training.model
         precision = choose_precision(self.training, self.device)
+        freezes_indexers = self.pretrained is not None and not self.is_legacy_moe
         # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
         with progress.phase(Phase.INIT if model.pretrained is None else Phase.RESTORE):
-            self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
+            self.engine = build_engine(
+                self.training, self.device, precision, self.pretrained, self.env.restore is None, freezes_indexers
+            )
         module = self.engine.module
+        self.frozen_indexers = list_parameters_without_gradient(module) if freezes_indexers else []
+        if names := self.frozen_indexers:
+            self.log.info(f"model: {len(names)} tensors can get no gradient, so they are frozen, such as {names[0]}")
         self.precision = get_effective_precision(precision, module)
         self.parameter_count, self.trainable_count = count_parameters(module)
         if self.parameter_count > model.dimensions().parameters:
@@ -393,7 +399,7 @@ class Trainer:
         as_specified = self.training.model_copy(update={"model": self.model_spec})
         # An older trainer rejects the field, so it is stored only where it matters.
         is_plain_pretraining = self.pretrained is None and self.model_spec.config is None and not self.samples.flagged
-        has_new_rules = not (self.is_legacy_moe or is_plain_pretraining) and bool(find_moe_layers(self.engine.module))
+        is_affected = bool(self.frozen_indexers or find_moe_layers(self.engine.module)) and not is_plain_pretraining
         self.metadata = RunMetadata(
             compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
             data_digest=compute_data_digest(self.sources),
@@ -404,7 +410,7 @@ class Trainer:
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
             frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
-            moe_version=2 if has_new_rules else 1,
+            moe_version=2 if is_affected and not self.is_legacy_moe else 1,
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
             self.env,

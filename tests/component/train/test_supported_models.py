@@ -126,6 +126,32 @@ def test_model_trains_resumes_and_exports(context: ForkServerContext, tmp_path: 
     )
 
 
+def compare_formats(source: Path, export: Path) -> None:
+    import torch
+    from safetensors.torch import load_file
+
+    before, after = (
+        {name: (values.dtype, values.shape) for name, values in load_file(path / "model.safetensors").items()}
+        for path in (source, export)
+    )
+    assert before == after
+    trained = load_reference(export).state_dict()
+    for name, values in load_reference(source).state_dict().items():
+        torch.testing.assert_close(trained[name], values, atol=1e-3, rtol=0, msg=name)
+
+
+@pytest.mark.parametrize("lora", [None, {"rank": 2}], ids=["full", "LoRA"])
+def test_export_keeps_the_names_and_formats_of_v4(context: ForkServerContext, tmp_path: Path, lora: object) -> None:
+    config, settings = SUPPORTED["DeepSeek-V4"]
+    call(context, write_model, tmp_path / "model", config)
+    fields = build_training(tmp_path) | settings | {"steps": 1, "lora": lora, "precision": "fp32"}
+    fields["learningRate"]["peak"], fields["export"]["dtype"] = 1e-7, "fp8"
+    with job(context, tmp_path / "job", fields, world_size=1) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (0,), attempt.outputs()
+    call(context, compare_formats, tmp_path / "model", tmp_path / "export")
+
+
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_unsupported_model_gets_a_reason(context: ForkServerContext, tmp_path: Path, name: str) -> None:
     fields = build_training(tmp_path)

@@ -20,7 +20,7 @@ from ciuic_api.training.model import Model
 from ciuic_api.training.spec import ExportDtype
 from ciuic_trainer.data.dataset import TOKENIZER, TOKENIZER_CONFIG, TOKENIZER_FILES
 from ciuic_trainer.model.build import build_transformers_config, model_class
-from ciuic_trainer.model.hf_names import FileTensor, Shape, map_file_tensors
+from ciuic_trainer.model.hf_names import FileTensor, Shape, map_file_tensors, map_source_tensors
 from ciuic_trainer.model.pretrained_config import (
     coerce_floats,
     get_overrides,
@@ -79,19 +79,11 @@ class Description:
             return {"lm_head.weight"} if self.config.get("tie_word_embeddings") else set()
         return dict(self.model.named_parameters(remove_duplicate=False)).keys() - dict(self.model.named_parameters())
 
-    def find_missing_prefix(self, stored: Collection[str]) -> str:
-        """Return the prefix of the base model if the source's tensor names omit it, as GPT-2's do."""
-        if self.model is None:
-            return ""
-        prefix, names = f"{self.model.base_model_prefix}.", dict(self.model.named_parameters())
-        is_omitted = not any(name in names for name in stored) and any(prefix + name in names for name in stored)
-        return prefix if is_omitted else ""
-
-    def map_tensors(self, shapes: Mapping[str, Shape]) -> dict[str, list[FileTensor]]:
-        """Return the stored tensors of each weight, with the names that published models of this type use."""
+    def map_tensors(self, shapes: Mapping[str, Shape], stored: Collection[str] = ()) -> dict[str, list[FileTensor]]:
+        """Return the stored tensors of each weight, named as in `stored`, or else as transformers saves this type of model."""
         if self.model is None:
             return {name: [FileTensor(name, shape)] for name, shape in shapes.items()}
-        return map_file_tensors(self.model, shapes)
+        return map_source_tensors(self.model, shapes, stored) if stored else map_file_tensors(self.model, shapes)
 
     def has_tokenizer(self) -> bool:
         return any(name in self.files for name in TOKENIZER_FILES)
@@ -165,6 +157,7 @@ def describe_model(
     quantization = config.get("quantization_config") or {}
     if dtype != ExportDtype.FP8:
         config.pop("quantization_config", None)
+        config.pop("expert_dtype", None)
     config |= dict.fromkeys(dtype_keys or ("dtype", "torch_dtype"), dtype_name)
     with torch.device("meta"):
         built = AutoModelForCausalLM.from_config(trained) if trained is not None else None

@@ -1,4 +1,4 @@
-"""Completes the trained weights with the other tensors of the pretrained model, and reproduces its FP8 format.
+"""Completes the trained weights with the other tensors of the pretrained model, and reproduces its FP8 and FP4 formats.
 
 An export is its source with the trained tensors replaced. Frozen weights and the layers that transformers does not implement,
 such as those for multi-token prediction, are therefore read from the source's files.
@@ -14,11 +14,12 @@ from ciuic import progress
 from ciuic.errors import ConfigurationError
 from ciuic_store.data_requests import ObjectRange
 from ciuic_trainer.model.hf_names import FileTensor
+from ciuic_trainer.model.pretrained import FP4_BLOCK, FP4_MAGNITUDES, list_scale_names, unpack_fp4
 from ciuic_trainer.model.weight_files import FIELD, WeightFiles, read_headers
 
 from .description import Description
 
-FP8, SCALE_SUFFIX = torch.float8_e4m3fn, "_scale_inv"
+FP8, PACKED_FP4 = torch.float8_e4m3fn, torch.int8
 STORED_DTYPES = {
     **{"F64": torch.float64, "F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16},
     **{"I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8},
@@ -56,15 +57,14 @@ class _Stored(NamedTuple):
 
 def list_entries(description: Description, weights: Sequence[Weight], source: WeightFiles | None) -> list[Entry]:
     """Return all tensors of an export: `weights`, and then those of `source` that they do not replace."""
-    parts = description.map_tensors({weight.name: weight.shape for weight in weights})
-    stored = _index_source(source, description) if source is not None else {}
+    stored = _index_source(source) if source is not None else {}
+    parts = description.map_tensors({weight.name: weight.shape for weight in weights}, stored)
     entries = [_describe_trained(weight, parts[weight.name], stored, description) for weight in weights]
     # A tied weight is stored once. The source's second copy would be out of date.
     replaced = {*parts, *description.list_tied_names(), *(part.name for group in parts.values() for part in group)}
-    for name in stored:
-        is_scale = name.endswith(SCALE_SUFFIX) and name.removesuffix(SCALE_SUFFIX) in stored
-        if source is not None and name not in replaced and not is_scale:
-            entries.append(_describe_untrained(name, source, stored, description))
+    replaced.update(scale for name in stored if (scale := _find_scale(name, stored)))
+    if source is not None:
+        entries += [_describe_untrained(name, source, stored, description) for name in stored if name not in replaced]
     return entries
 
 
@@ -72,18 +72,17 @@ def open_matrix_reader(
     source: WeightFiles, description: Description, shapes: Mapping[str, tuple[int, ...]]
 ) -> Callable[[str], torch.Tensor]:
     """Return a function that reads one of the named parameters from the source, dequantized and in fp32."""
-    stored, parts = _index_source(source, description), description.map_tensors(shapes)
+    stored = _index_source(source)
+    parts = description.map_tensors(shapes, stored)
 
     def read_part(name: str, shape: tuple[int, ...]) -> torch.Tensor:
         if name not in stored or stored[name].shape != shape:
             raise ConfigurationError(
                 f"{FIELD}: {source.name} has no {name} of shape {shape}; use the model that the job started from"
             )
-        scale_name = name + SCALE_SUFFIX
-        tensors = _read(source, {key: stored[key] for key in (name, scale_name) if key in stored})
-        if scale_name not in tensors:
-            return tensors[name].float()
-        return tensors[name].float() * _expand(tensors[scale_name].float(), description.get_block(), shape)
+        scale_name = _find_scale(name, stored)
+        tensors = _read(source, {key: stored[key] for key in (name, scale_name) if key})
+        return _dequantize(tensors[name], tensors[scale_name], description) if scale_name else tensors[name].float()
 
     def read_matrix(name: str) -> torch.Tensor:
         pieces = [FileTensor(name, shapes[name])] if name in stored else parts[name]
@@ -92,7 +91,7 @@ def open_matrix_reader(
     return read_matrix
 
 
-def _index_source(source: WeightFiles, description: Description) -> dict[str, _Stored]:
+def _index_source(source: WeightFiles) -> dict[str, _Stored]:
     stored = {}
     for file, start, header in read_headers(source):
         header.pop("__metadata__", None)
@@ -103,33 +102,46 @@ def _index_source(source: WeightFiles, description: Description) -> dict[str, _S
                 )
             piece = ObjectRange(file, *(start + offset for offset in entry["data_offsets"]))
             stored[name] = _Stored(piece, STORED_DTYPES[entry["dtype"]], tuple(entry["shape"]))
-    prefix = description.find_missing_prefix(stored)
-    return {f"{prefix}{name}": stored[name] for name in sorted(stored, key=lambda name: stored[name].piece)}
+    return dict(sorted(stored.items(), key=lambda item: item[1].piece))
+
+
+def _find_scale(name: str, stored: Mapping[str, _Stored]) -> str | None:
+    """Return the name of the scales of a quantized matrix, or None for any other tensor."""
+    if name not in stored or stored[name].dtype not in (FP8, PACKED_FP4):
+        return None
+    return next((scale for scale in list_scale_names(name) if scale in stored), None)
+
+
+def _dequantize(values: torch.Tensor, scales: torch.Tensor, description: Description) -> torch.Tensor:
+    if values.dtype != PACKED_FP4:
+        return values.float() * _expand(scales.float(), description.get_block(), values.shape)
+    matrix = unpack_fp4(values.view(torch.uint8).flatten()).view(len(values), -1)
+    return matrix * _expand(scales.float(), FP4_BLOCK, matrix.shape)
 
 
 def _describe_trained(
     weight: Weight, parts: list[FileTensor], stored: Mapping[str, _Stored], description: Description
 ) -> Entry:
-    scales = {
-        part.name: stored[part.name + SCALE_SUFFIX]
-        for part in parts
-        if description.keeps_fp8 and part.name + SCALE_SUFFIX in stored
-    }
+    scales = {part.name: _find_scale(part.name, stored) for part in parts} if description.keeps_fp8 else {}
     size_bytes = {}
     for part in parts:
-        size_bytes[part.name] = part.elements * (FP8 if part.name in scales else weight.dtype).itemsize
-        if part.name in scales:
-            size_bytes[part.name + SCALE_SUFFIX] = scales[part.name].piece.size_bytes
+        if scale := scales.get(part.name):
+            size_bytes |= {name: stored[name].piece.size_bytes for name in (part.name, scale)}
+        else:
+            size_bytes[part.name] = part.elements * weight.dtype.itemsize
 
     def load() -> Tensors:
         tensors = {}
         for part, values in zip(parts, weight.load().flatten().split([part.elements for part in parts]), strict=True):
             tensors[part.name] = values.reshape(part.shape)
-            if part.name in scales:
-                dtype = scales[part.name].dtype
+            if not (scale := scales.get(part.name)):
+                continue
+            matrix, dtype = tensors[part.name], stored[scale].dtype
+            if stored[part.name].dtype == PACKED_FP4:
+                tensors[part.name], tensors[scale] = quantize_fp4(matrix, dtype)
+            else:
                 powers_of_two = dtype is torch.float8_e8m0fnu or description.quantization.get("scale_fmt") == "ue8m0"
-                matrix, factors = quantize(tensors[part.name], description.get_block(), powers_of_two, dtype)
-                tensors |= {part.name: matrix, part.name + SCALE_SUFFIX: factors}
+                tensors[part.name], tensors[scale] = quantize(matrix, description.get_block(), powers_of_two, dtype)
         return tensors
 
     return Entry(size_bytes, load, weight.skip or weight.load)
@@ -138,14 +150,14 @@ def _describe_trained(
 def _describe_untrained(
     name: str, source: WeightFiles, stored: Mapping[str, _Stored], description: Description
 ) -> Entry:
-    """Copy a tensor. Only weights in the source's main dtype or in FP8 are converted to the dtype of the export."""
-    tensor, scale_name = stored[name], name + SCALE_SUFFIX
-    wanted = {key: stored[key] for key in (name, scale_name) if key in stored}
+    """Copy a tensor. Only weights in the source's main dtype or quantized ones are converted to the dtype of the export."""
+    tensor, scale_name = stored[name], _find_scale(name, stored)
+    wanted = {key: stored[key] for key in (name, scale_name) if key}
     read, skip = partial(_read, source, wanted), partial(_read, source, {})
-    if scale_name in wanted and not description.keeps_fp8:
+    if scale_name and not description.keeps_fp8:
 
         def convert(tensors: Tensors) -> torch.Tensor:
-            return tensors[name].float() * _expand(tensors[scale_name].float(), description.get_block(), tensor.shape)
+            return _dequantize(tensors[name], tensors[scale_name], description)
 
     elif tensor.dtype == description.source_dtype:
 
@@ -154,7 +166,8 @@ def _describe_untrained(
 
     else:
         return Entry({key: value.piece.size_bytes for key, value in wanted.items()}, read, skip)
-    size_bytes = tensor.piece.size_bytes // tensor.dtype.itemsize * description.dtype.itemsize
+    elements = tensor.piece.size_bytes // tensor.dtype.itemsize * (2 if tensor.dtype == PACKED_FP4 else 1)
+    size_bytes = elements * description.dtype.itemsize
     return Entry({name: size_bytes}, lambda: {name: convert(read()).to(description.dtype)}, skip)
 
 
@@ -181,6 +194,16 @@ def quantize(
     scales = (scales.log2().ceil().exp2() if powers_of_two else scales).to(scale_dtype)
     values = matrix.float() / _expand(scales.float(), block, matrix.shape)
     return values.clamp(-largest, largest).to(FP8), scales
+
+
+def quantize_fp4(matrix: torch.Tensor, scale_dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return a matrix with two E2M1 values in each byte, and a power of two as the scale of every 32 columns."""
+    magnitudes = torch.tensor(FP4_MAGNITUDES)
+    blocks = matrix.float().reshape(len(matrix), -1, FP4_BLOCK[1])
+    scales = (blocks.abs().amax(dim=2) / magnitudes[-1]).clamp(min=torch.finfo(torch.float32).tiny).log2().ceil().exp2()
+    nearest = torch.bucketize(blocks.abs() / scales.unsqueeze(2), (magnitudes[:-1] + magnitudes[1:]) / 2)
+    codes = (nearest + 8 * (blocks < 0)).to(torch.uint8).view(len(matrix), -1)
+    return (codes[:, 0::2] | codes[:, 1::2] << 4).view(PACKED_FP4), scales.to(scale_dtype)
 
 
 def _expand(scales: torch.Tensor, block: tuple[int, int], shape: Sequence[int]) -> torch.Tensor:

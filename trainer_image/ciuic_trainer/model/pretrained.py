@@ -22,7 +22,7 @@ FP8_DTYPE, SCALE_SUFFIX = "F8_E4M3", "_scale_inv"
 SCALE_DTYPES = DTYPES | {"F8_E8M0": torch.float8_e8m0fnu}
 INTEGER_DTYPES = {"I64": torch.int64, "I32": torch.int32}
 FP4_DTYPE, FP4_BLOCK = "I8", (1, 32)
-_FP4_MAGNITUDES = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
+FP4_MAGNITUDES = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
 """The values of the three low bits of an E2M1 number. The fourth bit is the sign."""
 
 BlockSize = tuple[int, int]
@@ -182,7 +182,7 @@ def load_pretrained_weights(model: Any, files: WeightFiles, block: BlockSize | N
 
 def unpack_fp4(packed: torch.Tensor) -> torch.Tensor:
     """Convert a flat uint8 tensor to twice as many fp32 values. The low four bits of each byte come first."""
-    table = torch.tensor([*_FP4_MAGNITUDES, *(-magnitude for magnitude in _FP4_MAGNITUDES)])
+    table = torch.tensor([*FP4_MAGNITUDES, *(-magnitude for magnitude in FP4_MAGNITUDES)])
     return table[torch.stack((packed & 15, packed >> 4), dim=1).flatten().int()]
 
 
