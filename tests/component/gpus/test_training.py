@@ -82,7 +82,7 @@ def train(directory: Path, attempt: int, fields: dict[str, Any], restore: Checkp
     return Run(outputs, digests)
 
 
-@pytest.mark.parametrize("expert_parallel", [1])
+@pytest.mark.parametrize("expert_parallel", [1, 2])
 def test_v3_resumes_exactly_and_rarely_waits_for_the_device(tmp_path: Path, expert_parallel: int) -> None:
     """The resumed attempt also turns activation checkpointing off, which must not change a bit."""
     fields = {

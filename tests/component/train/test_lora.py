@@ -262,3 +262,10 @@ def test_patterns_select_whole_name_components(context: ForkServerContext) -> No
     assert "nothing is trained" in everything
     assert "'experts' matches no linear layer that can have an adapter" in experts
     assert "matches only frozen layers" in frozen
+
+
+def test_adapters_train_equally_without_activation_checkpointing(
+    context: ForkServerContext, model: Path, data: Path, tmp_path: Path, finished: tuple[Job, Attempt]
+) -> None:
+    with job(context, tmp_path, describe_training(model, data, activationCheckpointing="never")) as running:
+        assert run(running).losses() == finished[1].losses()

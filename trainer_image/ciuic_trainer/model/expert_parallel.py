@@ -61,7 +61,8 @@ def _forward(
     """
     size, per_token = torch.distributed.get_world_size(group), expert_indices.shape[1]
     sorted_experts, order = expert_indices.flatten().sort(stable=True)
-    sent = torch.bincount(sorted_experts, minlength=size * experts.num_experts)
+    all_experts = torch.arange(size * experts.num_experts + 1, device=sorted_experts.device)
+    sent = torch.searchsorted(sorted_experts, all_experts).diff()  # bincount would synchronize with the device.
     received = torch.empty_like(sent)
     torch.distributed.all_to_all_single(received, sent, group=group)
     send_sizes, receive_sizes = torch.stack((sent, received)).view(2, size, -1).sum(dim=2).tolist()
