@@ -1,0 +1,24 @@
+"""Tests LoRA training of a tiny DeepSeek-V3 on two simulated GPUs."""
+
+from pathlib import Path
+
+import pytest
+from tests.component.gpus.test_training import STEPS, train
+
+from ciuic_api.wire.lineage import CheckpointId
+from tests.benchmarks import corpus
+from tests.component.train.test_lora import describe_training, write_model
+
+pytestmark = pytest.mark.suite("gpus")
+
+
+def test_lora_resumes_exactly(tmp_path: Path) -> None:
+    write_model(tmp_path / "model")
+    changes = {"steps": STEPS, "microBatchSize": 1, "documentMasking": True, "expertParallel": 2}
+    fields = describe_training(tmp_path / "model", corpus.tokens(tmp_path, 257), **changes)
+    first = train(tmp_path, 1, fields)
+    resumed = train(tmp_path, 2, fields | {"export": {"path": str(tmp_path / "export")}}, CheckpointId(STEPS - 1, 1))
+    assert "adapter parameters are trained" in first.outputs[0]
+    assert len(first.read_losses()) == STEPS and resumed.read_losses() == first.read_losses()[-1:]
+    assert resumed.digests == first.digests
+    assert (tmp_path / "export/config.json").exists()
