@@ -1403,7 +1403,7 @@ spec:
                         - message: training.eval.path must be a directory in the pod, such as /data/x, an S3 URI, such as
                             s3://bucket/x, or a dataset ID, such as owner/name or modelscope://owner/name; change it to one
                             of these
-                          rule: self.startsWith('/') || self.startsWith('s3://') || self.contains('/') && self.matches('^(modelscope://)?[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
+                          rule: (self.startsWith('/') || self.startsWith('s3://')) || self.contains('/') && self.matches('^(modelscope://)?[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?$')
                             && !self.matches('[.](jsonl?|parquet|csv|txt|gz|zst)$')
                       split:
                         type: string
