@@ -940,9 +940,8 @@ spec:
                     type: string
                     description: Whether each layer is computed again in the backward pass, which saves memory and adds about
                       a third to the computation. With `never`, a rank keeps the activations and gathered weights of all layers.
-                      `auto` selects `never` at each start if the memory estimate allows it. The setting does not affect the
-                      results or the checkpoints.
-                    default: always
+                      `auto` selects `never` at each start if the memory estimate allows it. If omitted, it is `always`. The
+                      setting does not affect the results or the checkpoints.
                     enum:
                     - always
                     - never

@@ -59,8 +59,12 @@ STRUCTS = {
     "store.announcement": Announcement,
     "store.pin": Pin,
 }
-STRICT_PREFIXES = ("spec.training.", "store.manifest.", "store.run.")
-"""The readers of these fields reject unknown ones, so a new field must be absent unless it is used."""
+STRICT_PREFIXES = (
+    "spec.training.",
+    *(f"{name}." for name in ("store.manifest", "store.run") if not STRUCTS[name].__struct_config__.omit_defaults),
+)
+"""The readers of these fields reject unknown ones, so a new field must be absent unless it is used. A struct that omits
+its defaults meets this rule by itself."""
 
 FIXED_FACTS = ("type", "required", "default", "pattern", "value")
 UPPER_LIMITS = ("maximum", "exclusiveMaximum", "maxLength", "maxItems", "maxProperties")

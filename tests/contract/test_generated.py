@@ -92,7 +92,9 @@ def test_chart_change_without_helm_reports_the_stale_file(generator: ModuleType)
 
 def test_the_crd_is_small_enough_for_kubectl_apply() -> None:
     """kubectl apply stores a copy of the CRD in an annotation, which is limited to 256 KiB."""
-    assert len(json.dumps(custom_resource_definition())) < 200_000
+    compact = json.dumps(custom_resource_definition(), separators=(",", ":"))
+    escape_bytes = 5 * sum(compact.count(character) for character in "<>&")  # Go writes them as \\u003c and so on.
+    assert len(compact) + escape_bytes < 0.9 * 256 * 1024
 
 
 def walk(node: dict[str, Any], path: str) -> Any:

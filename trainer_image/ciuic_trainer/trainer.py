@@ -557,7 +557,8 @@ class Trainer:
         training = self.training
         self.log.info(
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
-            f" sequence length {training.get_sequence_length()} and activationCheckpointing: {training.activation_checkpointing}"
+            f" sequence length {training.get_sequence_length()}"
+            f" and activationCheckpointing: {training.activation_checkpointing or 'always'}"
         )
 
     def _log_start(self) -> None:

@@ -571,10 +571,11 @@ class Training(Schema):
     ] = 4
     """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
     accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory."""
-    activation_checkpointing: ActivationCheckpointing = ActivationCheckpointing.ALWAYS
+    activation_checkpointing: ActivationCheckpointing | None = None
     """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
     computation. With `never`, a rank keeps the activations and gathered weights of all layers. `auto` selects `never` at
-    each start if the memory estimate allows it. The setting does not affect the results or the checkpoints."""
+    each start if the memory estimate allows it. If omitted, it is `always`. The setting does not affect the results or the
+    checkpoints."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each sample
     is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data."""

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from tests.component.gpus.test_training import STEPS, train
 
 from ciuic_api.wire.lineage import CheckpointId
 from tests.benchmarks import corpus
+from tests.component.gpus.test_training import STEPS, train
 from tests.component.train.test_lora import describe_training, write_model
 
 pytestmark = pytest.mark.suite("gpus")
