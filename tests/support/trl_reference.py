@@ -37,11 +37,11 @@ def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[l
     losses: list[float] = []
     times: list[float] = []
 
-    class Recorder(TrainerCallback):
+    class Recorder(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, *_arguments: Any, **_options: Any) -> None:
             times.append(time.monotonic())
 
-    class Trainer(SFTTrainer):
+    class Trainer(SFTTrainer):  # type: ignore[misc]
         def training_step(self, *arguments: Any, **options: Any) -> torch.Tensor:
             loss: torch.Tensor = super().training_step(*arguments, **options)
             losses.append(loss.item())  # The log has only a few digits.

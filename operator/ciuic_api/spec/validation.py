@@ -150,7 +150,8 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
         errors.append(SEQUENCE_LENGTH_REQUIRED)
     if spec.training is not None and (spec.training.steps is None) == (spec.training.epochs is None):
         errors.append(LENGTH_REQUIRED)
-    uploads = spec.checkpoint.path is not None and spec.checkpoint.every_steps > 0
+    checkpoint = spec.checkpoint
+    uploads = checkpoint is not None and checkpoint.path is not None and checkpoint.every_steps > 0
     if spec.training is not None and (error := spec.training.find_checkpoint_error(uploads=uploads)):
         errors.append(error)
     if spec.training is not None and spec.training.export and not outlives_pod(spec, spec.training.export.path):
