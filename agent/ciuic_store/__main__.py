@@ -35,14 +35,12 @@ from ciuic_store.run_options import (
     add_checkpoint_option,
     add_export_options,
     add_run_options,
-    find_last_attempt,
     hold_checkpoint,
-    list_current_checkpoints,
     locate_url,
     open_run,
     parse_checkpoint,
-    select_checkpoint,
 )
+from ciuic_store.selection import find_last_attempt, list_current_checkpoints, select_checkpoint
 from ciuic_store.shards import ShardReader
 
 MAX_PIN_DAYS = 3650

@@ -7,17 +7,15 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
-from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreRejectedError
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.base import StoreError, StoreRejectedError
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.errors import ExportError
-from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.manifest import Manifest
 from ciuic_store.pins import PinRefusedError
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.selection import BEST, Selection, select_checkpoint
 
-BEST = "best"
-"""Selects the checkpoint with the lowest evaluation loss."""
-Selection = CheckpointId | int | str | None
 READER_PIN_DURATION = timedelta(hours=24)
 """The pin of a fork or an export expires after this time, in case its process is killed."""
 
@@ -70,54 +68,6 @@ def parse_checkpoint(text: str) -> Selection:
             f"{text!r} is not a checkpoint ID; use STEP or STEP.aATTEMPT, for example 1000.a1"
         )
     return checkpoint
-
-
-def list_current_checkpoints(run: CheckpointRepository) -> list[CheckpointId]:
-    """Return the committed checkpoints on the lineage of the run's last attempt, newest first."""
-    return filter_by_lineage(run.list_checkpoints(), find_last_attempt(run), run.list_attempts())
-
-
-def find_last_attempt(run: CheckpointRepository) -> int:
-    """Return the last attempt that has recorded its lineage or committed a checkpoint, or 0 if none has."""
-    writers = [checkpoint.attempt for checkpoint in run.list_checkpoints()]
-    return max([*writers, *(link.attempt for link in run.list_attempts())], default=0)
-
-
-def select_checkpoint(run: CheckpointRepository, requested: Selection) -> Manifest:
-    """Return the manifest of the requested checkpoint. A step, or None for the newest, refers to the current lineage."""
-    if requested == BEST:
-        requested = _find_best(run)
-    committed = sorted(run.list_checkpoints(), reverse=True)
-    if isinstance(requested, CheckpointId):
-        matches = [checkpoint for checkpoint in committed if checkpoint == requested]
-    else:
-        matches = [checkpoint for checkpoint in list_current_checkpoints(run) if requested in (None, checkpoint.step)]
-    if requested is not None and not matches:
-        scope = " on the current lineage" if isinstance(requested, int) else ""
-        available = ", ".join(map(str, committed)) or "none"
-        raise ExportError(f"checkpoint {requested} does not exist{scope}; the run has {available}")
-    if not matches:
-        raise ExportError(
-            "there is no checkpoint under this path; expected <checkpoint.path>/<namespace>/<job> or"
-            " <checkpoint.path>/<checkpoint.run>"
-        )
-    try:
-        return run.get_manifest(matches[0])
-    except (DamagedCheckpointError, ObjectNotFoundError) as error:
-        raise ExportError(
-            f"checkpoint {matches[0]} cannot be used: {error}; choose another with --checkpoint"
-        ) from error
-
-
-def _find_best(run: CheckpointRepository) -> CheckpointId:
-    """Return the committed checkpoint that the newest manifests name as the best. Raises ExportError."""
-    current = list_current_checkpoints(run)
-    for checkpoint in current:
-        with suppress(DamagedCheckpointError, ObjectNotFoundError):
-            best = run.get_manifest(checkpoint).shards[0].best
-            if best is not None and best in current:
-                return best
-    raise ExportError("the run has no checkpoint that the built-in trainer has evaluated; choose a step instead")
 
 
 @contextmanager

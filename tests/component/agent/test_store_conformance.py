@@ -27,7 +27,7 @@ from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.claims import AmbiguousOwnerError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.run_options import list_current_checkpoints
+from ciuic_store.selection import list_current_checkpoints
 from tests.support.builders import agent_config
 from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
 from tests.support.processes.agents import attempt_link

@@ -21,7 +21,7 @@ from ciuic_store.data_requests import RUN_SCHEME, DataFile, ObjectRange, Operati
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.run_options import BEST, select_checkpoint
+from ciuic_store.selection import BEST, select_checkpoint
 from ciuic_trainer.data import remote_files
 
 FIELD = "training.export.checkpoint"

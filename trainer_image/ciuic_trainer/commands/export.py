@@ -37,8 +37,8 @@ from ciuic_store.run_options import (
     add_run_options,
     hold_checkpoint,
     open_run,
-    select_checkpoint,
 )
+from ciuic_store.selection import select_checkpoint
 from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.adapters import merge_adapters, write_adapters
