@@ -1,6 +1,8 @@
 """Tests weight decay and warm-up per parameter group."""
 
 from multiprocessing.context import ForkServerContext
+from types import SimpleNamespace
+from typing import Any
 
 from ciuic_api.training.spec import Training
 from tests.support.processes.ranks import call
@@ -33,7 +35,7 @@ def collect_warmup_steps() -> dict[str, float]:
     """Return the warm-up steps of each parameter of a three-layer model."""
     import torch
 
-    from ciuic_trainer.optim.param_groups import build_parameter_groups
+    from ciuic_trainer.optim.param_groups import build_parameter_groups, set_learning_rates
 
     names = ("embedding.weight", "layers.0.norm", "layers.1.norm", "layers.2.norm", "head.weight")
     model = torch.nn.Module()
@@ -47,10 +49,16 @@ def collect_warmup_steps() -> dict[str, float]:
         parent.register_parameter(last, torch.nn.Parameter(torch.zeros(2)))
     for parameter in model.parameters():
         parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
-    rate = {"warmupSteps": 30, "warmup": "LayerWise"}
+    rate = {"peak": 0.001, "warmupRatio": 0.3, "warmup": "LayerWise"}
     names_by_id = {id(parameter): name for name, parameter in model.named_parameters()}
-    groups = build_parameter_groups(model, Training.model_validate({"steps": 99, "learningRate": rate}))
-    return {names_by_id[id(parameter)]: group["warmup"] for group in groups for parameter in group["params"]}
+    training = Training.model_validate({"epochs": 1, "learningRate": rate})
+    engine: Any = SimpleNamespace(param_groups=build_parameter_groups(model, training))
+    set_learning_rates(engine, training.with_steps(100), 1, 1.0)
+    return {
+        names_by_id[id(parameter)]: round(0.001 / group["lr"], 6)
+        for group in engine.param_groups
+        for parameter in group["params"]
+    }
 
 
 def test_later_layers_warm_up_longer(context: ForkServerContext) -> None:

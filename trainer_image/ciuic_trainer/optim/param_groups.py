@@ -41,9 +41,8 @@ def build_parameter_groups(model: Any, training: Training) -> list[dict[str, Any
                 and layer_group.first <= layer[path] <= layer_group.last
                 and (len(gathered_shape(parameter)) > 1) == is_matrix
             ]
-            warmup = compute_warmup_steps(training.learning_rate, layer_group, layers)
             groups.append(
-                {"name": _name(layer_group, name), "params": members, "weight_decay": decay, "warmup": warmup}
+                {"name": _name(layer_group, name), "params": members, "weight_decay": decay, "layers": layer_group}
             )
     return [group for group in groups if group["params"]]
 
@@ -64,8 +63,11 @@ def assign_layers(paths: Sequence[str], layers: int) -> dict[str, int]:
 
 def set_learning_rates(engine: Engine, training: Training, step: int, factor: float) -> LearningRates:
     """Set each parameter group's learning rate to its scheduled value at `step`, multiplied by `factor`."""
+    layers = training.model.dimensions().layers
     for group in engine.param_groups:
-        group["lr"] = training.compute_learning_rate(step, group["warmup"]) * factor
+        # With warmupRatio, the length of the warmup is not known yet when the groups are built.
+        warmup = compute_warmup_steps(training.learning_rate, group["layers"], layers)
+        group["lr"] = training.compute_learning_rate(step, warmup) * factor
     rates = [group["lr"] for group in engine.param_groups]
     return LearningRates(min(rates), max(rates))
 
