@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
@@ -171,6 +171,19 @@ def test_checkpoint_exports_as_adapter_and_merged(
         assert (tmp_path / "adapter" / name).read_bytes() == (directory / "adapter" / name).read_bytes()
     error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged")
     assert error < 1e-5 < 0.05 < change
+
+
+def test_checkpoint_is_not_merged_into_other_weights(
+    context: ForkServerContext, model: Path, finished: tuple[Job, Attempt], tmp_path: Path
+) -> None:
+    changed = shutil.copytree(model, tmp_path / "changed")
+    tensors = load_file(model / "model.safetensors")
+    tensors["model.layers.2.mlp.experts.1.up_proj.weight"][-1, -1] += 1
+    save_file(tensors, changed / "model.safetensors")
+    arguments = [str(finished[0].directory.parent / "last"), str(tmp_path / "merged"), f"--pretrained={changed}"]
+    with pytest.raises(AssertionError, match=f"the weights in {changed} are not those that the run was trained with"):
+        call(context, checkpoints.main, ["export", *arguments])
+    assert list(tmp_path.iterdir()) == [changed]
 
 
 def test_resume_with_dropout_is_exact_and_needs_the_same_weights(

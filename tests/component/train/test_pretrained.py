@@ -144,15 +144,25 @@ def act_as_pod(url: str, directory: Path) -> None:
     patch.setattr(writer, "_save_files", lambda *arguments: (save(*arguments), print("SAVED", flush=True)))
 
 
-@pytest.mark.suite("trainer")
-def test_pods_share_the_download_and_the_export(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    published, exported = tmp_path / "published", tmp_path / "exported"
-    save_like_deepseek_v3(published, tmp_path / "dequantized")
+def split_weights(published: Path) -> dict[str, torch.Tensor]:
+    """Spread the tensors of a model over three files, and return them."""
     stored = load_file(published / "model.safetensors")
     files = {name: f"part-{number % 3}.safetensors" for number, name in enumerate(stored)}
     for file in set(files.values()):
         save_file({name: stored[name] for name in stored if files[name] == file}, published / file)
     (published / INDEX).write_text(json.dumps({"weight_map": files}))
+    return stored
+
+
+def load_files(directory: Path) -> dict[str, torch.Tensor]:
+    return {name: value for file in directory.glob("*.safetensors") for name, value in load_file(file).items()}
+
+
+@pytest.mark.suite("trainer")
+def test_pods_share_the_download_and_the_export(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    published, exported = tmp_path / "published", tmp_path / "exported"
+    save_like_deepseek_v3(published, tmp_path / "dequantized")
+    stored = split_weights(published)
     settings = {
         "steps": 1,
         "model": {"pretrained": "org/tiny", "biasUpdateRate": 0},
@@ -168,11 +178,42 @@ def test_pods_share_the_download_and_the_export(context: ForkServerContext, data
     ]
     assert sorted(downloads) == [f"GET /org/tiny/resolve/{commit}/part-{number}.safetensors" for number in range(3)]
     assert all("SAVED" in attempt.output(rank) for rank in (0, 1))
-    tensors = {name: value for file in exported.glob("*.safetensors") for name, value in load_file(file).items()}
+    tensors = load_files(exported)
     assert json.loads((exported / INDEX).read_text())["weight_map"].keys() == tensors.keys() == stored.keys()
     for name, value in stored.items():
         assert tensors[name].dtype == value.dtype
         torch.testing.assert_close(tensors[name].float(), value.float(), rtol=1e-6, atol=0)
+
+
+@pytest.mark.suite("trainer")
+def test_lora_on_two_pods_resumes_and_merges_a_model_from_a_hub(
+    context: ForkServerContext, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    published, exported = tmp_path / "published", tmp_path / "exported"
+    save_like_deepseek_v3(published, tmp_path / "dequantized")
+    split_weights(published)
+    settings = {"steps": 2, "model": {"pretrained": "org/tiny"}, "lora": {"rank": 2}, "export": {"path": str(exported)}}
+    fields = training(data, **SHORT_RUN | settings)
+    with serve_mirror("org/tiny") as mirror, job(context, tmp_path, fields, memory_every=1) as running:
+        mirror.publish(published)
+        for number, restore in ((1, None), (2, CheckpointId(1, 1))):
+            shutil.rmtree(exported, ignore_errors=True)
+            new_pod = partial(act_as_pod, mirror.url, tmp_path / f"pods-{number}")
+            attempt = running.start(number, restore, new_pod, local_rank=0, local_world_size=1)
+            assert attempt.wait() == (0, 0), attempt.outputs()
+            assert all("SAVED" in attempt.output(rank) for rank in (0, 1))
+        assert attempt.losses()[2] == running.started[0].losses()[2]
+        downloads = [line for line in mirror.requests if line.startswith("GET") and line.endswith("safetensors")]
+        assert len(downloads) == 2 * 3, "the new pods of each attempt download every file once in total"
+
+        commit_snapshot(running, CheckpointId(2, 2), tmp_path / "run")
+        monkeypatch.setenv("HF_ENDPOINT", mirror.url)
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "offline-cache"))
+        export.main([str(tmp_path / "run"), str(tmp_path / "offline")])
+    merged, initial = load_files(exported), load_files(tmp_path / "dequantized")
+    torch.testing.assert_close(merged, load_files(tmp_path / "offline"), rtol=0, atol=1e-7)
+    changed = {name for name, values in initial.items() if not torch.equal(values, merged[name])}
+    assert changed == {name for name in initial if "proj" in name and ".experts." not in name}
 
 
 def test_disk_is_checked_before_a_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ import mmap
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -44,6 +44,8 @@ from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.adapters import merge_adapters, write_adapters
 from ciuic_trainer.export.description import Description, describe_model
 from ciuic_trainer.export.writer import Weight, write_model
+from ciuic_trainer.model.trainable import compute_source_digest
+from ciuic_trainer.model.weight_files import WeightFiles
 from ciuic_trainer.pretrained.folders import LocalFolder
 
 
@@ -134,7 +136,8 @@ def export(options: argparse.Namespace) -> None:
             source, shapes = None, {weight.name: weight.shape for weight in weights}
             if model.pretrained and pretrained and not options.adapter and (lora or description.needs_source(shapes)):
                 source = open_source_weights(options, model.pretrained, pretrained)
-                weights = merge_adapters(weights, lora, description, source) if lora else weights
+                _verify_source(source, description, shapes.keys(), metadata.frozen_digest)
+                weights = merge_adapters(weights, lora, description.dtype) if lora else weights
             if lora and options.adapter:
                 written = write_adapters(LocalFolder(staging), description, weights, lora, options.dtype, provenance)
             else:
@@ -149,6 +152,22 @@ def export(options: argparse.Namespace) -> None:
     if options.adapter:
         content = "adapters"
     print(f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {content}")
+
+
+def _verify_source(source: WeightFiles, description: Description, trained: Set[str], saved_digest: str | None) -> None:
+    """Raise ExportError if the frozen weights in `source` are not those with which the checkpoint was trained."""
+    if saved_digest is None:
+        return
+    if description.model is None:
+        print(f"warning: {source.name} has its own code, so it is not compared with the checkpoint", file=sys.stderr)
+        return
+    block = description.get_block() if description.quantization else None
+    digest = compute_source_digest(description.model, source, block, trained, like=saved_digest)
+    if digest != saved_digest:
+        raise ExportError(
+            f"the weights in {source.name} are not those that the run was trained with ({saved_digest}, now {digest}), and"
+            " the checkpoint has only the trained parameters; pass the location of the original model with --pretrained"
+        )
 
 
 def _add_tokenizer(description: Description, options: argparse.Namespace, data: str) -> None:

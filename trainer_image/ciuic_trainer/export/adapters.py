@@ -8,11 +8,11 @@ from safetensors.torch import save_file
 
 from ciuic_api.training.spec import ExportDtype, Lora
 from ciuic_trainer.model.trainable import build_peft_config, find_adapted_layer, name_adapter_parameters
-from ciuic_trainer.model.weight_files import CONFIG, INDEX, WeightFiles
+from ciuic_trainer.model.weight_files import CONFIG, INDEX
 from ciuic_trainer.pretrained.folders import Folder
 
 from .description import DTYPES, Description, encode_json
-from .source_tensors import Weight, open_matrix_reader
+from .source_tensors import Weight
 from .writer import ADAPTER_CONFIG, PROVENANCE, write_file
 
 ADAPTER_FILE = "adapter_model.safetensors"
@@ -27,23 +27,18 @@ def _pair_adapters(weights: Sequence[Weight]) -> dict[str, tuple[Weight, Weight]
     return pairs
 
 
-def merge_adapters(
-    weights: Sequence[Weight], lora: Lora, description: Description, source: WeightFiles
-) -> list[Weight]:
-    """Replace the fp32 adapters among `weights` with the merged weights of their layers, W + alpha / rank * B A."""
-    pairs = _pair_adapters(weights)
-    shapes = {f"{layer}.weight": (up.shape[0], down.shape[1]) for layer, (down, up) in pairs.items()}
-    read_matrix = open_matrix_reader(source, description, shapes)
+def merge_adapters(weights: Sequence[Weight], lora: Lora, dtype: torch.dtype) -> list[Weight]:
+    """Replace the fp32 adapters among `weights` with the updates alpha / rank * B A to the weights of their layers."""
 
-    def merge(name: str, down: Weight, up: Weight) -> torch.Tensor:
+    def multiply(down: Weight, up: Weight) -> torch.Tensor:
         first, second = down.load().view(down.shape), up.load().view(up.shape)
-        return torch.addmm(read_matrix(name), second, first, alpha=lora.get_alpha() / lora.rank).to(description.dtype)
+        return (second @ first).mul_(lora.get_alpha() / lora.rank)
 
-    merged = [
-        Weight(name, shape, description.dtype, partial(merge, name, *pair), partial(_skip, pair))
-        for (name, shape), pair in zip(shapes.items(), pairs.values(), strict=True)
-    ]
-    return merged + [weight for weight in weights if find_adapted_layer(weight.name) is None]
+    updates = []
+    for layer, (down, up) in _pair_adapters(weights).items():
+        load, skip = partial(multiply, down, up), partial(_skip, (down, up))
+        updates.append(Weight(f"{layer}.weight", (up.shape[0], down.shape[1]), dtype, load, skip, is_update=True))
+    return updates + [weight for weight in weights if find_adapted_layer(weight.name) is None]
 
 
 def _skip(weights: Sequence[Weight]) -> None:

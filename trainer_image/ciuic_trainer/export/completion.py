@@ -74,7 +74,7 @@ class CompletionExport:
         shapes = {weight.name: weight.shape for weight in weights}
         if pretrained is not None and not is_adapter and (lora or description.needs_source(shapes)):
             source = pretrained.open_weights()
-            weights = merge_adapters(weights, lora, description, source) if lora else weights
+            weights = merge_adapters(weights, lora, description.dtype) if lora else weights
         team = Team(env.rank, env.world_size, can_write=env.local_rank == 0)
         with self._claim_destination(export.path) as folder:
             if lora and is_adapter:

@@ -2,10 +2,12 @@
 
 An export is its source with the trained tensors replaced. Frozen weights and the layers that transformers does not implement,
 such as those for multi-token prediction, are therefore read from the source's files.
+
+Reading a model from a hub is a collective operation. A `_Recipe` therefore only declares the stored tensors that it needs, and
+has no access to the files. `_bind` reads them once per entry on every rank, whether or not that rank keeps the result.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -39,6 +41,8 @@ class Weight(NamedTuple):
     """Returns the values on the CPU, with the given dtype and any shape."""
     skip: Callable[[], object] | None = None
     """Runs the same collectives as `load`, on a rank that does not need the values. The default is `load` itself."""
+    is_update: bool = False
+    """If true, `load` returns fp32 values that are added to those of the source, and the sum has the given dtype."""
 
 
 class Entry(NamedTuple):
@@ -55,40 +59,37 @@ class _Stored(NamedTuple):
     shape: tuple[int, ...]
 
 
+class _Recipe(NamedTuple):
+    """Describes how an entry is computed from tensors of the source."""
+
+    size_bytes: dict[str, int]
+    inputs: dict[str, _Stored]
+    build: Callable[[Tensors], Tensors]
+    """Receives the values of `inputs`."""
+    skip: Callable[[], object] = lambda: None
+
+
 def list_entries(description: Description, weights: Sequence[Weight], source: WeightFiles | None) -> list[Entry]:
     """Return all tensors of an export: `weights`, and then those of `source` that they do not replace."""
     stored = _index_source(source) if source is not None else {}
     parts = description.map_tensors({weight.name: weight.shape for weight in weights}, stored)
-    entries = [_describe_trained(weight, parts[weight.name], stored, description) for weight in weights]
+    recipes = [_describe_trained(weight, parts[weight.name], stored, description) for weight in weights]
     # A tied weight is stored once. The source's second copy would be out of date.
     replaced = {*parts, *description.list_tied_names(), *(part.name for group in parts.values() for part in group)}
     replaced.update(scale for name in stored if (scale := _find_scale(name, stored)))
-    if source is not None:
-        entries += [_describe_untrained(name, source, stored, description) for name in stored if name not in replaced]
-    return entries
+    recipes += [_describe_untrained(name, stored, description) for name in stored if name not in replaced]
+    return [_bind(recipe, source) for recipe in recipes]
 
 
-def open_matrix_reader(
-    source: WeightFiles, description: Description, shapes: Mapping[str, tuple[int, ...]]
-) -> Callable[[str], torch.Tensor]:
-    """Return a function that reads one of the named parameters from the source, dequantized and in fp32."""
-    stored = _index_source(source)
-    parts = description.map_tensors(shapes, stored)
+def _bind(recipe: _Recipe, source: WeightFiles | None) -> Entry:
+    def read(wanted: Mapping[str, _Stored]) -> Tensors:
+        return _read(source, wanted) if source is not None and recipe.inputs else {}
 
-    def read_part(name: str, shape: tuple[int, ...]) -> torch.Tensor:
-        if name not in stored or stored[name].shape != shape:
-            raise ConfigurationError(
-                f"{FIELD}: {source.name} has no {name} of shape {shape}; use the model that the job started from"
-            )
-        scale_name = _find_scale(name, stored)
-        tensors = _read(source, {key: stored[key] for key in (name, scale_name) if key})
-        return _dequantize(tensors[name], tensors[scale_name], description) if scale_name else tensors[name].float()
+    def skip() -> None:
+        read({})
+        recipe.skip()
 
-    def read_matrix(name: str) -> torch.Tensor:
-        pieces = [FileTensor(name, shapes[name])] if name in stored else parts[name]
-        return torch.cat([read_part(*piece).flatten() for piece in pieces]).view(shapes[name])
-
-    return read_matrix
+    return Entry(recipe.size_bytes, lambda: recipe.build(read(recipe.inputs)), skip)
 
 
 def _index_source(source: WeightFiles) -> dict[str, _Stored]:
@@ -112,6 +113,18 @@ def _find_scale(name: str, stored: Mapping[str, _Stored]) -> str | None:
     return next((scale for scale in list_scale_names(name) if scale in stored), None)
 
 
+def _select_with_scales(names: Sequence[str], stored: Mapping[str, _Stored]) -> dict[str, _Stored]:
+    if missing := [name for name in names if name not in stored]:
+        raise ConfigurationError(f"{FIELD}: the model has no {missing[0]}; use the model that the job started from")
+    return {key: stored[key] for name in names for key in (name, _find_scale(name, stored)) if key}
+
+
+def _decode(name: str, inputs: Tensors, stored: Mapping[str, _Stored], description: Description) -> torch.Tensor:
+    """Return the values of a tensor of the source, dequantized if it has scales."""
+    scale_name = _find_scale(name, stored)
+    return _dequantize(inputs[name], inputs[scale_name], description) if scale_name else inputs[name]
+
+
 def _dequantize(values: torch.Tensor, scales: torch.Tensor, description: Description) -> torch.Tensor:
     if values.dtype != PACKED_FP4:
         return values.float() * _expand(scales.float(), description.get_block(), values.shape)
@@ -121,7 +134,7 @@ def _dequantize(values: torch.Tensor, scales: torch.Tensor, description: Descrip
 
 def _describe_trained(
     weight: Weight, parts: list[FileTensor], stored: Mapping[str, _Stored], description: Description
-) -> Entry:
+) -> _Recipe:
     scales = {part.name: _find_scale(part.name, stored) for part in parts} if description.keeps_fp8 else {}
     size_bytes = {}
     for part in parts:
@@ -130,10 +143,13 @@ def _describe_trained(
         else:
             size_bytes[part.name] = part.elements * weight.dtype.itemsize
 
-    def load() -> Tensors:
+    def build(inputs: Tensors) -> Tensors:
         tensors = {}
         for part, values in zip(parts, weight.load().flatten().split([part.elements for part in parts]), strict=True):
             tensors[part.name] = values.reshape(part.shape)
+            if weight.is_update:
+                original = _decode(part.name, inputs, stored, description).float()
+                tensors[part.name] = (original + tensors[part.name]).to(weight.dtype)
             if not (scale := scales.get(part.name)):
                 continue
             matrix, dtype = tensors[part.name], stored[scale].dtype
@@ -144,31 +160,22 @@ def _describe_trained(
                 tensors[part.name], tensors[scale] = quantize(matrix, description.get_block(), powers_of_two, dtype)
         return tensors
 
-    return Entry(size_bytes, load, weight.skip or weight.load)
+    originals = _select_with_scales([part.name for part in parts], stored) if weight.is_update else {}
+    return _Recipe(size_bytes, originals, build, weight.skip or weight.load)
 
 
-def _describe_untrained(
-    name: str, source: WeightFiles, stored: Mapping[str, _Stored], description: Description
-) -> Entry:
+def _describe_untrained(name: str, stored: Mapping[str, _Stored], description: Description) -> _Recipe:
     """Copy a tensor. Only weights in the source's main dtype or quantized ones are converted to the dtype of the export."""
-    tensor, scale_name = stored[name], _find_scale(name, stored)
-    wanted = {key: stored[key] for key in (name, scale_name) if key}
-    read, skip = partial(_read, source, wanted), partial(_read, source, {})
-    if scale_name and not description.keeps_fp8:
+    tensor, wanted = stored[name], _select_with_scales([name], stored)
+    is_dequantized = _find_scale(name, stored) is not None and not description.keeps_fp8
+    if not is_dequantized and tensor.dtype != description.source_dtype:
+        return _Recipe({key: value.piece.size_bytes for key, value in wanted.items()}, wanted, dict)
 
-        def convert(tensors: Tensors) -> torch.Tensor:
-            return _dequantize(tensors[name], tensors[scale_name], description)
+    def build(inputs: Tensors) -> Tensors:
+        return {name: _decode(name, inputs, stored, description).to(description.dtype)}
 
-    elif tensor.dtype == description.source_dtype:
-
-        def convert(tensors: Tensors) -> torch.Tensor:
-            return tensors[name]
-
-    else:
-        return Entry({key: value.piece.size_bytes for key, value in wanted.items()}, read, skip)
     elements = tensor.piece.size_bytes // tensor.dtype.itemsize * (2 if tensor.dtype == PACKED_FP4 else 1)
-    size_bytes = elements * description.dtype.itemsize
-    return Entry({name: size_bytes}, lambda: {name: convert(read()).to(description.dtype)}, skip)
+    return _Recipe({name: elements * description.dtype.itemsize}, wanted, build)
 
 
 def _read(source: WeightFiles, wanted: Mapping[str, _Stored]) -> Tensors:

@@ -15,7 +15,7 @@ Invariants
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -28,6 +28,8 @@ from ciuic.snapshots.digest import Segment, compute_digest, reduce_digests
 from ciuic_api.training.spec import Lora, Training
 
 from .precision import PLAIN_LINEAR_CLASSES, ROUTERS
+from .pretrained import BlockSize, WeightIndex, read_tensors
+from .weight_files import WeightFiles
 
 _ADAPTER_SUFFIXES = (".lora_A.default.weight", ".lora_B.default.weight")
 _DIGEST_ELEMENTS = 2**24
@@ -141,11 +143,29 @@ def compute_frozen_digest(model: Any, device: torch.device) -> str | None:
     digest = 0
     for name, parameter in frozen.items():
         start, length = partition_range(parameter)
+        original_name = name.replace(".base_layer.", ".")  # peft moves the layers that it wraps.
         for offset in range(0, length, _DIGEST_ELEMENTS):
             values = local_partition(parameter)[offset : min(offset + _DIGEST_ELEMENTS, length)].float()
-            digest += compute_digest(values, [Segment(name, 0, start + offset, len(values))])
+            digest += compute_digest(values, [Segment(original_name, 0, start + offset, len(values))])
     total = reduce_digests({"frozen": digest % 2**64}, device)["frozen"]
     return f"{str(next(iter(frozen.values())).dtype).removeprefix('torch.')}:{total:016x}"
+
+
+def compute_source_digest(model: Any, files: WeightFiles, block: BlockSize | None, trained: Set[str], like: str) -> str:
+    """Return what `compute_frozen_digest` gives after loading `files`, in the dtype of the digest `like`.
+
+    This needs no process group, and `model` may be on the meta device. Raises ConfigurationError.
+    """
+    dtype_name, index = like.partition(":")[0], WeightIndex(files, model, block)
+    shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
+    digest = 0
+    for name, parts in index.map_tensors(shapes).items():
+        elements = 0 if name in trained else math.prod(shapes[name])
+        for start in range(0, elements, _DIGEST_ELEMENTS):
+            values = torch.empty(min(_DIGEST_ELEMENTS, elements - start), dtype=getattr(torch, dtype_name))
+            read_tensors(files, list(index.plan_reads(parts, start, values)))
+            digest += compute_digest(values.float(), [Segment(name, 0, start, len(values))])
+    return f"{dtype_name}:{digest % 2**64:016x}"
 
 
 def verify_frozen_digest(saved: str | None, current: str | None, source: str | None) -> bool:

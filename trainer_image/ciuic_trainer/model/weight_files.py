@@ -29,7 +29,10 @@ class WeightFiles(Protocol):
     """The names of the safetensors files."""
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
-        """Yield the content of each requested byte range, in order."""
+        """Yield the content of each requested byte range, in order.
+
+        In a job, all ranks must call this together and consume the whole result, even those that need no range.
+        """
 
 
 def list_weight_files(directory: Path) -> list[str]:
