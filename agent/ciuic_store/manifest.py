@@ -143,6 +143,8 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     moe_version: Literal[1, 2] = 1
     """Since version 2, published router biases and indexers stay fixed, and padding is not expert load. A run keeps its version.
     It stays 1 if the difference cannot matter."""
+    saves_best: bool = False
+    """Whether the run started with an upload at each improved evaluation. Otherwise that is not its default later."""
 
 
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:

@@ -138,6 +138,7 @@ class Trainer:
         ):
             self.log.info("data: no records are held out, so the model is not evaluated")
             training = training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
+        training = self._setup_best_checkpoint(training, restored)
         if error := training.find_checkpoint_error(uploads=env.checkpoint_every_steps > 0):
             raise ConfigurationError(error)
         self._setup_memory(training)
@@ -251,6 +252,18 @@ class Trainer:
             self.pretrained = open_pretrained(training.model, self.env, saved_revision)
         self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
         return resolve_model(training, self.pretrained)
+
+    def _setup_best_checkpoint(self, training: Training, restored: RunMetadata | None) -> Training:
+        """Apply the default of `eval.saveBest` only to runs that started with it, so an upgrade adds no uploads to a run."""
+        is_default = training.eval.save_best is None and not training.exports_best()
+        if restored is None:
+            can_save = training.eval.every_steps > 0 and self.env.checkpoint_every_steps > 0
+            self.started_with_save_best = can_save and training.saves_best() and self.pretrained is not None
+            return training
+        self.started_with_save_best = restored.saves_best
+        if is_default and not restored.saves_best:
+            return training.model_copy(update={"eval": training.eval.model_copy(update={"save_best": False})})
+        return training
 
     def _setup_memory(self, training: Training) -> None:
         """Resolve the `auto` settings and place the snapshots. This must happen before the model takes any memory."""
@@ -411,6 +424,7 @@ class Trainer:
             frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
             moe_version=2 if is_affected and not self.is_legacy_moe else 1,
+            saves_best=self.started_with_save_best,
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
             self.env,
@@ -458,7 +472,9 @@ class Trainer:
 
     def _save_if_due(self, *, final: bool, stopping: bool) -> None:
         every_epochs = self.training.checkpoint_every_epochs
-        upload = self.checkpoints.is_new_best(self.state) or bool(every_epochs and self._crosses_interval(every_epochs))
+        scheduled = bool(every_epochs and self._crosses_interval(every_epochs))
+        scheduled = scheduled or self.checkpoints.can_upload_postponed()
+        upload = scheduled or self.checkpoints.is_new_best(self.state)
         if not upload and not self.checkpoints.is_due(self.state.step, final=final):
             return
         with progress.phase(Phase.CHECKPOINT):
@@ -466,7 +482,7 @@ class Trainer:
             must_wait = self.training.exports_best() if final else upload
             if must_wait and not stopping:
                 self.checkpoints.wait_for_upload(self.stop_requested)
-            self.checkpoints.save(self.state, final=final, stopping=stopping, upload=upload)
+            self.checkpoints.save(self.state, final=final, stopping=stopping, scheduled=scheduled)
 
     def _stop_early(self) -> None:
         """Handle a stop request. The checkpoint comes first, because the grace period is short."""

@@ -236,10 +236,14 @@ class SnapshotWriter:
             for every in (self._env.checkpoint_every_steps, self._env.memory_every_steps)
         )
 
+    def is_upload_pending(self) -> bool:
+        """Return whether any rank has a snapshot that awaits upload. All ranks must call this."""
+        self._commit_task.join()
+        return not self.all_ranks_agree(not self._tier.upload_pending())
+
     def wait_for_upload(self, should_wait: Callable[[], bool]) -> None:
         """Wait until no rank has a snapshot that awaits upload, or until `should_wait` is false on any rank."""
-        self._commit_task.join()
-        while not self.all_ranks_agree(not self._tier.upload_pending()) and self.all_ranks_agree(should_wait()):
+        while self.is_upload_pending() and self.all_ranks_agree(should_wait()):
             with self._phase():
                 time.sleep(_POLL_SECONDS)
 
@@ -254,7 +258,7 @@ class SnapshotWriter:
         started = time.monotonic()
         interval_steps = self._env.checkpoint_every_steps
         persist = interval_steps > 0 and (final or upload or step % interval_steps == 0)
-        if persist and not final and not self.all_ranks_agree(not self._tier.upload_pending()):
+        if persist and not final and self.is_upload_pending():
             persist = False
             self._on_skipped(
                 step, "UploadPending", "an earlier checkpoint is still being uploaded, so this one stays in memory only"

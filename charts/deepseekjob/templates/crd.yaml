@@ -1418,7 +1418,8 @@ spec:
                       saveBest:
                         type: boolean
                         description: If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best
-                          one is kept. Defaults to true with `model.pretrained`, or if the best checkpoint is exported.
+                          one is kept. Defaults to true if the best checkpoint is exported, and with `model.pretrained` unless
+                          the run started without it.
                       everySteps:
                         type: integer
                         description: The number of optimizer steps between evaluations. 0 disables evaluation.

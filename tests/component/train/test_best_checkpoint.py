@@ -1,13 +1,19 @@
 """Tests the selection of the best checkpoint by evaluation loss."""
 
 import math
+from functools import partial
 from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from typing import Any
 
-from tests.support.processes.ranks import call
+import pytest
+
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.test_lora import describe_training, write_model
+from tests.support.processes.ranks import Attempt, call, job
 
 
 def collect_best_steps() -> list[int | None]:
-    from ciuic_api.wire.lineage import CheckpointId
     from ciuic_trainer.checkpoints.manager import update_best_checkpoint
     from ciuic_trainer.checkpoints.state import TrainState
 
@@ -23,3 +29,102 @@ def collect_best_steps() -> list[int | None]:
 
 def test_best_checkpoint_must_be_evaluated_at_its_own_step(context: ForkServerContext) -> None:
     assert call(context, collect_best_steps) == [None, None, 10, 10, 20, 20]
+
+
+def imitate_run(best_steps: set[int], busy_steps: set[int]) -> None:
+    """Let the evaluation loss improve only at `best_steps`, and an earlier upload be in progress only at `busy_steps`."""
+    from ciuic import progress
+    from ciuic.snapshots.memory_tier import MemoryTier
+    from ciuic_trainer.checkpoints import manager
+    from ciuic_trainer.metrics.evaluate import Evaluation
+
+    def get_step() -> int:
+        writer = progress.get_writer()
+        assert writer is not None
+        return writer.current.step
+
+    patch = pytest.MonkeyPatch()
+    patch.setattr(Evaluation, "loss", lambda *_, **__: 1 / get_step() if get_step() in best_steps else 9.0)
+    patch.setattr(MemoryTier, "upload_pending", lambda _: get_step() in busy_steps)
+    patch.setattr(manager, "UPLOAD_WAIT_SECONDS", 0)
+
+
+def list_uploads(attempt: Attempt) -> list[int]:
+    assert attempt.wait() == (0,), attempt.outputs()
+    return [record["step"] for record in attempt.records("checkpoint") if record["persist"]]
+
+
+@pytest.mark.suite("trainer")
+@pytest.mark.parametrize(
+    ("started_with", "resumed_with", "uploads"),
+    [(None, None, [5, 7, 8]), (False, None, [8]), (False, True, [5, 7, 8])],
+    ids=["new run", "earlier run", "earlier run that asks"],
+)
+def test_best_is_saved_by_default_only_in_new_runs_and_displaces_no_upload(
+    context: ForkServerContext,
+    data: Path,
+    tmp_path: Path,
+    started_with: bool | None,
+    resumed_with: bool | None,
+    uploads: list[int],
+) -> None:
+    call(context, write_model, tmp_path / "model")
+
+    def describe(steps: int, save_best: bool | None) -> dict[str, Any]:
+        return describe_training(tmp_path / "model", data, steps=steps, eval={"everySteps": 1, "saveBest": save_best})
+
+    patch = partial(imitate_run, {1, 5}, {6})
+    with job(context, tmp_path, describe(3, started_with), world_size=1, checkpoint_every=6, patch=patch) as running:
+        assert list_uploads(running.start(1)) == ([3] if started_with is False else [1, 3])
+    with job(context, tmp_path, describe(8, resumed_with), world_size=1, checkpoint_every=6, patch=patch) as running:
+        assert list_uploads(running.start(2, CheckpointId(3, 1))) == uploads
+
+
+def evaluate_plainly(model: Path, data: Path) -> float:
+    """Return the mean loss of a model on all samples of 16 tokens in the training split of a dataset."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    from ciuic_trainer.data.batch import Batch
+    from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+    from ciuic_trainer.data.mixture import Mixture
+    from ciuic_trainer.data.sampler import build_sample_order
+    from ciuic_trainer.data.sources import LocalFiles
+
+    split = TokenSplit([LocalFiles(data)], Split.TRAIN, 16)
+    samples = read_batch(split, build_sample_order(split.sizes, 1, Mixture()), 0, sum(split.sizes[0]))
+    batch = Batch.from_samples(samples, flagged=split.flagged)
+    logits = AutoModelForCausalLM.from_pretrained(model)(input_ids=batch.model_inputs()["input_ids"]).logits
+    return torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch.labels.flatten()).item()
+
+
+@pytest.mark.suite("trainer")
+def test_full_evaluation_of_a_validation_file_and_intervals_in_epochs(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
+    from ciuic_trainer.commands.tokenize import Options, tokenize
+
+    options = Options(held_out_every=0, tokenizer=data / "tokenizer.json")
+    for name, words in (("train", 150), ("validation", 101)):
+        (tmp_path / f"{name}.txt").write_text(" ".join(map(str, range(words))))
+        tokenize([tmp_path / f"{name}.txt"], tmp_path / name, options)
+    call(context, write_model, tmp_path / "model")
+    evaluation = {"path": str(tmp_path / "validation"), "full": True, "everyEpochs": 1, "saveBest": False}
+    fields = describe_training(tmp_path / "model", tmp_path / "train", steps=None, epochs=2, eval=evaluation)
+    fields |= {"microBatchSize": 3, "checkpointEveryEpochs": 1, "learningRate": {"peak": 0.01, "warmupRatio": 0.5}}
+    with job(context, tmp_path, fields, checkpoint_every=1000, patch=_finish_uploads_at_once) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (0, 0), attempt.outputs()
+    rates = [record["learning_rate"] for record in attempt.records("step")]
+    middle, last = math.ceil(len(rates) / 2), len(rates)
+    assert rates.index(max(rates)) + 1 == middle > 1
+    assert list(attempt.evaluations()) == [0, middle, last]
+    assert [record["step"] for record in attempt.records("checkpoint") if record["persist"]] == [middle, last]
+    expected = call(context, evaluate_plainly, tmp_path / "model", tmp_path / "validation")
+    assert attempt.evaluations()[0] == pytest.approx(expected, abs=1e-5)
+
+
+def _finish_uploads_at_once() -> None:
+    from ciuic.snapshots.memory_tier import MemoryTier
+
+    pytest.MonkeyPatch().setattr(MemoryTier, "upload_pending", lambda _: False)

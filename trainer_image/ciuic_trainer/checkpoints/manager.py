@@ -87,6 +87,8 @@ class CheckpointManager:
         self._run = run
         self._sender = sender
         self._log = log
+        self._was_last_upload_unscheduled = False
+        self._is_upload_postponed = False
         self._writer = SnapshotWriter(
             env, device.torch, sender, self._report_skipped, partial(progress.phase, Phase.CHECKPOINT), buffers
         )
@@ -114,6 +116,10 @@ class CheckpointManager:
         """Return whether this step must be uploaded because its evaluation is the best so far."""
         return self._env.checkpoint_every_steps > 0 and self._training.saves_best() and has_best_loss(train)
 
+    def can_upload_postponed(self) -> bool:
+        """Return whether a scheduled upload had to give way to a best checkpoint, which is uploaded by now."""
+        return self._is_upload_postponed and not self._writer.is_upload_pending()
+
     def wait_for_upload(self, stop_requested: Callable[[], bool]) -> None:
         """Let an earlier upload finish, so that it neither prevents nor is replaced by the next one."""
         timeout_seconds = EXPORTED_UPLOAD_WAIT_SECONDS if self._training.exports_best() else UPLOAD_WAIT_SECONDS
@@ -125,9 +131,10 @@ class CheckpointManager:
         with open_best_shard(self._env, best) as shard:
             return restore_snapshot(shard, self._engine, self._device, self._run).step
 
-    def save(self, train: TrainState, *, final: bool, stopping: bool, upload: bool = False) -> None:
+    def save(self, train: TrainState, *, final: bool, stopping: bool, scheduled: bool = False) -> None:
         """Check the training state and write a snapshot. See `SnapshotWriter.reserve` for `final` and `stopping`.
 
+        A `scheduled` snapshot is uploaded like one at a multiple of the interval, and so is a new best one.
         The logged duration is the time that training was blocked, including the wait for the previous snapshot.
         Raises DivergedError if the state is not finite, or RankMismatchError if it differs between ranks.
         """
@@ -136,7 +143,14 @@ class CheckpointManager:
             message = f"step {train.step}: parameters or Adam moments are not finite, so no checkpoint was written"
             raise DivergedError(message, build_rollback(train.guard.latest_step, train.consumed_samples, message))
         require_consistent_ranks(self._engine, train, self._training, self._device)
+        interval_steps = self._env.checkpoint_every_steps
+        scheduled = scheduled or (interval_steps > 0 and train.step % interval_steps == 0)
+        upload = scheduled or self.is_new_best(train)
         pending = self._writer.reserve(train.step, final=final, stopping=stopping, upload=upload)
+        if pending is not None and pending.persist:
+            self._was_last_upload_unscheduled, self._is_upload_postponed = not scheduled, False
+        elif scheduled and self._was_last_upload_unscheduled:
+            self._is_upload_postponed = True  # Saving the best checkpoint must not lengthen the interval.
         if pending is None:
             return
         if pending.persist:

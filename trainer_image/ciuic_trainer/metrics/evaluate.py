@@ -6,6 +6,7 @@ from dataclasses import replace
 import torch
 import torch.distributed
 
+from ciuic import progress
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.ipc.rank_env import RankEnv
@@ -49,6 +50,8 @@ class Evaluation:
         engine.eval()
         sums = torch.zeros(2, device=self._device.torch)
         for number in range(batches or self._batch_split.micro_steps):
+            if number > 0:  # A full evaluation can take longer than the hang timeout.
+                progress.heartbeat()
             positions = self._batch_split.get_positions(0, number, self._env.rank)
             samples = read_batch(self._split, self._order, positions.start if positions else 0, len(positions) or 1)
             batch = Batch.from_samples(samples, flagged=self._split.flagged, end_token=self._split.end_token)
