@@ -204,12 +204,24 @@ def quantize(
 
 
 def quantize_fp4(matrix: torch.Tensor, scale_dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return a matrix with two E2M1 values in each byte, and a power of two as the scale of every 32 columns."""
+    """Return a matrix with two E2M1 values in each byte, and a power of two as the scale of every 32 columns.
+
+    A block gets the smallest scale that covers it, or half of that if the error is lower. Otherwise, the slightest growth
+    of its largest value would double the scale, and all its other values would lose a bit.
+    """
     magnitudes = torch.tensor(FP4_MAGNITUDES)
     blocks = matrix.float().reshape(len(matrix), -1, FP4_BLOCK[1])
-    scales = (blocks.abs().amax(dim=2) / magnitudes[-1]).clamp(min=torch.finfo(torch.float32).tiny).log2().ceil().exp2()
-    nearest = torch.bucketize(blocks.abs() / scales.unsqueeze(2), (magnitudes[:-1] + magnitudes[1:]) / 2)
-    codes = (nearest + 8 * (blocks < 0)).to(torch.uint8).view(len(matrix), -1)
+    sizes, boundaries = blocks.abs(), (magnitudes[:-1] + magnitudes[1:]) / 2
+
+    def find_nearest(scales: torch.Tensor) -> torch.Tensor:
+        return torch.bucketize(sizes / scales.unsqueeze(2), boundaries)
+
+    def compute_error(scales: torch.Tensor) -> torch.Tensor:
+        return (magnitudes[find_nearest(scales)] * scales.unsqueeze(2) - sizes).square().sum(dim=2)
+
+    covering = (sizes.amax(dim=2) / magnitudes[-1]).clamp(min=torch.finfo(torch.float32).tiny).log2().ceil().exp2()
+    scales = torch.where(compute_error(covering / 2) < compute_error(covering), covering / 2, covering)
+    codes = (find_nearest(scales) + 8 * (blocks < 0)).to(torch.uint8).view(len(matrix), -1)
     return (codes[:, 0::2] | codes[:, 1::2] << 4).view(PACKED_FP4), scales.to(scale_dtype)
 
 
