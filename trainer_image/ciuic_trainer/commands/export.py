@@ -43,6 +43,7 @@ from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_sou
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.adapters import merge_adapters, write_adapters
 from ciuic_trainer.export.description import Description, describe_model
+from ciuic_trainer.export.source_tensors import STORED_DTYPES
 from ciuic_trainer.export.writer import Weight, write_model
 from ciuic_trainer.model.trainable import compute_source_digest
 from ciuic_trainer.model.weight_files import WeightFiles
@@ -74,15 +75,15 @@ def download_parameters(
 
 
 def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:
-    """Yield the parameters in `dtype` and then the buffers in fp32. The shard's memory must remain valid until they are loaded."""
+    """Yield the parameters in `dtype` and then the buffers as stored. The shard's memory must remain valid until they are loaded."""
     for partition in iter_partitions(shard.state["layout"], world_size=1):
         flat = torch.frombuffer(shard.data(f"parameters.{partition.group}"), dtype=torch.float32)
         values = flat[partition.offset : partition.offset + partition.size]
         yield Weight(partition.parameter, tuple(partition.shape), dtype, partial(values.to, dtype, copy=True))
     for name, spec in shard.specs.items():
         if name.startswith(BUFFER_PREFIX):
-            values = torch.frombuffer(shard.data(name), dtype=torch.float32)
-            yield Weight(name.removeprefix(BUFFER_PREFIX), spec.shape, torch.float32, values.clone)
+            values = torch.frombuffer(shard.data(name), dtype=STORED_DTYPES[spec.dtype])
+            yield Weight(name.removeprefix(BUFFER_PREFIX), spec.shape, values.dtype, values.clone)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
