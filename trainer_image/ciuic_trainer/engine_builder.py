@@ -50,10 +50,9 @@ from ciuic_trainer.model.init import (
     verify_dtypes,
     verify_initialization,
 )
-from ciuic_trainer.model.parts import list_parameters_without_gradient
 from ciuic_trainer.model.precision import PrecisionChoice, compute_in_fp8, compute_in_fp32, select_layers
 from ciuic_trainer.model.pretrained import load_pretrained_weights
-from ciuic_trainer.model.trainable import add_adapters, freeze_parameters, select_adapted_layers
+from ciuic_trainer.model.trainable import add_adapters, freeze_indexers, freeze_parameters, select_adapted_layers
 from ciuic_trainer.optim.param_groups import build_parameter_groups
 from ciuic_trainer.pretrained.source import Pretrained
 
@@ -138,8 +137,8 @@ def build_engine(
             distribute_experts(model, training.expert_parallel)
     if training.activation_checkpointing is ActivationCheckpointing.NEVER:
         model.activation_checkpointing_disable()
-    for name in list_parameters_without_gradient(model) if freezes_indexers else ():
-        model.get_parameter(name).requires_grad_(False)
+    if freezes_indexers:
+        freeze_indexers(model)
     freeze_parameters(model, training.freeze)
     adapted_layers = select_adapted_layers(model, training.lora) if training.lora else []
     if pretrained is not None and (adapted_layers or not all(weight.requires_grad for weight in model.parameters())):

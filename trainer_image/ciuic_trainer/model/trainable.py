@@ -2,7 +2,7 @@
 
 Lifecycle
 ---------
-1. `freeze_parameters` clears `requires_grad` by name, and `select_adapted_layers` chooses the layers for adapters.
+1. `freeze_indexers` and `freeze_parameters` clear `requires_grad`. `select_adapted_layers` then chooses among the other layers.
 2. The pretrained weights are loaded under their published names.
 3. `add_adapters` lets peft wrap the chosen layers, which freezes every other parameter.
 
@@ -27,6 +27,7 @@ from ciuic.errors import ConfigurationError
 from ciuic.snapshots.digest import Segment, compute_digest, reduce_digests
 from ciuic_api.training.spec import Lora, Training
 
+from .parts import list_parameters_without_gradient
 from .precision import PLAIN_LINEAR_CLASSES, ROUTERS
 from .pretrained import BlockSize, WeightIndex, read_tensors
 from .weight_files import WeightFiles
@@ -35,6 +36,12 @@ _ADAPTER_SUFFIXES = (".lora_A.default.weight", ".lora_B.default.weight")
 _DIGEST_ELEMENTS = 2**24
 """Frozen weights are converted to fp32 in pieces of this size."""
 _MAX_LISTED_NAMES = 16
+
+
+def freeze_indexers(model: Any) -> None:
+    """Freeze the parameters that can get no gradient. Weight decay would shrink them, and their adapters could not learn."""
+    for name in list_parameters_without_gradient(model):
+        model.get_parameter(name).requires_grad_(False)
 
 
 def freeze_parameters(model: Any, patterns: Sequence[str] | None) -> None:
@@ -84,6 +91,7 @@ def _match_names(names: Sequence[str], patterns: Iterable[str], field: str, kind
 
 def plan_trainable_parameters(model: Any, training: Training) -> int:
     """Return the number of parameters that a job trains in an unpartitioned model. Raises ConfigurationError."""
+    freeze_indexers(model)
     freeze_parameters(model, training.freeze)
     if training.lora is None:
         return sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
