@@ -21,9 +21,10 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands import export
 from ciuic_trainer.export import writer
+from ciuic_trainer.export.source_tensors import quantize_fp4
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.hf_names import FileTensor
-from ciuic_trainer.model.pretrained import WeightIndex, read_tensors
+from ciuic_trainer.model.pretrained import WeightIndex, read_tensors, unpack_fp4
 from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles
 from ciuic_trainer.pretrained import hub, shared_download
 from ciuic_trainer.pretrained.model_files import compute_revision
@@ -253,6 +254,13 @@ def test_any_partition_of_an_fp4_matrix_is_dequantized(tmp_path: Path, start: in
     assert torch.equal(partition, expected[start : start + length])
 
 
+def test_fp4_rounding_keeps_a_matrix_that_grew_slightly() -> None:
+    published = torch.tensor([0.5, 1.5, -3.0, 6.0]).repeat(2, 8) * torch.tensor([[1.0], [0.25]])
+    for matrix, expected in ((published * 1.01, published), (published * 2, published * 2), (published * 0,) * 2):
+        packed, scales = quantize_fp4(matrix, torch.float8_e8m0fnu)
+        assert torch.equal(unpack_fp4(packed.view(torch.uint8).flatten()).view(2, 32) * scales.float(), expected)
+
+
 def resolve(directory: Path, stored: dict[str, Any], model: dict[str, Any] | None = None, **fields: Any) -> Training:
     (directory / "config.json").write_text(json.dumps(stored))
     spec = Training.model_validate({"steps": 1, "model": {"pretrained": str(directory), **(model or {})}, **fields})
@@ -287,7 +295,6 @@ def test_expert_parallelism_shrinks_the_gathered_layer_of_any_model(tmp_path: Pa
         ({"vocab_size": 4_000_000}, {}, {}, "learningRate.peak is .*, which would destroy the weights"),
         ({"quantization_config": {"quant_method": "awq"}}, {}, {}, "is quantized with awq, but only FP8"),
         ({"model_type": "vit"}, {}, {}, "'vit', for which transformers has no causal language model; choose another"),
-        ({"model_type": "deepseek_v4"}, {}, {}, "compressed attention cannot separate the documents"),
         ({"model_type": "gemma3"}, {}, {}, "choose a text-only causal language model"),
     ],
 )

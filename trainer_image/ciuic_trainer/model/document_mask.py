@@ -1,9 +1,12 @@
 """Prevents attention across the documents packed into a sample by restarting the position IDs at each document.
 
 For most models, transformers derives the attention mask from such position IDs. Some models ignore them or carry recurrent state
-across documents; `require_isolation` detects those.
+across documents; `require_isolation` detects those. DeepSeek-V4 compresses fixed windows of a sample, which no mask can
+undo, so its compressed attention runs once for each document.
 """
 
+from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -15,6 +18,8 @@ from ciuic.engine.adapter import Engine
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model
 from ciuic_trainer.data.batch import compute_position_ids
+
+from .parts import find_compressed_attention
 
 PROBE_TOKENS = 4
 """The number of tokens per document in the test for cross-document attention."""
@@ -34,6 +39,40 @@ def isolate_documents(model: torch.nn.Module, end_token: int) -> None:
         return arguments, options | {"position_ids": compute_position_ids(options["input_ids"], end_token)}
 
     model.register_forward_pre_hook(add_positions, with_kwargs=True)
+    for attention in find_compressed_attention(model):
+        attention.forward = partial(_attend_by_document, attention.forward)
+
+
+def _attend_by_document(
+    attend: Any,
+    hidden: torch.Tensor,
+    *,
+    position_embeddings: dict[str, tuple[torch.Tensor, ...]],
+    position_ids: torch.Tensor,
+    attention_mask: torch.Tensor,
+    **options: Any,
+) -> tuple[torch.Tensor, None]:
+    """Run an attention layer on each document alone. `hidden` and the result have shape (samples, length, hidden_size).
+
+    The ranks may have different numbers of documents, because ZeRO gathers the whole decoder layer at once. This
+    synchronizes with the device.
+    """
+    outputs = []
+    for sample, positions in enumerate(position_ids.tolist()):
+        starts = [index for index, position in enumerate(positions) if position == 0]
+        for start, end in pairwise((*starts, len(positions))):
+            row, tokens = slice(sample, sample + 1), slice(start, end)
+            output, _ = attend(
+                hidden[row, tokens],
+                position_embeddings={
+                    kind: tuple(table[row, tokens] for table in tables) for kind, tables in position_embeddings.items()
+                },
+                position_ids=position_ids[row, tokens],
+                attention_mask=attention_mask[row, :, tokens, tokens],
+                **options,
+            )
+            outputs.append(output)
+    return torch.cat(outputs, dim=1).view_as(hidden), None
 
 
 def join_documents(model: torch.nn.Module) -> None:

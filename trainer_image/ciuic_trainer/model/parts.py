@@ -40,6 +40,11 @@ def find_biased_routers(model: Any) -> dict[str, Any]:
     return {name: module for name, module in model.named_modules() if has_bias(module)}
 
 
+def find_compressed_attention(model: Any) -> list[Any]:
+    """Return the attention layers that also attend to summaries of fixed windows of tokens."""
+    return [module for module in model.modules() if "compressor" in dict(module.named_children())]
+
+
 def list_parameters_without_gradient(model: Any) -> list[str]:
     """Return the names of the parameters that the language model loss cannot train.
 

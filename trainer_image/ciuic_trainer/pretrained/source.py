@@ -179,11 +179,6 @@ def _check_settings(training: Training, model: Model, built: Any) -> None:
                 f"training.expertParallel is {size}, which does not divide the {experts} routed experts of"
                 f" {model.pretrained}; change it"
             )
-    if training.document_masking and any("compressed" in kind for kind in getattr(config, "layer_types", None) or ()):
-        raise ConfigurationError(
-            f"training.documentMasking is true, but {described}, whose compressed attention cannot separate the documents in"
-            " a sample; set it to false"
-        )
     peak = training.learning_rate.peak
     if peak > MAX_PEAK_LEARNING_RATE and model.dimensions().parameters > LARGE_MODEL_PARAMETERS:
         raise ConfigurationError(
