@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.jobs import commit_snapshot
 from tests.component.train.patches import after_build
-from tests.component.train.published_configs import SUPPORTED, UNSUPPORTED, write_model
+from tests.component.train.published_configs import SUPPORTED, UNSUPPORTED, build_model, write_model
 from tests.support.chat_models import get_template, make_messages, write_tokenizer
 from tests.support.processes.ranks import call, job
 
@@ -69,7 +70,11 @@ def require_same_weights(file: Path) -> None:
 def list_unchanged_parts(source: Path, export: Path) -> list[str]:
     """Check that exactly the tensors for which transformers computes a gradient have changed, and name the others."""
     import torch
+    from safetensors.torch import load_file
 
+    stored, exported = (load_file(path / "model.safetensors") for path in (source, export))
+    assert exported.keys() == {name for name in stored if not name.endswith((".scale", "_scale_inv"))}
+    assert all(torch.equal(values, exported[name]) for name, values in stored.items() if "enorm" in name), "MTP"
     before, after = load_reference(source), load_reference(export).state_dict()
     tokens = torch.randint(264, (1, 160))
     before(input_ids=tokens, labels=tokens, use_cache=False).loss.backward()
@@ -81,16 +86,25 @@ def list_unchanged_parts(source: Path, export: Path) -> list[str]:
     return [label for part, label in parts.items() if any(part in name for name in unchanged)]
 
 
+def compare_with_export_command(run: Path, export: Path) -> None:
+    from ciuic_trainer.commands.export import main
+
+    main([str(run), str(run.with_name("offline"))])
+    assert (run.with_name("offline") / "model.safetensors").read_bytes() == (export / "model.safetensors").read_bytes()
+
+
 def build_training(directory: Path) -> dict[str, Any]:
     write_tokenizer(directory / "model", get_template("llama3"))
-    lines = (json.dumps({"messages": make_messages(f"Double {n}.", str(2 * n))}) for n in range(40))
+    # Only one record fills a 128-token window of DeepSeek-V4, so one rank has a gradient for its compressor and one has none.
+    questions = (f"Double {n}." * (1 if n else 14) for n in range(20))
+    lines = (json.dumps({"messages": make_messages(question, "Done.")}) for question in questions)
     (directory / "chat.jsonl").write_text("\n".join(lines))
     return {
         "steps": 3,
         "model": {"pretrained": str(directory / "model")},
         "data": {"path": str(directory / "chat.jsonl"), "heldOutEvery": 0},
         "sequenceLength": 160,
-        "microBatchSize": 1,
+        "microBatchSize": 2,
         "accumulation": {"steps": 1},
         "precision": "bf16",
         "learningRate": {"peak": 1e-3, "warmupSteps": 0},
@@ -100,17 +114,20 @@ def build_training(directory: Path) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", SUPPORTED)
 def test_model_trains_resumes_and_exports(context: ForkServerContext, tmp_path: Path, name: str) -> None:
-    config, settings = SUPPORTED[name]
+    config = SUPPORTED[name]
     source, reference, has_experts = tmp_path / "model", tmp_path / "reference.pt", "moe_intermediate_size" in config
     call(context, write_model, source, config)
     call(context, save_reference, source, reference)
     ranks = 2 if has_experts else 1
-    fields = build_training(tmp_path) | settings | {"expertParallel": ranks}
+    fields = build_training(tmp_path) | {"expertParallel": ranks}
     with job(context, tmp_path / "job", fields, world_size=ranks, memory_every=2) as running:
         first = running.start(1, patch=partial(require_same_weights, reference))
         assert not any(first.wait()), first.outputs()
         resumed = running.start(2, restore=CheckpointId(2, 1))
         assert not any(resumed.wait()), resumed.outputs()
+        if has_experts:
+            commit_snapshot(running, CheckpointId(3, 2), tmp_path / "run")
+            call(context, compare_with_export_command, tmp_path / "run", tmp_path / "export")
     assert resumed.losses() == {3: first.losses()[3]}
     assert ("busiest_expert" in first.records("step")[0]) == has_experts
     unchanged = call(context, list_unchanged_parts, source, tmp_path / "export")
@@ -122,8 +139,47 @@ def test_model_trains_resumes_and_exports(context: ForkServerContext, tmp_path: 
         weights + (" and FP4" if "expert_dtype" in config else ""),
         "Yes" if has_experts else "No experts",
         ", ".join(unchanged).capitalize() or "None",
-        ", ".join(f"`{field}: {json.dumps(value)}`" for field, value in settings.items()) or "None",
     )
+
+
+def compare_packed_documents(config: dict[str, Any]) -> None:
+    import torch
+
+    from ciuic_trainer.model.document_mask import isolate_documents
+
+    # With few heads, many scores of the indexer are exactly 0, and the sequence length decides which of them are selected.
+    reference, model = (build_model(config | {"index_n_heads": 32}) for _ in range(2))
+    isolate_documents(model, end_token=0)
+    rows = [[torch.randint(1, 264, (length,)) for length in lengths] for lengths in ((5, 1, 150, 30), (141, 45))]
+    documents = [document for row in rows for document in row]
+    for document in documents:
+        document[-1] = 0
+    packed = model(input_ids=torch.stack([torch.cat(row) for row in rows]), use_cache=False).logits.flatten(0, 1)
+    alone = torch.cat([reference(input_ids=document[None], use_cache=False).logits[0] for document in documents])
+    torch.testing.assert_close(packed, alone)
+    for logits in (packed, alone):
+        logits.square().mean().backward()
+    for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(actual.grad, expected.grad)
+
+
+@pytest.mark.parametrize("name", ["DeepSeek-V3.2", "DeepSeek-V4"])
+def test_sparse_attention_treats_packed_documents_as_separate_ones(context: ForkServerContext, name: str) -> None:
+    call(context, compare_packed_documents, SUPPORTED[name])
+
+
+def count_adapter_parameters(config: dict[str, Any]) -> tuple[int, list[str]]:
+    from ciuic_api.training.spec import Lora, Training
+    from ciuic_trainer.model.trainable import plan_trainable_parameters, select_adapted_layers
+
+    model, lora = build_model(config), Lora(rank=1, target_modules=["q_b_proj"])
+    return plan_trainable_parameters(model, Training.model_construct(lora=lora)), select_adapted_layers(model, lora)
+
+
+def test_indexers_get_no_adapters(context: ForkServerContext) -> None:
+    count, layers = call(context, count_adapter_parameters, SUPPORTED["DeepSeek-V4"])
+    assert layers == [f"model.layers.{index}.self_attn.q_b_proj" for index in range(3)]
+    assert count == 3 * (16 + 4 * 32)
 
 
 def compare_formats(source: Path, export: Path) -> None:
@@ -137,14 +193,13 @@ def compare_formats(source: Path, export: Path) -> None:
     assert before == after
     trained = load_reference(export).state_dict()
     for name, values in load_reference(source).state_dict().items():
-        torch.testing.assert_close(trained[name], values, atol=1e-3, rtol=0, msg=name)
+        torch.testing.assert_close(trained[name], values, atol=1e-3, rtol=0, msg=partial("{}: {}".format, name))
 
 
 @pytest.mark.parametrize("lora", [None, {"rank": 2}], ids=["full", "LoRA"])
 def test_export_keeps_the_names_and_formats_of_v4(context: ForkServerContext, tmp_path: Path, lora: object) -> None:
-    config, settings = SUPPORTED["DeepSeek-V4"]
-    call(context, write_model, tmp_path / "model", config)
-    fields = build_training(tmp_path) | settings | {"steps": 1, "lora": lora, "precision": "fp32"}
+    call(context, write_model, tmp_path / "model", SUPPORTED["DeepSeek-V4"])
+    fields = build_training(tmp_path) | {"steps": 1, "lora": lora, "precision": "fp32"}
     fields["learningRate"]["peak"], fields["export"]["dtype"] = 1e-7, "fp8"
     with job(context, tmp_path / "job", fields, world_size=1) as running:
         attempt = running.start(1)
