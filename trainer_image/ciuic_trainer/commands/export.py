@@ -75,7 +75,7 @@ def download_parameters(
 
 
 def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:
-    """Yield the parameters in `dtype` and then the buffers as stored. The shard's memory must remain valid until they are loaded."""
+    """Yield the parameters in `dtype` and then the buffers as stored. The shard's memory must stay valid until they are loaded."""
     for partition in iter_partitions(shard.state["layout"], world_size=1):
         flat = torch.frombuffer(shard.data(f"parameters.{partition.group}"), dtype=torch.float32)
         values = flat[partition.offset : partition.offset + partition.size]
