@@ -172,7 +172,7 @@ def count_adapter_parameters(config: dict[str, Any]) -> tuple[int, list[str]]:
     from ciuic_api.training.spec import Lora, Training
     from ciuic_trainer.model.trainable import plan_trainable_parameters, select_adapted_layers
 
-    model, lora = build_model(config), Lora(rank=1, target_modules=["q_b_proj"])
+    model, lora = build_model(config), Lora(rank=1, target_modules=("q_b_proj",))
     return plan_trainable_parameters(model, Training.model_construct(lora=lora)), select_adapted_layers(model, lora)
 
 

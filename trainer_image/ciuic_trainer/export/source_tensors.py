@@ -136,7 +136,7 @@ def _describe_trained(
     weight: Weight, parts: list[FileTensor], stored: Mapping[str, _Stored], description: Description
 ) -> _Recipe:
     scales = {part.name: _find_scale(part.name, stored) for part in parts} if description.keeps_fp8 else {}
-    size_bytes = {}
+    size_bytes: dict[str, int] = {}
     for part in parts:
         if scale := scales.get(part.name):
             size_bytes |= {name: stored[name].piece.size_bytes for name in (part.name, scale)}
@@ -145,7 +145,8 @@ def _describe_trained(
 
     def build(inputs: Tensors) -> Tensors:
         tensors = {}
-        for part, values in zip(parts, weight.load().flatten().split([part.elements for part in parts]), strict=True):
+        pieces = torch.split(weight.load().flatten(), [part.elements for part in parts])
+        for part, values in zip(parts, pieces, strict=True):
             tensors[part.name] = values.reshape(part.shape)
             if weight.is_update:
                 original = _decode(part.name, inputs, stored, description).float()
