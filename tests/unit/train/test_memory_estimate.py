@@ -262,10 +262,12 @@ def test_large_moe_models_need_expert_parallelism() -> None:
         ({"activationCheckpointing": "auto"}, 40, "always"),
         ({"activationCheckpointing": "auto", "microBatchSize": 2, "rankWeights": {"mode": "Auto"}}, 999, "always"),
         ({"activationCheckpointing": "never"}, 40, "never"),
-        ({}, 999, "always"),
+        ({}, 999, None),
     ],
 )
-def test_auto_turns_checkpointing_off_if_memory_allows(fields: dict[str, Any], device: int, expected: str) -> None:
+def test_auto_turns_checkpointing_off_if_memory_allows(
+    fields: dict[str, Any], device: int, expected: str | None
+) -> None:
     resolved = resolve_auto_sizes(training(**{"microBatchSize": 1} | fields), 64, make_budget(device), 4096)
     assert resolved.activation_checkpointing == expected
 
