@@ -34,6 +34,9 @@ def list_contents(example: Example) -> list[tuple[object, ...]]:
         ({"messages": [ASK, REASONED], "reasoning": "other"}, {}, [ASK, REASONED], ["reasoning"]),
         ({"x": "q", "y": "a", "messages": [ASK]}, {"prompt": "x", "response": "y"}, [ASK, REPLY], ["messages"]),
         ({"prompt": "q", "chosen": "a", "rejected": "b"}, {"response": "chosen"}, [ASK, REPLY], ["rejected"]),
+        ({"conversations": [ASK], "chosen": REPLY}, {"response": "chosen"}, [ASK, REPLY], []),
+        ({"prompt": "q", "chosen": [ASK, REPLY]}, {"response": "chosen"}, [ASK, REPLY], []),
+        ({"prompt": [ASK], "chosen": [ASK, REPLY]}, {"response": "chosen"}, [ASK, REPLY], []),
     ],
 )
 def test_columns_become_messages(record: Json, columns: Json, messages: list[Json], unused: list[str]) -> None:

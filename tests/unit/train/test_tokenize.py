@@ -225,6 +225,7 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
         ("a.parquet", "not a table", "a.parquet cannot be read: "),
         ("a.csv", "text,id\na,1\nb,2,3", "a.csv cannot be read: "),
         ("a.csv", "text,id\na,b,1\nc,2", "a.csv cannot be read: "),
+        ("a.csv", "text\n问题".encode("gbk"), "a.csv is not UTF-8 text"),
         ("a.txt", "", "a.txt has no records for training"),
         ("a.txt", b"fine\n\xff\xfe", "a.txt line 2 is not UTF-8 text"),
         ("a.jsonl", '{"text": "\\ud800"}', "a.jsonl line 1 contains invalid Unicode"),

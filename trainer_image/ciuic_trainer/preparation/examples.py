@@ -179,7 +179,10 @@ def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conver
     else:
         if "prompt" not in names:
             has_instruction = "instruction" in row.values  # Then `input` is the second part of the question.
-            names["prompt"] = _choose_column(row, QUESTION_COLUMNS[: -1 if has_instruction else None], "prompt")
+            questions = QUESTION_COLUMNS[: -1 if has_instruction else None]
+            if not row.find(questions) and isinstance(row.values.get(names["response"]), dict):
+                questions = MESSAGE_COLUMNS  # LLaMA-Factory's preference data has the answer apart from the messages.
+            names["prompt"] = _choose_column(row, questions, "prompt")
         if names["prompt"] == "instruction":
             names.setdefault("query", "input")
         if _is_plain_pair(row, prompt_format):
@@ -190,10 +193,7 @@ def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conver
             first_trained = len(messages)
         else:
             messages.append({"role": "user", "content": _take_question(row)})
-        response = row.take("response")
-        messages += (
-            response if isinstance(response, list) else [{"role": "assistant", "content": row.take_string("response")}]
-        )
+        messages += _take_answer(row, messages)
     if "reasoning" in names and messages and isinstance(last := messages[-1], dict):
         # Datasets often repeat the reasoning of the answer in a column.
         is_repeated = last.get("reasoning_content") or "</think>" in str(last.get("content", last.get("value")))
@@ -230,6 +230,16 @@ def _take_history(row: _Row) -> list[Any]:
             f"has an invalid {row.names['history']!r}; write it as a list of [question, answer] pairs"
         )
     return [message for turn in turns for message in _build_turn(*turn)]
+
+
+def _take_answer(row: _Row, prompt: list[Any]) -> list[Any]:
+    """Return the messages that follow the prompt. Preference data often repeats the prompt before them."""
+    response = row.take("response")
+    if isinstance(response, list):
+        return response[len(prompt) :] if response[: len(prompt)] == prompt else response
+    if isinstance(response, dict) and response.keys() & {"role", "from"}:
+        return [response]
+    return [{"role": "assistant", "content": row.take_string("response")}]
 
 
 def _take_question(row: _Row) -> str:

@@ -142,6 +142,8 @@ def _read_table(file: RawFile, on_read: OnRead) -> Iterator[Record]:
             raise ConfigurationError(
                 f"{file.name} needs a decoder that the image lacks ({error}); remove its columns with images, audio or video"
             ) from error
+        except UnicodeDecodeError as error:
+            raise ConfigurationError(f"{file.name} is not UTF-8 text; save it with the encoding UTF-8") from error
         except (OSError, ValueError, TypeError, pyarrow.ArrowException) as error:
             cause = " ".join(str(error).replace(str(path), file.name).split())
             raise ConfigurationError(f"{file.name} cannot be read: {cause[:500]}") from error
