@@ -295,3 +295,13 @@ def test_destination_is_checked_before_training(tmp_path: Path) -> None:
     for claim in (None, ("team/b", "/elsewhere"), ("team/a", str(tmp_path))):
         with pytest.raises(ConfigurationError, match="has files that this job did not export"):
             start("team/b", tmp_path, Mock(export_claim=claim))
+
+
+def test_source_without_an_index_is_read_for_further_tensors(tmp_path: Path) -> None:
+    build_transformers_config(Model(), 64).save_pretrained(tmp_path)
+    description = describe_model(Model(pretrained=str(tmp_path)), 64, tmp_path, None)
+    description.config = {name: value for name, value in description.config.items() if "layers" not in name}
+    shapes = {name: tuple(tensor.shape) for name, tensor in description.model.state_dict().items()}
+    assert description.needs_source(shapes)
+    description.source_names = {part.name for parts in description.map_tensors(shapes).values() for part in parts}
+    assert not description.needs_source(shapes)

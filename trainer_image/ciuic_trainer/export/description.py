@@ -68,10 +68,12 @@ class Description:
         """Return whether an export of these trained tensors may need the weight files of the source, too."""
         if self.model is None or self.keeps_fp8 or any(self.config.get(name) for name in _MTP_FIELDS):
             return True
+        if self.source_names is None:  # Without an index, only the file itself shows which tensors it has.
+            return True
         if self.model.state_dict().keys() - self.list_tied_names() - shapes.keys():
             return True
         names = {*shapes, *(part.name for parts in self.map_tensors(shapes).values() for part in parts)}
-        return any(name.removesuffix("_scale_inv") not in names for name in self.source_names or ())
+        return any(name.removesuffix("_scale_inv") not in names for name in self.source_names)
 
     def list_tied_names(self) -> set[str]:
         """Return the second names of the parameters that have two, such as a tied `lm_head.weight`."""
