@@ -84,8 +84,9 @@ def train_with_plain_loop(
         losses.append(0.0)
         for item in batch:
             labels = item["input_ids"].masked_fill(item["assistant_masks"] == 0, -100)
-            loss = model(input_ids=item["input_ids"], labels=labels, num_items_in_batch=label_count).loss
-            loss.backward()
+            logits = model(input_ids=item["input_ids"]).logits[0, :-1].double()  # In fp32, the loss is 2e-5 too low.
+            loss = torch.nn.functional.cross_entropy(logits, labels[0, 1:], reduction="sum") / label_count
+            loss.backward()  # type: ignore[no-untyped-call]
             losses[-1] += loss.item()
         torch.nn.utils.clip_grad_norm_(model.parameters(), training.gradient_clipping)
         rates = training.learning_rate

@@ -86,6 +86,23 @@ def test_kernel_gives_the_same_gradients(
     assert call(context, compare_gradients, config, kernel) == pytest.approx(0, abs=2e-5)
 
 
+def measure_loss_error() -> float:
+    """Return the largest error in the loss of confident predictions, relative to fp64."""
+    import torch
+
+    from ciuic_trainer.kernels.chunked_loss import compute_token_losses
+
+    logits = torch.randn(4, 129_280, generator=torch.Generator().manual_seed(0))
+    logits[:, 0] = 18
+    labels = torch.tensor([0, 1, -100, 2])
+    expected = torch.nn.functional.cross_entropy(logits.double(), labels, reduction="none")
+    return float((compute_token_losses(logits, labels) - expected).abs().max())
+
+
+def test_loss_includes_the_smallest_probabilities(context: ForkServerContext) -> None:
+    assert call(context, measure_loss_error) < 5e-6
+
+
 def test_loss_is_not_chunked_if_the_model_treats_its_logits_differently(context: ForkServerContext) -> None:
     reason = call(context, compare_gradients, {"model_type": "llama", "logit_scale": 0.5}, "loss")
     assert reason == "the logits differ from the reference by 0.5"

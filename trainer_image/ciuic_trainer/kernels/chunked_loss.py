@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import nll_loss
 
 from ciuic.engine.adapter import Engine, TensorFunction
 
@@ -32,7 +32,19 @@ class _ChunkedLoss:
     chunk_tokens: int
 
     def compute_token_losses(self, hidden: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        return cross_entropy(self.transform(self.project(hidden)).float(), labels, reduction="none")
+        return compute_token_losses(self.transform(self.project(hidden)), labels)
+
+
+def compute_token_losses(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    """Map logits of shape (tokens, vocabulary) to fp32 losses of shape (tokens,). A label of -100 gives 0."""
+    log_probabilities = logits.float().log_softmax(dim=1)
+    losses = nll_loss(log_probabilities, labels, reduction="none")
+    if losses.device.type != "cpu":
+        return losses
+    # On a CPU, log_softmax keeps running sums in which the smallest probabilities are rounded away. With 49,152 tokens,
+    # the loss is about 2e-5 too low. `sum` adds in a cascade, so it measures this error.
+    error = log_probabilities.detach().exp().sum(dim=1).log()
+    return losses + error.where(labels >= 0, 0)
 
 
 def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> torch.Tensor:
@@ -43,7 +55,7 @@ def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> to
     module = model.module if isinstance(model, Engine) else model
     chunked: _ChunkedLoss | None = getattr(module, _ATTRIBUTE, None)
     if chunked is None:
-        return cross_entropy(model(**inputs).logits.float().flatten(0, 1), labels.flatten(), reduction="sum")
+        return compute_token_losses(model(**inputs).logits.flatten(0, 1), labels.flatten()).sum()
 
     def compute_losses(hidden: torch.Tensor) -> torch.Tensor:
         parameters = [parameter for parameter in chunked.head.parameters() if parameter.requires_grad]
