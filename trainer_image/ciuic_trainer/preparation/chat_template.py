@@ -126,10 +126,22 @@ class ChatTemplate:
             own_prompt = prompt if training is serving else training.render(history, variables, prompt=True)
             answer = self._render_answer(training, history, message, variables, own_prompt)
             self._require_closed_calls(training, message, answer)
-            earlier = samples.pop().answers if samples and prompt.startswith(samples[-1].text) else []
+            earlier = self._find_answers_in_prompt(samples[-1], prompt) if samples else []
+            if earlier:
+                samples.pop()
             text = prompt + answer.header + answer.text
             samples.append(_Sample(text, [*earlier, (len(text) - len(answer.text), len(text))], answer.trailer))
         return samples
+
+    def _find_answers_in_prompt(self, sample: _Sample, prompt: str) -> list[tuple[int, int]]:
+        """Return the ranges of a sample's answers in the next prompt, or none if the prompt does not continue the sample."""
+        if prompt.startswith(sample.text):
+            return sample.answers
+        # Phi-3 ends each turn with a stop token, and adds the EOS token only at the end of a conversation.
+        text = sample.text.removesuffix(self._tokenizer.eos_token or "")
+        if prompt.startswith(text) and self.find_stop_token() not in (None, self._tokenizer.eos_token_id):
+            return [(start, min(end, len(text))) for start, end in sample.answers]
+        return []
 
     def _render_answer(
         self, renderer: "_Renderer", history: list[Message], message: Message, variables: Variables, prompt: str
