@@ -1,6 +1,6 @@
 """Compares preprocessing with TRL's on published chat templates, and the losses of a published model with a plain loop.
 
-Run it with `make test SUITE=trl`. It installs TRL and downloads the model.
+Run it with `make test SUITE=trl`. It downloads the model.
 """
 
 import json
@@ -18,7 +18,6 @@ from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK
 from ciuic_trainer.preparation.encoder import Encoder
 from ciuic_trainer.preparation.examples import parse_example
-from tests.benchmarks import environments
 from tests.component.train.test_fine_tuning import LINES, train_with_plain_loop
 from tests.support.chat_models import make_messages
 from tests.support.processes.ranks import call, job
@@ -62,9 +61,8 @@ def references(model: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("trl")
     (directory / "records.json").write_text(json.dumps(FORMATS))
     script = Path(__file__).parents[2] / "support/workloads/trl_preprocessing.py"
-    python = environments.install("trl", sys.executable) / "bin/python"
     arguments = [model, str(directory / "records.json"), str(directory), *TEMPLATES]
-    subprocess.run([python, "-P", script, *arguments], check=True)
+    subprocess.run([sys.executable, "-P", script, *arguments], check=True)
     return directory
 
 
