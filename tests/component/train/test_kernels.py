@@ -87,7 +87,7 @@ def test_kernel_gives_the_same_gradients(
 
 
 def measure_loss_error() -> float:
-    """Return the largest error in the loss of confident predictions, relative to fp64."""
+    """Return the largest error in the loss and gradient of confident predictions, compared with fp64."""
     import torch
 
     from ciuic_trainer.kernels.chunked_loss import compute_token_losses
@@ -95,8 +95,10 @@ def measure_loss_error() -> float:
     logits = torch.randn(4, 129_280, generator=torch.Generator().manual_seed(0))
     logits[:, 0] = 18
     labels = torch.tensor([0, 1, -100, 2])
-    expected = torch.nn.functional.cross_entropy(logits.double(), labels, reduction="none")
-    return float((compute_token_losses(logits, labels) - expected).abs().max())
+    expected = torch.nn.functional.cross_entropy(logits.requires_grad_().double(), labels, reduction="none")
+    errors = compute_token_losses(logits, labels) - expected
+    (gradient_errors,) = torch.autograd.grad(errors.sum(), logits)
+    return max(errors.abs().max().item(), gradient_errors.abs().max().item())
 
 
 def test_loss_includes_the_smallest_probabilities(context: ForkServerContext) -> None:

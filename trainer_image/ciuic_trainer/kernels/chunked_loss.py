@@ -38,13 +38,12 @@ class _ChunkedLoss:
 def compute_token_losses(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
     """Map logits of shape (tokens, vocabulary) to fp32 losses of shape (tokens,). A label of -100 gives 0."""
     log_probabilities = logits.float().log_softmax(dim=1)
-    losses = nll_loss(log_probabilities, labels, reduction="none")
-    if losses.device.type != "cpu":
-        return losses
-    # On a CPU, log_softmax keeps running sums in which the smallest probabilities are rounded away. With 49,152 tokens,
-    # the loss is about 2e-5 too low. `sum` adds in a cascade, so it measures this error.
-    error = log_probabilities.detach().exp().sum(dim=1).log()
-    return losses + error.where(labels >= 0, 0)
+    if logits.device.type == "cpu":
+        # The running sums of log_softmax round away the smallest probabilities, which makes a typical loss 2e-5 too low.
+        # `sum` adds in a cascade and is accurate. Writing to `data` also corrects the copy that the backward pass reads.
+        values = log_probabilities.data
+        values -= values.exp().sum(dim=1, keepdim=True).log()
+    return nll_loss(log_probabilities, labels, reduction="none")
 
 
 def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> torch.Tensor:
