@@ -14,6 +14,7 @@ from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer, models, processors
 
 from ciuic.errors import ConfigurationError
+from ciuic_api.training.spec import Columns
 from ciuic_trainer.commands.tokenize import Options, main, tokenize
 from ciuic_trainer.data.dataset import (
     DOCUMENT_START,
@@ -26,7 +27,10 @@ from ciuic_trainer.data.dataset import (
     read_manifest,
 )
 from ciuic_trainer.preparation import builder, readers
+from ciuic_trainer.preparation.builder import read_examples
+from ciuic_trainer.preparation.conversation import Conversation
 from ciuic_trainer.preparation.encoder import END_TOKEN
+from ciuic_trainer.preparation.omissions import Omissions
 from ciuic_trainer.preparation.raw_files import find_local_files
 
 OPTIONS = Options(vocabulary=300, document_lines=1, held_out_every=4)
@@ -139,6 +143,21 @@ def test_invalid_records_are_counted(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert f"3 of 15 records are invalid and were skipped. For example, {file} line 1 is not" in output
     assert "these columns are not used: 'id';" in output
     assert decoded(tmp_path / "out", read_manifest(tmp_path / "out"), Split.HELD_OUT) == TEXTS[3::4]
+
+
+def test_a_named_column_that_no_record_has_is_an_error(tmp_path: Path) -> None:
+    file = tmp_path / "a.jsonl"
+    file.write_text('{"query": "1 + 1?", "response": 2}\n{"query": "1 + 2?", "steps": "Add.", "response": 3}\n')
+
+    def read(name: str) -> list[object]:
+        options = replace(OPTIONS, columns=Columns(reasoning=name))
+        return [
+            example for _, example in read_examples(find_local_files(str(file)), options, lambda *_: None, Omissions())
+        ]
+
+    assert [type(example) for example in read("steps")] == [Conversation, Conversation]
+    with pytest.raises(ConfigurationError, match=r"has the column 'step', .* The unused columns are 'steps'"):
+        read("step")
 
 
 def test_existing_token_files_are_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,7 @@ from ciuic_trainer.data.packing import RECORD_DTYPE
 
 from .conversation import InvalidRecordError
 from .encoder import Encoder
-from .examples import Example, Text, parse_example
+from .examples import Example, Text, format_columns, parse_example
 from .omissions import Omissions
 from .raw_files import TOKEN_SUFFIXES, RawFile, split_suffixes
 from .readers import OnRead, read_records, read_token_documents
@@ -140,6 +140,7 @@ def read_examples(
 ) -> Iterator[Located]:
     """Yield the examples of all files, which must be either all text or all conversations. Raises ConfigurationError."""
     first_locations: dict[bool, str] = {}
+    unseen_columns: dict[str, str] = options.columns.to_json() if options.columns else {}
     for file in files:
         for location, value in read_records(file, options.field, options.document_lines, on_read):
             try:
@@ -151,6 +152,8 @@ def read_examples(
             except InvalidRecordError as error:
                 yield location, Invalid(f"{location} {error}")
                 continue
+            if unseen_columns and isinstance(value, dict):
+                unseen_columns = {purpose: name for purpose, name in unseen_columns.items() if name not in value}
             first_locations.setdefault(isinstance(example, Text), location)
             if len(first_locations) > 1:
                 raise ConfigurationError(
@@ -158,6 +161,17 @@ def read_examples(
                     " separate training.data.sources"
                 )
             yield location, example
+    # A single record may lack an optional column. If all do, its name is probably misspelled, and content would be lost.
+    has_conversations = False in first_locations
+    if has_conversations and unseen_columns:
+        purpose, name = next(iter(unseen_columns.items()))
+        unused = (
+            f" The unused columns are {format_columns(omissions.unused_columns)}." if omissions.unused_columns else ""
+        )
+        raise ConfigurationError(
+            f"No record of {files[0].name} has the column {name!r}, which training.data.columns or --columns names as"
+            f" `{purpose}`.{unused} Correct the name, or add the column to one record; its value may be null."
+        )
 
 
 def _drop_invalid(records: Iterator[Encoded], policy: OnInvalid, omissions: Omissions) -> Iterator[list[Tokens]]:
@@ -170,10 +184,11 @@ def _drop_invalid(records: Iterator[Encoded], policy: OnInvalid, omissions: Omis
             omissions.add_invalid_record(record.problem)
         else:
             later = [isinstance(other, Invalid) for other in itertools.islice(records, COUNTED_RECORDS)]
-            raise ConfigurationError(
-                f"{record.problem}. Invalid records: {1 + sum(later):,} of the first {omissions.records + len(later):,}. To"
-                " leave them out, set training.data.onInvalid or --on-invalid to Skip"
-            )
+            invalid, checked = 1 + sum(later), omissions.records + len(later)
+            message = f"{record.problem}. Invalid records: {invalid:,} of the first {checked:,}."
+            if invalid < checked:
+                message += " To leave them out, set training.data.onInvalid or --on-invalid to Skip"
+            raise ConfigurationError(message)
 
 
 def _encode_all(encoder: Encoder, examples: Iterator[Located]) -> Iterator[Encoded]:

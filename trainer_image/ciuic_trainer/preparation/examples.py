@@ -106,6 +106,8 @@ class _Row:
 
     def take_string(self, purpose: str) -> str:
         value = self.take(purpose)
+        if purpose == "response" and type(value) is int:  # JSON files hold the answers of arithmetic tasks as numbers.
+            return str(value)
         if not isinstance(value, str | None):
             raise InvalidRecordError(f"has {type(value).__name__} in {self.names[purpose]!r}; it must be a string")
         return value or ""
