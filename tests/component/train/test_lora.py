@@ -268,8 +268,11 @@ def test_patterns_select_whole_name_components(context: ForkServerContext) -> No
         {"freeze": ["*"]},
         {"lora": {"targetModules": ["experts"]}},
         {"lora": output_projection, "freeze": ["self_attn"]},
+        {"lora": {"targetModules": ["all-linear"]}},
+        {"lora": {}},
     ]
-    adapted, partly_adapted, head, typo, everything, experts, frozen = call(context, plan, cases)
+    adapted, partly_adapted, head, typo, everything, experts, frozen, all_linear, default = call(context, plan, cases)
+    assert all_linear == default
     assert (adapted, partly_adapted, head) == (3 * 2 * 128, 2 * 128, 1024 * 64)
     assert "'embed' matches no parameter" in typo and "model.layers.*.self_attn.o_proj.weight" in typo
     assert "nothing is trained" in everything

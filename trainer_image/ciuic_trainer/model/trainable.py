@@ -36,6 +36,8 @@ _ADAPTER_SUFFIXES = (".lora_A.default.weight", ".lora_B.default.weight")
 _DIGEST_ELEMENTS = 2**24
 """Frozen weights are converted to fp32 in pieces of this size."""
 _MAX_LISTED_NAMES = 16
+_ALL_LAYERS = ("all-linear", "all")
+"""peft and LLaMA-Factory use these names for the default selection."""
 
 
 def freeze_indexers(model: Any) -> None:
@@ -67,7 +69,8 @@ def select_adapted_layers(model: Any, lora: Lora) -> list[str]:
             f"training.lora: the decoder layers of {model.config.model_type} have no plain linear layers; remove it"
         )
     field = "training.lora.targetModules"
-    targets = _match_names(list(layers), lora.target_modules or ("*",), field, "linear layer that can have an adapter")
+    patterns = ["*" if pattern in _ALL_LAYERS else pattern for pattern in lora.target_modules or ("*",)]
+    targets = _match_names(list(layers), patterns, field, "linear layer that can have an adapter")
     selected = [name for name, layer in layers.items() if name in targets and layer.weight.requires_grad]
     if not selected:
         raise ConfigurationError(f"{field} matches only frozen layers; change it or training.freeze")
