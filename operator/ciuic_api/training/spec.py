@@ -657,7 +657,7 @@ class Training(Schema):
         if self.exports_best() and not (self.eval.every_steps and self.saves_best()):
             return (
                 "training.export.checkpoint is Best, but the job saves no evaluated checkpoints; provide held-out data or"
-                " eval.path, and remove eval.everySteps: 0 and eval.saveBest: false"
+                " eval.path, and do not set eval.everySteps to 0 or eval.saveBest to false"
             )
         settings = {
             "export.checkpoint": self.exports_best(),
