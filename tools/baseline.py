@@ -43,7 +43,7 @@ ROOT = Path(__file__).resolve().parents[1]
 BASELINE_FILE = ROOT / "tests/golden/baseline.json"
 
 MODELS: dict[str, type[Schema]] = {"spec": JobSpec, "status": JobStatus, "nodeRecord": VerdictRecord}
-STRUCTS = {
+STRUCTS: dict[str, Any] = {
     "wire.report": messages.Report,
     "wire.directive": messages.Directive,
     "wire.config": AgentConfig,

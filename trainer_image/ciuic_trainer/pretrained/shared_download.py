@@ -106,7 +106,7 @@ class SharedWeightFiles:
         answers = self._send([self._serve(request) for request in requests])
         contents: dict[ObjectRange, memoryview] = {}
         for pieces, answer in zip(by_owner, answers, strict=True):
-            parts = answer.split([piece.size_bytes for piece in pieces])
+            parts = answer.split_with_sizes([piece.size_bytes for piece in pieces])
             contents |= {piece: part.clone().numpy().data for piece, part in zip(pieces, parts, strict=True)}
         return [contents[piece] for piece in batch]
 
@@ -126,4 +126,4 @@ class SharedWeightFiles:
         sent = torch.cat([tensor.flatten() for tensor in outgoing]).to(self._device)
         received = sent.new_empty(sum(expected))
         torch.distributed.all_to_all_single(received, sent, expected, sizes)
-        return received.cpu().split(expected)
+        return received.cpu().split_with_sizes(expected)
