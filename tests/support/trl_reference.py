@@ -12,17 +12,24 @@ from ciuic_api.training.spec import Training
 MODEL_ID = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
-def read_samples(training: Training, dataset: Path) -> list[list[int]]:
-    """Return the tokens of all samples of a job with one rank, in the order of training."""
-    from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
+def read_samples(training: Training, dataset: Path) -> list[dict[str, list[int]]]:
+    """Return the `input_ids` and `labels` of all samples of a job with one rank, in the order of training."""
+    import numpy as np
+
+    from ciuic_trainer.data.batch import IGNORED_LABEL
+    from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK, Split, TokenSplit, read_batch
     from ciuic_trainer.data.mixture import Mixture
     from ciuic_trainer.data.sampler import build_sample_order
     from ciuic_trainer.data.sources import LocalFiles
 
     split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
     order = build_sample_order(split.sizes, training.seed, Mixture())
-    rows = read_batch(split, order, 0, training.get_steps() * training.get_micro_batch_size()) & TOKEN_MASK
-    return [row.tolist() for row in rows]
+    rows = read_batch(split, order, 0, training.get_steps() * training.get_micro_batch_size())
+    tokens = rows & TOKEN_MASK
+    labels = np.where(rows & NO_LOSS, IGNORED_LABEL, tokens)  # For example, no token predicts the start of a document.
+    return [
+        {"input_ids": ids, "labels": targets} for ids, targets in zip(tokens.tolist(), labels.tolist(), strict=True)
+    ]
 
 
 def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[list[float], list[float]]:

@@ -23,7 +23,7 @@ def list_records_in_order(training: Training, dataset: Path) -> list[dict[str, A
 
     tokenizer: Any = AutoTokenizer.from_pretrained(training.model.pretrained)
     records = [json.loads(line) for line in CHAT_FILE.read_text().splitlines()]
-    texts = tokenizer.batch_decode(read_samples(training, dataset))
+    texts = tokenizer.batch_decode([sample["input_ids"] for sample in read_samples(training, dataset)])
     return [record for text in texts for record in records if record["messages"][0]["content"] in text]
 
 
