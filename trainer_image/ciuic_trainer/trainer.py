@@ -261,7 +261,7 @@ class Trainer:
             self.started_with_save_best = can_save and training.saves_best() and self.pretrained is not None
             return training
         self.started_with_save_best = restored.saves_best
-        if is_default and not restored.saves_best:
+        if is_default and training.saves_best() and not restored.saves_best:
             return training.model_copy(update={"eval": training.eval.model_copy(update={"save_best": False})})
         return training
 

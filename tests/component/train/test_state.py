@@ -26,6 +26,7 @@ MAY_DIFFER = {
     r"evaluation\._order|sources\.\d+\._(tokens|expected|verified)": "read when an evaluation needs it",
     r"checkpoints\._writer\._(commit_task|mapped)": "progress and buffer of the latest snapshot",
     r"stepper\.step_hook\._classify": "guard state from before the previous step",
+    r"is_legacy_moe|stepper\.balance\._counts_padding": "a run without padding or published routers stores the old version",
 }
 """These attribute paths may differ. Each value explains why training does not depend on them."""
 
