@@ -35,72 +35,50 @@ not_in_nav: decisions/*
 
 nav:
   - Home: index.md
-  - Quick start: quick-start.md
-  - Run a project: run.md
-  - working-with-jobs.md
-  - logs.md
-  - Your own script:
-      - Overview: custom-scripts.md
-      - custom-scripts/images.md
-      - custom-scripts/projects.md
-      - custom-scripts/launchers.md
-      - custom-scripts/ray.md
-      - custom-scripts/checkpoints.md
-      - custom-scripts/megatron.md
-      - custom-scripts/resuming.md
-      - custom-scripts/heartbeats.md
-      - custom-scripts/metrics.md
-      - custom-scripts/stopping.md
-      - custom-scripts/automatic-saves.md
-      - custom-scripts/frameworks.md
-      - custom-scripts/startup-hook.md
-      - custom-scripts/fast-restarts.md
-      - custom-scripts/python-api.md
-      - custom-scripts/migration.md
-      - custom-scripts/compatibility.md
-  - Train:
-      - fine-tuning.md
-      - supported-models.md
-      - lora.md
-      - pre-training.md
-      - data.md
-      - Trainer settings: training.md
-      - deepspeed.md
-      - elastic.md
-      - managing-checkpoints.md
-      - trainer-image.md
-  - Operate:
-      - Installation:
-          - Install: operations.md
-          - defaults.md
-          - upgrades.md
-          - releasing.md
-          - selftest.md
-          - Security: source/SECURITY.md
-          - secrets.md
+  - Tutorial: quick-start.md
+  - Guides:
+      - Run a directory: guides/run.md
+      - Bring an image and data: guides/images-and-data.md
+      - Protect your own script: guides/own-script.md
+      - Megatron: guides/megatron.md
+      - Ray and verl: guides/ray.md
+      - Fine-tune a model: guides/fine-tune.md
+      - LoRA: guides/lora.md
+      - Find out why a job failed or is slow: guides/diagnose.md
+      - Manage jobs and get results: guides/manage-jobs.md
+      - Install: guides/install.md
+      - Upgrade: guides/upgrade.md
+      - First day on GPUs: guides/first-day-on-gpus.md
+  - Topics:
+      - Your own script:
+          - scripts/launchers.md
+          - scripts/checkpoints.md
+          - scripts/saves.md
+          - scripts/heartbeats.md
+          - scripts/startup-hook.md
+          - scripts/compatibility.md
+      - The built-in trainer:
+          - training.md
+          - data.md
+          - supported-models.md
+          - deepspeed.md
+          - elastic.md
       - Running jobs:
+          - recovery.md
           - scheduling.md
           - updating-jobs.md
-          - recovery.md
-          - drains.md
-          - node-health.md
-          - Bad nodes: bad-nodes.md
-      - Monitoring:
+          - managing-checkpoints.md
           - dashboard.md
+          - troubleshooting.md
+      - Running the cluster:
+          - operations.md
+          - storage.md
+          - network.md
+          - cpus-and-memory.md
+          - node-health.md
           - monitoring.md
           - alerts.md
-          - gpu-metrics.md
-          - stragglers.md
-      - Storage:
-          - object-stores.md
-          - volumes.md
-          - transfers.md
-      - Network and nodes:
-          - preflight.md
-          - rdma.md
-          - cpus-and-memory.md
-          - huge-pages.md
-  - Troubleshooting: troubleshooting.md
+          - Security: source/SECURITY.md
   - Reference:
       - API: api.md
       - Command line: cli.md
@@ -114,10 +92,31 @@ nav:
           - benchmarks.md
           - soak.md
           - article-tricks.md
-      - Development:
-          - architecture.md
-          - Decision records: decisions/index.md
-          - Contributing: source/CONTRIBUTING.md
+  - Design:
+      - design/index.md
+      - design/control-loop.md
+      - design/fault-detection.md
+      - design/recovery.md
+      - design/checkpoints.md
+      - design/scripts.md
+      - design/trainer.md
+      - design/placement.md
+      - design/tenants-and-upgrades.md
+      - design/tools-and-tests.md
+      - Contributing: source/CONTRIBUTING.md
+      - releasing.md
   - 中文:
       - 简介: zh/index.md
       - 快速入门: zh/quick-start.md
+      - zh/guides/run.md
+      - zh/guides/images-and-data.md
+      - zh/guides/own-script.md
+      - zh/guides/megatron.md
+      - zh/guides/ray.md
+      - zh/guides/fine-tune.md
+      - zh/guides/lora.md
+      - zh/guides/diagnose.md
+      - zh/guides/manage-jobs.md
+      - zh/guides/install.md
+      - zh/guides/upgrade.md
+      - zh/guides/first-day-on-gpus.md

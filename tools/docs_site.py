@@ -14,7 +14,7 @@ from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).parent.parent
 HOME_PAGES = {"README.md": "index.md", "README.zh-CN.md": "zh/index.md"}
-TASK_GUIDES = ("docs/run.md", "docs/working-with-jobs.md")
+TASK_GUIDES = ("docs/guides/", "docs/zh/guides/")
 LINK_TARGET = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+")
 _sources: dict[str, str] = {}
 """The repository path of each page in the site."""
@@ -72,7 +72,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     path, directory = _sources[page.file.src_uri], posixpath.dirname(page.file.src_uri) or "."
     if not has_links(path) or path.startswith("docs/decisions/") or path == "CHANGELOG.md":
         page.meta["search"] = {"exclude": True}  # These pages would displace the guides.
-    elif path in TASK_GUIDES:
+    elif path.startswith(TASK_GUIDES):
         page.meta["search"] = {"boost": 3}
     if not has_links(path):
         return markdown

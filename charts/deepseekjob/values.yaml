@@ -114,7 +114,7 @@ correlatedFailures:
   # The total backoff per job. After it, the restart limits and crash-loop detection apply again. 0 turns this off.
   maxBackoffSeconds: 1800
 
-# When a job finds a faulty node, new pods in its namespace prefer other nodes. See docs/bad-nodes.md.
+# When a job finds a faulty node, new pods in its namespace prefer other nodes. See docs/node-health.md.
 badNodes:
   # How long such a verdict lasts.
   lifetimeSeconds: 86400
@@ -153,7 +153,7 @@ nodeHealth:
   maxFlaggedPercent: 50
 
 # Setting `enabled` or `defrag` installs a DaemonSet that changes the file of that name in /sys/kernel/mm/transparent_hugepage
-# and restores it when removed. This affects every workload on the selected nodes. See docs/huge-pages.md.
+# and restores it when removed. This affects every workload on the selected nodes. See docs/cpus-and-memory.md.
 transparentHugePages:
   # always, madvise or never.
   enabled: ""

@@ -55,7 +55,7 @@ spec:
   network:
     interface: ib0 # the node's interface for NCCL and Gloo
     rdma:
-      mode: HostNetwork # exposes the node's ib0; see docs/rdma.md for the other modes
+      mode: HostNetwork # exposes the node's ib0; see docs/network.md for the other modes
       resourceName: rdma/hca_shared_devices_a # from the RDMA shared device plugin
       require: true # never train over TCP
 

@@ -1,5 +1,5 @@
 # Fine-tunes all weights of Qwen3-8B on one node with 8 GPUs of 80 GB, and exports it. Set the bucket and the Secret, and
-# upload your conversations in the format of chat.jsonl. See docs/fine-tuning.md.
+# upload your conversations in the format of chat.jsonl. See docs/guides/fine-tune.md.
 #
 #   kubectl apply -f deploy/examples/fine-tune-gpu.yaml
 #   kubectl deepseek status fine-tune-gpu --watch

@@ -1,4 +1,4 @@
-# Fine-tunes a published chat model on two CPU ranks and exports it. Upload chat.jsonl first; see docs/fine-tuning.md.
+# Fine-tunes a published chat model on two CPU ranks and exports it. Upload chat.jsonl first; see docs/guides/fine-tune.md.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:

@@ -1,4 +1,4 @@
-# Trains LoRA adapters for a published chat model on two CPU ranks. Upload chat.jsonl first; see docs/lora.md.
+# Trains LoRA adapters for a published chat model on two CPU ranks. Upload chat.jsonl first; see docs/guides/lora.md.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:

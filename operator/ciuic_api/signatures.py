@@ -308,8 +308,8 @@ RDMA_MEMORY_LOCK_FAILED = Signature(
     Scope.SPEC,
     Text("NCCL cannot lock memory for RDMA.", "NCCL 无法为 RDMA 锁定内存。"),
     Text(
-        "Raise the container runtime's locked memory limit, or run as root with IPC_LOCK. See docs/rdma.md.",
-        "请提高容器运行时的锁定内存上限，或以 root 身份并带 IPC_LOCK 权限运行。参见 docs/rdma.md。",
+        "Raise the container runtime's locked memory limit, or run as root with IPC_LOCK. See docs/network.md.",
+        "请提高容器运行时的锁定内存上限，或以 root 身份并带 IPC_LOCK 权限运行。参见 docs/network.md。",
     ),
     pattern=r"ibv_(?:reg_mr|create_cq|create_qp)\w* failed with error Cannot allocate memory",
     symptom="`ibv_reg_mr failed with error Cannot allocate memory`",

@@ -2185,7 +2185,7 @@ spec:
                       mode:
                         type: string
                         description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
-                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/rdma.md.'
+                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/network.md.'
                         default: None
                         enum:
                         - None
@@ -3249,7 +3249,7 @@ spec:
                       properties:
                         code:
                           type: string
-                          description: A stable identifier of the problem. See docs/preflight.md.
+                          description: A stable identifier of the problem. See docs/network.md.
                           maxLength: 80
                         severity:
                           type: string

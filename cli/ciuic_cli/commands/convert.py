@@ -40,7 +40,7 @@ def convert_file(
         comments = "".join(f"# Review: {line}\n" for note in notes for line in note.splitlines())
         texts.append(comments + dump_document(job))
     sys.stdout.write("---\n".join(texts))
-    print_hint("To recover from checkpoints in S3, add spec.checkpoint. See docs/custom-scripts/checkpoints.md.")
+    print_hint("To recover from checkpoints in S3, add spec.checkpoint. See docs/scripts/checkpoints.md.")
 
 
 def _read_objects(file: Path) -> list[Any]:

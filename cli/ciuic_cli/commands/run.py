@@ -197,7 +197,7 @@ def _complete_job(cluster: Cluster, job: Json) -> tuple[Json, RunLocation]:
     if location is None:
         raise CliError(
             f"namespace {cluster.namespace} has no default store for the code and the results; add --store s3://BUCKET/PREFIX"
-            " --store-secret NAME, or --store pvc://CLAIM/PREFIX. To set it once, see docs/run.md"
+            " --store-secret NAME, or --store pvc://CLAIM/PREFIX. To set it once, see docs/guides/run.md"
         )
     for warning in submit.validate_job(job, "the job"):
         print_warning(warning)

@@ -102,7 +102,7 @@ class SelfTest:
         fraction = megabits / port_megabits
         detail += f" That is {fraction:.0%} of the {port_megabits / 1000:g} Gbit/s of a pod's RDMA ports."
         if fraction < MIN_PORT_FRACTION:
-            return Result(Outcome.WARN, f"{detail} Check GPUDirect RDMA, PCIe and the switches. See docs/rdma.md.")
+            return Result(Outcome.WARN, f"{detail} Check GPUDirect RDMA, PCIe and the switches. See docs/network.md.")
         return Result(Outcome.PASS, detail)
 
     def _check_training(self) -> Result:
@@ -126,7 +126,7 @@ class SelfTest:
         if transport == "RDMA":
             return _judge_gpu_direct(self._job["status"].get("gpuDirectRdma"))
         if spec.get("network", {}).get("rdma", {}).get("mode", "None") != "None":
-            return Result(Outcome.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/rdma.md.")
+            return Result(Outcome.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/network.md.")
         return Result(Outcome.PASS, "Collectives use TCP sockets. RDMA was not requested.")
 
     def _check_kill(self) -> Result:

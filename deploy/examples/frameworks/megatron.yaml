@@ -1,5 +1,5 @@
 # Megatron-LM, unmodified. The first start loads the weights in /models/base, and each restart continues from the job's own
-# checkpoint. Replace the image, the model's flags, the volume claim and the bucket. See docs/custom-scripts/megatron.md.
+# checkpoint. Replace the image, the model's flags, the volume claim and the bucket. See docs/guides/megatron.md.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:

@@ -1,4 +1,4 @@
-# A Ray driver with one training actor in each pod. It imports nothing of ours. See docs/custom-scripts/ray.md.
+# A Ray driver with one training actor in each pod. It imports nothing of ours. See docs/guides/ray.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,7 +1,7 @@
 """Take real frameworks through crashes, hangs, lost pods, drains and suspensions. It needs root.
 
 Each module in `frameworks/` exports a tuple `FRAMEWORKS`. The variable FRAMEWORKS is a comma-separated filter. Each framework
-writes its row in docs/custom-scripts/compatibility.md as soon as it has run, so an interrupted suite loses one at most. The
+writes its row in docs/scripts/compatibility.md as soon as it has run, so an interrupted suite loses one at most. The
 files and logs of a run with a failure are kept.
 """
 
@@ -24,7 +24,7 @@ from tests.support import ROOT
 from tests.support.processes import api_server, operator_process
 from tests.support.processes.s3_server import S3Server
 
-PAGE = ROOT / "docs/custom-scripts/compatibility.md"
+PAGE = ROOT / "docs/scripts/compatibility.md"
 
 
 def list_frameworks() -> dict[str, Framework]:

@@ -1,6 +1,6 @@
 """The commit and ownership protocol holds on two S3 servers, on vendor dialects and on a directory.
 
-To test your own store instead, set CONFORMANCE_URL as described in docs/object-stores.md.
+To test your own store instead, set CONFORMANCE_URL as described in docs/storage.md.
 """
 
 import itertools
