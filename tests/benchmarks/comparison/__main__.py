@@ -1,4 +1,4 @@
-"""Measure the time lost per failure under several launchers, and write docs/comparison.md and the tables in the READMEs.
+"""Measure the time lost per failure under several launchers, and write docs/comparison.md and the chart in the READMEs.
 
 SCHEMES is a comma-separated filter; the samples of the other schemes are kept. ROUNDS (default 1) is the number of jobs
 per scheme, and MINUTES limits the whole run. Results are saved after each job. Logs, and samples that cannot be published

@@ -1,4 +1,4 @@
-"""Turns the raw samples into the results in docs/comparison.md and the headline tables of the READMEs.
+"""Turns the raw samples into the results in docs/comparison.md and the chart of the READMEs.
 
 A measured loss is detection, restart and repeated work. A calculated loss keeps the measured detection and restart, and
 replaces the repeated work with its expected value, half the time between two saves.
@@ -9,6 +9,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from tests.benchmarks.comparison.chart import Bar, render_chart
 from tests.benchmarks.comparison.results import Fault, Recovery, Results, Sample
 from tests.support import ROOT
 
@@ -279,55 +280,37 @@ def render_results(results: Results) -> str:
     return "\n\n".join(parts)
 
 
-@dataclass(frozen=True)
-class Headline:
-    """The texts of one README."""
-
-    header: tuple[str, ...]
-    ratio: str
-    summary: str
-    unknown: str
-
-
 HEADLINES = {
-    "README.md": Headline(
-        ("Time lost per failure", "Crash", "Hang", "Lost node", "Drain", "Time spent saving"),
-        "Best peer ÷ DeepSeekJob (target: 10x)",
-        "From a kill to the next step, the best peer takes {} as long for this script and {} for LLaMA-Factory (target: 5x).",
-        UNKNOWN,
-    ),
-    "README.zh-CN.md": Headline(
-        ("每次故障损失的时间", "崩溃", "卡死", "节点丢失", "节点排空", "保存耗时占比"),
-        "最佳对比方案 ÷ DeepSeekJob（目标：10x）",
-        "从进程被杀到完成下一步，最佳对比方案的耗时在该脚本上是 DeepSeekJob 的 {}，在 LLaMA-Factory 上是 {}（目标：5x）。",
-        "未测量",
-    ),
+    "README.md": "From a kill to the next step, the best peer takes {} as long for this script and {} for LLaMA-Factory.",
+    "README.zh-CN.md": "从进程被杀到完成下一步，最佳对比方案的耗时在该脚本上是 DeepSeekJob 的 {}，在 LLaMA-Factory 上是 {}。",
 }
 
 
-def render_headline(results: Results, texts: Headline) -> str:
-    comparison = Comparison(results)
-    lines: list[Sequence[object]] = [
-        (
-            row.title,
-            *(row.calculate_loss(fault, LONG_INTERVAL_SECONDS) for fault in Fault),
-            format_percent(row.calculate_overhead(LONG_INTERVAL_SECONDS)),
-        )
-        for row in comparison.rows
-    ]
-    lines.append((texts.ratio, *(format_ratio(comparison.compare_fault(fault)) for fault in Fault), ""))
-    text = render_table(texts.header, lines)
-    if results.samples:
-        ratios = (format_ratio(ratio) or f"({UNKNOWN})" for ratio in comparison.compare_restarts())
-        text += f"\n\n{texts.summary.format(*ratios)}"
-    return text.replace(UNKNOWN, texts.unknown)
+def render_losses(comparison: Comparison) -> str:
+    """Return the chart of the calculated losses. It leaves out what was not measured."""
+    interval = comparison.ours.automatic_interval_seconds or LONG_INTERVAL_SECONDS
+    panels: dict[str, list[Bar]] = {}
+    for fault in Fault:
+        for row in comparison.rows:
+            loss, frequent = row.calculate_loss(fault, LONG_INTERVAL_SECONDS), row.calculate_loss(fault, interval)
+            if loss is not None and frequent is not None:
+                peer_seconds = None if row is comparison.ours else frequent.seconds
+                bar = Bar(row.title.strip("*"), loss.seconds, str(loss), peer_seconds)
+                panels.setdefault(fault.capitalize(), []).append(bar)
+    legend = ("The script saves every 10 minutes", f"The script is changed to save every {interval:.0f} s")
+    return render_chart(panels, legend)
 
 
 def render_pages(results: Results) -> dict[str, str]:
-    """Return the new text of each page, by its path in the repository."""
-    parts = {name: render_headline(results, texts) for name, texts in HEADLINES.items()}
+    """Return the new text of each page and of the chart, by its path in the repository."""
+    comparison = Comparison(results)
+    ratios = [format_ratio(ratio) or f"({UNKNOWN})" for ratio in comparison.compare_restarts()]
+    parts = {name: text.format(*ratios) for name, text in HEADLINES.items()}
     parts["docs/comparison.md"] = render_results(results)
-    return {name: GENERATED.sub(f"\n{part}\n\n", (ROOT / name).read_text()) for name, part in parts.items()}
+    pages = {name: GENERATED.sub(f"\n{part}\n\n", (ROOT / name).read_text()) for name, part in parts.items()}
+    if any(row.get_downtime(fault) for row in comparison.rows for fault in Fault):
+        pages["docs/images/comparison.svg"] = render_losses(comparison)
+    return pages
 
 
 def read_results() -> Results:
