@@ -1,7 +1,7 @@
 """Describes the interfaces that must stay compatible between releases, and compares them with the recorded baseline.
 
 `python -m tools.baseline` records the current commit as the baseline. `tests/contract/test_baseline.py` then allows only
-additions, and the suite `upgrade` upgrades from that commit. See decision 0094.
+additions, and the suite `upgrade` upgrades from that commit. See docs/design/tenants-and-upgrades.md.
 
 A description maps the path of each field, such as `spec.runPolicy.suspend`, to its facts: the JSON Schema keywords that
 constrain it. Class names do not appear, so they can change freely.

@@ -1,4 +1,4 @@
-"""The retention policy, as pure functions that select what to delete from the store. See decision 0095.
+"""The retention policy, as pure functions that select what to delete from the store. See docs/design/tenants-and-upgrades.md.
 
 In all functions, `tip` is the attempt whose lineage is current and `attempts` are the known links of that lineage.
 

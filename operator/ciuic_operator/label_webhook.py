@@ -1,7 +1,7 @@
 """A mutating admission webhook moves the label `ciuic.io/checkpoint-path` into `spec.checkpoint.path`.
 
 An S3 URL is not a valid label value, but the API server calls mutating webhooks before it validates labels.
-See docs/decisions/0006-checkpoint-path-as-label.md.
+See docs/design/control-loop.md.
 """
 
 import asyncio

@@ -351,7 +351,7 @@ The load average was {load}. On the same machine, {CLIENTS} processes simulate {
 that send heartbeats over TLS. The agent server, authenticator, reconcile loops and planner are real.
 There is no API server, so the cost of writing statuses and of recording curves for the dashboard is not included.
 The measurement begins with the first report of every agent, as after an operator restart. See
-[the design](decisions/0052-operator-headroom.md) for how heartbeats are paced.
+[the design](design/control-loop.md#a-reconcile-pass) for how heartbeats are paced.
 
 | measurement | result |
 | --- | --- |

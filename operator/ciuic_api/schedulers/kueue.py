@@ -1,7 +1,7 @@
 """The adapter for Kueue. A job with a queue label gets one Workload, which covers its rank pods and spares.
 
 Kueue has no controller for DeepSeekJobs, so this module does what Kueue 0.17 does for the job types that it supports
-itself: it applies the assigned flavors to pods, reports readiness, and gives back the quota. See decision 0046.
+itself: it applies the assigned flavors to pods, reports readiness, and gives back the quota. See docs/design/placement.md.
 """
 
 import enum

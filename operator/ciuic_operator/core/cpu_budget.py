@@ -7,7 +7,7 @@ and is never failed or restarted for it.
 Budgets grow with the number of pods, not with the number of jobs. They count the CPU time of the thread without garbage
 collection, so neither a busy host nor the memory of other jobs uses them up. They are not repaid while the thread waits
 for a core. An operator that gets half a core would otherwise grant all of it to the tenants that use their whole budgets.
-See docs/decisions/0092-bounded-work.md.
+See docs/design/tenants-and-upgrades.md.
 """
 
 import abc

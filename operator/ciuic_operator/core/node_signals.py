@@ -13,7 +13,7 @@ Invariants
 - A pod leaves only if it has somewhere to go, unless its node terminates. A wrong signal can therefore not stop training.
 - A signal has no state of its own. When it clears, the node is usable again.
 
-See decision 0089.
+See docs/design/placement.md.
 """
 
 import enum

@@ -1,4 +1,7 @@
-"""Moves the blame for a communication error from the rank that reports it to the peer that it names. See decision 0088."""
+"""Moves the blame for a communication error from the rank that reports it to the peer that it names.
+
+See docs/design/fault-detection.md.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

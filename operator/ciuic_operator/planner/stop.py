@@ -28,7 +28,7 @@ Invariants
 - The deadline only turns PENDING into IMPOSSIBLE. A rule that keeps its pods gets SAVED whenever the store recovers.
 
 Failures do not use the protocol: a collective save cannot finish without all ranks, so they are killed at once. Neither does
-the deletion of a job, where the pods get SIGTERM from Kubernetes and the agents save on their own. See decision 0021.
+the deletion of a job, where the pods get SIGTERM from Kubernetes and the agents save on their own. See docs/design/recovery.md.
 """
 
 import enum

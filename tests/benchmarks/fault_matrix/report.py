@@ -162,7 +162,7 @@ All injections are counted. With fewer than 20 injections, the p95 is the slowes
 
 A single-pod job has no peer to detect a lost node, so detection takes almost a minute. The hang targets do not apply
 to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count as hangs after
-10 minutes at the earliest. See [decision 0011](decisions/0011-hang-detection.md).
+10 minutes at the earliest. See [the design](design/fault-detection.md#hangs).
 
 ## Method
 

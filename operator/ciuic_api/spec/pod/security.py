@@ -1,4 +1,4 @@
-"""Security defaults that let pods meet the `restricted` Pod Security Standard. See decision 0051."""
+"""Security defaults that let pods meet the `restricted` Pod Security Standard. See docs/design/tenants-and-upgrades.md."""
 
 from typing import Any
 

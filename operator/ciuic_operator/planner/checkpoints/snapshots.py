@@ -2,7 +2,7 @@
 
 A snapshot reaches safety in one of three ways. Each pod uploads its own shards; a peer uploads its replica of shards that
 were lost; or a spare copies the shards of a terminating pod, which is called a handoff. They run at the same time, and the
-stop protocol ends its wait when any of them has succeeded. See decision 0045.
+stop protocol ends its wait when any of them has succeeded. See docs/design/recovery.md.
 
 An upload is requested as soon as a pod is at risk, even before a stop is recorded, because it never does harm.
 """

@@ -7,7 +7,7 @@ so that two jobs cannot each hold half of the nodes forever. Both save the newes
 Every size has its own attempt number. Snapshots fit only the size that wrote them, so the next attempt restores from the store.
 
 Jobs coordinate only through their persisted statuses, and only within a namespace, so that no tenant can delay another. Every
-wait for another job is limited by the waiting job's own timeout. See decisions 0048 and 0049.
+wait for another job is limited by the waiting job's own timeout. See docs/design/recovery.md.
 """
 
 import zlib

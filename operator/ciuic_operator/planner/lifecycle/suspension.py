@@ -2,7 +2,7 @@
 
 `release_pods` saves a final checkpoint through the stop protocol, deletes the pods and waits until they are gone. The state
 is Suspending meanwhile, whatever the cause. The job always resumes as a new attempt, even if the cause went away before any
-pod was deleted, because its ranks have been asked to stop. Pods of two specs never train together. See decision 0050.
+pod was deleted, because its ranks have been asked to stop. Pods of two specs never train together. See docs/design/control-loop.md.
 """
 
 from dataclasses import replace

@@ -1,7 +1,7 @@
 """Keeps a job's pods within the quota that a scheduler has admitted.
 
 A group for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created without
-one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot. See decision 0046.
+one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot. See docs/design/placement.md.
 
 A pod is also created only if its requests and placement are those in the group's spec. They can differ after an edit, or after
 an operator upgrade that builds pods differently. The latter stops no job: it is admitted again only when it needs a new pod.

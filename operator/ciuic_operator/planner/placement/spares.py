@@ -3,7 +3,7 @@
 A ready spare has pulled the image, imported the training libraries and passed preflight. It reserves its GPUs while it waits.
 
 A move is requested by excluding the pod's node, and has no other state. It raises the number of spares, and the pod is
-drained once they are ready. See decisions 0016 and 0045.
+drained once they are ready. See docs/design/recovery.md.
 """
 
 from dataclasses import replace

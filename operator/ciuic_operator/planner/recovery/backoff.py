@@ -2,7 +2,7 @@
 
 A failure is correlated when many jobs in one namespace fail together. It does not count toward the job's restart limits, and
 the job restarts with exponential backoff until it has used the total that the chart allows. A job also backs off when it
-repeatedly loses several nodes, and once before the last attempt of a crash loop. See decision 0018.
+repeatedly loses several nodes, and once before the last attempt of a crash loop. See docs/design/fault-detection.md.
 """
 
 from collections import Counter

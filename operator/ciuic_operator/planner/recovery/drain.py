@@ -2,7 +2,7 @@
 
 A drain begins when a pod terminates gracefully, whoever deleted it. The operator begins one itself to move a pod off a
 terminating or excluded node. All ranks are then asked to stop. Their exit codes mean neither success nor failure, because a
-script may exit with any code on SIGTERM, so the restart is attributed to the pod in the stop record. See decision 0021.
+script may exit with any code on SIGTERM, so the restart is attributed to the pod in the stop record. See docs/design/recovery.md.
 """
 
 from ciuic.protocol.phases import Phase

@@ -1,4 +1,4 @@
-"""Chooses what to replace after a fault: the processes, the container, the pod or the node. See decision 0087.
+"""Chooses what to replace after a fault: the processes, the container, the pod or the node. See docs/design/recovery.md.
 
 Every restart replaces the processes. The scope of the fault's signature decides what else can help:
 
