@@ -1,7 +1,7 @@
 """Makes a training loop save at a step that we choose: before a stop, for a user, or automatically.
 
 A *requested save* is an ordinary save of the framework in the script's directory. An *extra save* goes to a directory of the
-agent that the script never sees, so it changes neither the script's retention nor its state. See decision 0084.
+agent that the script never sees, so it changes neither the script's retention nor its state. See docs/design/checkpoints.md.
 
 Lifecycle
 ---------

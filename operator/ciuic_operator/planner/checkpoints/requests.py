@@ -1,4 +1,4 @@
-"""Decides when a job is asked to save outside its own schedule, and describes the result. See decision 0084.
+"""Decides when a job is asked to save outside its own schedule, and describes the result. See docs/design/checkpoints.md.
 
 The ranks of a script agree on the step among themselves, and they also schedule their automatic saves. The operator only
 tells the agents whether a stop should wait for a save, passes on a user's request, and reports what the ranks have answered.
