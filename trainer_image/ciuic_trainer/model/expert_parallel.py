@@ -1,7 +1,7 @@
 """Implements expert parallelism: tokens are sent to the ranks that hold their experts, so no rank gathers all experts of a layer.
 
 Only the partition groups of DeepSpeed's AutoEP are used. The router and experts come from transformers (see
-docs/decisions/0023-expert-parallelism.md). The experts are split into `size` equal slices, and adjacent ranks shard each slice
+docs/design/trainer.md). The experts are split into `size` equal slices, and adjacent ranks shard each slice
 with ZeRO-3. Rank r of n therefore holds the r-th of n equal parts of each expert weight, exactly as without expert parallelism,
 so checkpoints, digests and initial values are the same.
 """

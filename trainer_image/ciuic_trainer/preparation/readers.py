@@ -1,7 +1,7 @@
 """Streams records from tables, JSON and text files, and documents from token files.
 
 The datasets library reads the tables. JSON is decoded one record at a time instead, because the library forces all records into
-one table: that changes values, and one bad line fails the whole file. See decision 0103.
+one table: that changes values, and one bad line fails the whole file. See docs/design/trainer.md.
 """
 
 import io
