@@ -1,4 +1,4 @@
-"""The startup hook, which reports the progress of unmodified training scripts. See decision 0037.
+"""The startup hook, which reports the progress of unmodified training scripts. See docs/design/scripts.md.
 
 It runs in the user's interpreter, so it supports Python 3.9 and imports only the standard library.
 """

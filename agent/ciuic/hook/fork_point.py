@@ -1,4 +1,4 @@
-"""Finds the last moment at which a worker can be forked without changing what its script does. See decision 0010.
+"""Finds the last moment at which a worker can be forked without changing what its script does. See docs/design/scripts.md.
 
 Lifecycle
 ---------

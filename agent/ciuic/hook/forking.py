@@ -1,4 +1,4 @@
-"""Turns a process into a parent, which forks a worker for each attempt. `fork_point` decides when. See decision 0010.
+"""Turns a process into a parent, which forks a worker for each attempt. `fork_point` decides when. See docs/design/scripts.md.
 
 Lifecycle
 ---------

@@ -1,4 +1,4 @@
-"""Makes a restarted script continue its run in Weights & Biases, MLflow or SwanLab. See decision 0101.
+"""Makes a restarted script continue its run in Weights & Biases, MLflow or SwanLab. See docs/design/scripts.md.
 
 Lifecycle
 ---------

@@ -1,4 +1,4 @@
-"""The files and messages with which the agent and the parents at their fork points work together. See decision 0010.
+"""The files and messages with which the agent and the parents at their fork points work together. See docs/design/scripts.md.
 
 A parent listens on a socket in the pod's parent directory, which outlives the attempts. To get a worker, the agent connects,
 sends a `Request` and wakes the parent with a signal. The new worker replies with its PID. Any process in the pod can write

@@ -1,4 +1,4 @@
-"""The checkpoint source that adds extra saves to a script's own. See decision 0085.
+"""The checkpoint source that adds extra saves to a script's own. See docs/design/scripts.md.
 
 An extra save is a snapshot with one shard per pod. Replication, selection, the upload before a stop and the handoff to a spare
 therefore work as for the snapshots of the built-in trainer.

@@ -1,4 +1,6 @@
-"""Prepares the working directory of a job with `spec.code`, as the last part of adopting each attempt. See decision 0098.
+"""Prepares the working directory of a job with `spec.code`, as the last part of adopting each attempt.
+
+See docs/design/scripts.md.
 
 Lifecycle:
 

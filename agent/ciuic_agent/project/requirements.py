@@ -1,4 +1,4 @@
-"""Installs a project's requirements on top of the packages of the image. See decision 0098.
+"""Installs a project's requirements on top of the packages of the image. See docs/design/scripts.md.
 
 The packages go into a virtual environment that also sees the image's packages. The image is never written to, so it may
 have a read-only root, another virtual environment, or no pip. Its console scripts, such as torchrun, are copied with the new

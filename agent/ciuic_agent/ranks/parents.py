@@ -1,4 +1,6 @@
-"""The agent's side of warm restarts: it keeps the parents alive between attempts and asks them for workers. See decision 0010.
+"""The agent's side of warm restarts: it keeps the parents alive between attempts and asks them for workers.
+
+See docs/design/scripts.md.
 
 Lifecycle of a custom command
 -----------------------------

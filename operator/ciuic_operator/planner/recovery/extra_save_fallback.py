@@ -1,4 +1,4 @@
-"""Decides when to give up an extra save and restart from an older checkpoint. See decision 0085.
+"""Decides when to give up an extra save and restart from an older checkpoint. See docs/design/scripts.md.
 
 The job has not asked for extra saves, so they must never be the reason why it fails. They are given up in three cases:
 

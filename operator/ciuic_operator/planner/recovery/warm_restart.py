@@ -1,4 +1,6 @@
-"""Chooses between a warm and a cold restart, and recognizes the failures that a warm one may have caused. See decision 0010.
+"""Chooses between a warm and a cold restart, and recognizes the failures that a warm one may have caused.
+
+See docs/design/scripts.md.
 
 A custom command restarts warm in all pods or in none, because its launchers and shells depend on each other. A fork can never
 be proven to equal a new process, so no warm attempt alone fails a job: it is repeated cold, and that does not count.
