@@ -176,7 +176,7 @@ Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into thre
 - For `gpu`, times start at the GPU fault, and the rank is killed as soon as the fault is reported. The job uses a fake
   NVML library and a counting script, whose lost steps are not tracked.
 - `gpu-access`, `fabric-manager` and `nccl-network` run real PyTorch with CUDA and NCCL calls on
-  [simulated GPUs](decisions/0079-megatron-and-simulated-gpus.md).
+  [simulated GPUs](design/tools-and-tests.md#simulated-gpus).
 
 The [soak tests](soak.md) cover one minute without the API server or S3, and ten minutes without the operator. The agent's
 [component tests](../tests/component/agent) cover hang attribution with NCCL, using a fake GPU and transport.
