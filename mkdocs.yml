@@ -31,7 +31,6 @@ validation:
   omitted_files: warn
   anchors: warn
   unrecognized_links: warn
-not_in_nav: decisions/*
 
 nav:
   - Home: index.md
