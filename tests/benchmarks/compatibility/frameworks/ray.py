@@ -51,7 +51,7 @@ FRAMEWORKS = (
     ),
     Framework(
         name="verl",
-        title="[verl](ray.md#verl-and-openrlhf), `RayPPOTrainer`",
+        title="[verl](../guides/ray.md#verl-and-openrlhf), `RayPPOTrainer`",
         packages=("verl", "ray"),
         imitated="The workers and the inference servers. The GRPO loop, data loader, saves and loads are real.",
         prepare=prepare_verl,
