@@ -37,7 +37,8 @@ SHARD_BYTES, SAMPLE_BYTES, SAMPLES = 64 * 2**20, 4 * 4096, 200
 
 def describe_run(name: str) -> str:
     return (
-        f"Measured with `make bench NAME=article-tricks ARGS={name}` on {datetime.now(UTC):%Y-%m-%d}:\n"
+        f"Measured with `make bench NAME=article-tricks ARGS={name}` on {datetime.now(UTC):%Y-%m-%d}, "
+        f"commit {benchmark_report.get_commit()}:\n"
         f"{benchmark_report.describe_machine()}. The load average was {os.getloadavg()[0]:.0f}."
     )
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import tempfile
+from datetime import UTC, datetime
 from pathlib import Path
 
 from tests.support import benchmark_report
@@ -23,10 +24,11 @@ def main() -> None:
     rows = "\n".join(asyncio.run(measure_row(interface)) for interface in ("eth0", "auto"))
     markdown = f"""## Right and wrong network interface
 
-Measured with `make bench NAME=interfaces`: {benchmark_report.describe_machine()}.
+Measured once with `make bench NAME=interfaces` on {datetime.now(UTC):%Y-%m-%d},
+commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 The load average was {os.getloadavg()[0]:.0f}.
 
-Two agents run the [preflight benchmark](preflight.md#find-slow-nodes) with Gloo: the fastest of 8 all-reduces of 2 MiB.
+Two agents run the [preflight benchmark](network.md#find-slow-nodes) with Gloo: the fastest of 8 all-reduces of 2 MiB.
 They share two virtual links. `tc` limits the pod network eth0 to {SLOW_MEGABITS:,} Mbit/s, and only the CPU limits net1.
 
 | `network.interface` | link used | all-reduce in Mbit/s |

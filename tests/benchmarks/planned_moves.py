@@ -95,8 +95,8 @@ def format_report(results: dict[str, list[tuple[float, int]]]) -> str:
     )
     return f"""## Planned moves
 
-Measured with `make bench NAME=planned-moves` on {datetime.now(UTC):%Y-%m-%d}:
-{benchmark_report.describe_machine()}.
+Measured with `make bench NAME=planned-moves` on {datetime.now(UTC):%Y-%m-%d},
+commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 The load average, including other work, was {os.getloadavg()[1]:.0f}. The tiny model trains in two pods with a real API server,
 operator and S3 server. Pods are local processes, so a deletion includes no scheduling, image pull or container start.
 The table shows the seconds from the last step of one attempt to the first step of the next.

@@ -154,14 +154,13 @@ def report(plans: list[float], starts: list[dict[str, float]], memory: list[floa
         f"| {part} | " + " | ".join(f"{start[part]:.2f}" for start in starts) + " |" for part in starts[0]
     )
     head = "| measurement | n | p50 | p95 | min | max |\n| --- | --- | --- | --- | --- | --- |"
-    return f"""# Benchmarks
+    source = (
+        f"Measured with `make bench NAME=recovery` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}:\n"
+        f"{describe_machine()}."
+    )
+    return f"""## From a fault to the next completed step
 
-Measured with `make bench NAME=recovery` on {datetime.now(UTC):%Y-%m-%d}, commit {get_commit()}.
-One machine ran the cluster, S3 and both ranks: {describe_machine()}.
-It had no GPU, so these results do not show GPU training speed.
-
-## From a fault to the next completed step
-
+{source}
 The tiny model trains on two pods with ZeRO-3 over Gloo, and one rank receives SIGKILL. The table shows the seconds
 from the signal until rank 0 logs the first step of the next attempt. No pod is replaced. For the S3 row, the snapshots
 of both pods are erased just before the signal.
@@ -172,6 +171,7 @@ of both pods are erased just before the signal.
 
 ## From `kubectl apply` to the first completed step
 
+{source}
 The table shows {STARTS} starts in seconds, with the images already on the node. Kubernetes reports scheduling and
 container start times in whole seconds, so a stage can appear negative.
 
@@ -181,6 +181,7 @@ container start times in whole seconds, so a stage can appear negative.
 
 ## One pass of the planner
 
+{source}
 The table shows the milliseconds to plan a healthy job with {PODS} pods, including directives.
 
 {head}
