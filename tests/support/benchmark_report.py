@@ -24,14 +24,6 @@ def write(text: str, page: Path = FILE) -> None:
     page.write_text(merge_sections(page.read_text(), text))
 
 
-def replace_row(page: Path, cells: list[str]) -> None:
-    """Replace the row of a Markdown table that has the same first cell."""
-    host_load.require_undisturbed()
-    text = page.read_text()
-    (row,) = [line for line in text.splitlines() if line.startswith(f"| {cells[0]} |")]
-    page.write_text(text.replace(row, f"| {' | '.join(cells)} |"))
-
-
 def merge_sections(before: str, text: str) -> str:
     parts = _split_sections(before) | _split_sections(text)
     return "\n\n".join(part.strip() for part in parts.values()) + "\n"

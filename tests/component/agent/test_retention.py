@@ -25,8 +25,6 @@ from tests.support.processes.runs import (
 )
 from tests.support.processes.s3_server import S3Server
 
-DAY_SECONDS = 86400
-
 
 def test_a_restored_checkpoint_expires_like_any_other(s3: S3Server, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):

@@ -8,7 +8,7 @@ import json
 import subprocess
 import sys
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -296,9 +296,6 @@ def test_valid_job_is_accepted(kubectl: Command, case: str) -> None:
     result = _dry_run(kubectl, "default", ACCEPTED[case])
     assert result.returncode == 0, result.stderr
     assert not result.stderr, "a warning was given"
-
-
-Edit = Callable[[Json], Any]
 
 
 def _set(spec: Json, dotted: str, value: Any) -> None:

@@ -60,9 +60,6 @@ class FakeAgentServer:
         if socket is not None and not socket.closed:
             await socket.send_bytes(messages.encode(directive))
 
-    async def send_raw(self, incarnation: int, text: bytes) -> None:
-        await self._sockets[incarnation].send_bytes(text)
-
     def newest(self, incarnation: int) -> Report | None:
         return self.reports[incarnation][-1] if self.reports.get(incarnation) else None
 
