@@ -16,8 +16,9 @@ theme:
       toggle: {icon: material/weather-sunny, name: Switch to light mode}
 
 plugins:
-  # Chinese has no spaces between words, so each character is a term of its own.
-  - search: {lang: [en, zh], separator: '[\s\-]+|(?=[\u4e00-\u9fff])|(?<=[\u4e00-\u9fff])'}
+  - search:
+      # Chinese has no spaces between words, so each character is a term of its own. See tools/docs_site.py.
+      separator: '[\s\-,:;!?=\[\](){}$"/\u3000-\u303f\uff00-\uffef]+|\.(?!\w)|(?=[\u4e00-\u9fff])|(?<=\u200b)'
 
 markdown_extensions:
   - pymdownx.highlight

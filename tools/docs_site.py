@@ -4,6 +4,7 @@ The pages link to examples and other files outside docs/, and those links must a
 each such file as a page, so the site is complete without access to the repository.
 """
 
+import json
 import posixpath
 import re
 from pathlib import Path
@@ -16,6 +17,7 @@ ROOT = Path(__file__).parent.parent
 HOME_PAGES = {"README.md": "index.md", "README.zh-CN.md": "zh/index.md"}
 TASK_GUIDES = ("docs/guides/", "docs/zh/guides/")
 LINK_TARGET = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+")
+CHINESE_CHARACTER = re.compile(r"[\u4e00-\u9fff]")
 _sources: dict[str, str] = {}
 """The repository path of each page in the site."""
 
@@ -79,3 +81,17 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     return LINK_TARGET.sub(
         lambda link: posixpath.relpath(to_site_path(resolve_link(path, link[0])), directory), markdown
     )
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    """Append a zero-width space to each Chinese character in the search index.
+
+    The theme cuts a Chinese query into terms of the index and loses the last character when it does so. If no term matches
+    exactly, it uses the separator in mkdocs.yml instead, and finds every character as a prefix.
+    """
+    path = Path(config.site_dir, "search/search_index.json")
+    index = json.loads(path.read_text())
+    for section in index["docs"]:
+        for field in ("title", "text"):
+            section[field] = CHINESE_CHARACTER.sub("\\g<0>\u200b", section[field])
+    path.write_text(json.dumps(index, ensure_ascii=False))
