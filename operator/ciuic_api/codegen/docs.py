@@ -115,54 +115,52 @@ def _build_reason_row(reason: Reason) -> tuple[str, ...]:
 
 
 def _render_metadata() -> str:
-    return _render_table(
-        ("Key", "Kind", "Description"),
+    entries = (
         (
-            (
-                f"`{LABEL_WATCHDOG}`",
-                "label",
-                '`"true"` enables automatic restarts, as `spec.watchdog` does. `"false"` disables them and cannot be combined'
-                " with `spec.watchdog`. If neither is set, restarts are disabled.",
-            ),
-            (
-                f"`{ANNOTATION_CHECKPOINT_PATH}`",
-                "annotation",
-                "An alternative to `spec.checkpoint.path`. If both are set, they must be equal.",
-            ),
-            (
-                f"`{ANNOTATION_CHECKPOINT_PATH}`",
-                "label",
-                "The operator's webhook moves this label to `spec.checkpoint.path`. The operator must be running, and the"
-                " chart value `webhook.enabled` must be true (the default).",
-            ),
-            (
-                f"`{ANNOTATION_OWNER}`",
-                "annotation",
-                "The user who created the job, as `kubectl deepseek run` and `submit` set it. It is shown in the dashboard and"
-                " is not verified.",
-            ),
-            (
-                f"`{ANNOTATION_TAKE_OVER}`",
-                "annotation",
-                "UID of a deleted job in another namespace or cluster whose run this job may take over.",
-            ),
-            (
-                f"`{ANNOTATION_RESTART}`",
-                "annotation",
-                "Changing the value, usually a timestamp, restarts the ranks in the same pods. See `kubectl deepseek restart`.",
-            ),
-            (
-                f"`{ANNOTATION_SAVE}`",
-                "annotation",
-                "Changing the value, usually a timestamp, requests a checkpoint. See `kubectl deepseek checkpoints save`.",
-            ),
-            (
-                f"`{ANNOTATION_AVOID}`",
-                "annotation",
-                "A comma-separated list of nodes that the job's pods must not use. See `kubectl deepseek avoid-node`.",
-            ),
+            LABEL_WATCHDOG,
+            "label",
+            '`"true"` enables automatic restarts, as `spec.watchdog` does. `"false"` disables them and cannot be combined'
+            " with `spec.watchdog`. If neither is set, restarts are disabled.",
+        ),
+        (
+            ANNOTATION_CHECKPOINT_PATH,
+            "annotation",
+            "An alternative to `spec.checkpoint.path`. If both are set, they must be equal.",
+        ),
+        (
+            ANNOTATION_CHECKPOINT_PATH,
+            "label",
+            "The operator's webhook moves this label to `spec.checkpoint.path`. The operator must be running, and the"
+            " chart value `webhook.enabled` must be true (the default).",
+        ),
+        (
+            ANNOTATION_OWNER,
+            "annotation",
+            "The user who created the job, as `kubectl deepseek run` and `submit` set it. It is shown in the dashboard and"
+            " is not verified.",
+        ),
+        (
+            ANNOTATION_TAKE_OVER,
+            "annotation",
+            "UID of a deleted job in another namespace or cluster whose run this job may take over.",
+        ),
+        (
+            ANNOTATION_RESTART,
+            "annotation",
+            "Changing the value, usually a timestamp, restarts the ranks in the same pods. See `kubectl deepseek restart`.",
+        ),
+        (
+            ANNOTATION_SAVE,
+            "annotation",
+            "Changing the value, usually a timestamp, requests a checkpoint. See `kubectl deepseek checkpoints save`.",
+        ),
+        (
+            ANNOTATION_AVOID,
+            "annotation",
+            "A comma-separated list of nodes that the job's pods must not use. See `kubectl deepseek avoid-node`.",
         ),
     )
+    return _render_fields(Row(key, kind, "", "", "", meaning) for key, kind, meaning in entries)
 
 
 def _walk_objects(path: str, node: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
