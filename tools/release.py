@@ -1,15 +1,19 @@
 """Build the images, the Helm chart and the wheel under one version, and push them to an OCI registry.
 
-The version comes from pyproject.toml. This module needs no third-party packages.
+The command also builds the krew plugin, and with SIGN, it adds SBOMs and signatures. docs/releasing.md lists the
+variables. The version comes from pyproject.toml. This module needs no third-party packages.
 """
 
+import hashlib
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 import tomllib
+import zipfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,12 +28,47 @@ CHART = ROOT / "charts/deepseekjob"
 DIST = ROOT / "dist"
 IMAGES = {"operator": "deepseekjob-operator", "agent": "deepseekjob-agent", "trainer": "deepseek-train"}
 """The repository name of each image. The chart finds the agent image next to the operator image."""
+WHEEL_REPOSITORY = "deepseekjob-wheel"
 BUILD_ARGUMENTS = ("BASE", "CUDA", "CUDA_OPS", "CONDA_CHANNEL", "TORCH_CUDA_ARCH_LIST")
 """These environment variables are passed to the image builds."""
 ENGINES = ("docker", "podman", "nerdctl")
 ORAS = conda_forge.Package(
     "oras-1.2.3-ha770c72_0.conda", "29a6081af527826232fa3c2cb7379279060c1ffd4088caba855cbc4961325ce1", ("oras",)
 )
+SYFT = conda_forge.Package(
+    "syft-1.44.0-hfc2019e_0.conda", "52dd0df33a38f6c4d226431bba6da36e6af9a7ed85d1f30c6909bb307bca5f90", ("syft",)
+)
+COSIGN = conda_forge.Package(
+    "cosign-3.0.4-ha1ccbab_0.conda", "047e710de2ebe65c847d811f9f9d8cc39fec1ecca160ef2d38522bd5e825793b", ("cosign",)
+)
+SYFT_SETTINGS = {
+    "SYFT_CHECK_FOR_APP_UPDATE": "false",
+    # The SBOM lists only packages. An entry for every file would make the attestations very large.
+    "SYFT_FILE_METADATA_SELECTION": "none",
+    "SYFT_RELATIONSHIPS_PACKAGE_FILE_OWNERSHIP": "false",
+}
+PLUGIN_REQUIREMENTS = ROOT / "requirements/cli.txt"
+KREW_LAUNCHER = ROOT / "cli/krew-launcher.sh"
+KREW_MANIFEST = """\
+apiVersion: krew.googlecontainertools.github.com/v1alpha2
+kind: Plugin
+metadata:
+  name: deepseek
+spec:
+  version: v{version}
+  shortDescription: Submit, monitor and manage DeepSeekJobs
+  description: Runs distributed training on a cluster that has the DeepSeekJob operator.
+  caveats: |
+    This plugin needs Python 3.11 or later with the venv module.
+    Its first run downloads Python packages. Set PIP_INDEX_URL to use a mirror.
+  platforms:
+    - selector:
+        matchExpressions:
+          - {{key: os, operator: In, values: [linux, darwin]}}
+      uri: "{uri}"
+      sha256: "{sha256}"
+      bin: kubectl-deepseek
+"""
 REGISTRY_PATTERN = r"(localhost|[\w-]+(\.[\w-]+)+|[\w-]+(?=:))(:\d+)?(/[a-z0-9]+([._-]+[a-z0-9]+)*)*"
 
 
@@ -52,21 +91,37 @@ class Registry:
         return cls(prefix)
 
     @property
+    def is_loopback(self) -> bool:
+        return re.match(r"(localhost|127\.0\.0\.1)(:|/|$)", self.prefix) is not None
+
+    @property
     def http_options(self) -> list[str]:
         """The Helm and ORAS options for a loopback registry, which container engines also reach without TLS."""
-        return ["--plain-http"] if re.match(r"(localhost|127\.0\.0\.1)(:|/|$)", self.prefix) else []
+        return ["--plain-http"] if self.is_loopback else []
 
     def repository(self, image: str) -> str:
         """Return the repository of one of `IMAGES`."""
         return f"{self.prefix}/{IMAGES[image]}"
 
 
-def run(*command: str | Path, cwd: Path = ROOT) -> None:
-    if subprocess.run(command, cwd=cwd, check=False).returncode:
+def run(
+    *command: str | Path, cwd: Path = ROOT, variables: Mapping[str, str] | None = None, capture: bool = False
+) -> str:
+    """Run a command with additional environment variables. With `capture`, return its output instead of showing it."""
+    environment, stdout = {**os.environ, **(variables or {})}, subprocess.PIPE if capture else None
+    result = subprocess.run(command, cwd=cwd, env=environment, stdout=stdout, text=True, check=False)
+    if result.returncode:
         raise Failure(
             f"`{Path(command[0]).name} {' '.join(map(str, command[1:]))}` failed. See the output above."
             " If access was denied, run `docker login` for the registry."
         )
+    return (result.stdout or "").strip()
+
+
+def find_program(package: conda_forge.Package) -> Path:
+    """Return a package's program from PATH, or else download the pinned package."""
+    (name,) = package.executables
+    return Path(shutil.which(name) or binaries.install(Layout.from_environment(), package) / name)
 
 
 def read_version() -> str:
@@ -76,6 +131,31 @@ def read_version() -> str:
         if value != version:
             raise Failure(f"Chart.yaml has {key} {value}, but pyproject.toml has version {version}. Make them equal.")
     return version
+
+
+def check_tag(tag: str, version: str) -> None:
+    """Raise Failure unless the Git tag is empty or names the version."""
+    if tag and tag != f"v{version}":
+        raise Failure(
+            f"The tag is {tag}, but pyproject.toml has version {version}. Use the tag v{version}, or change the version."
+        )
+
+
+def select_signing_options(sign: str, registry: Registry) -> list[str]:
+    """Return cosign's options for the value of SIGN, which is "keyless" or the path of a private key."""
+    if sign == "keyless":
+        if registry.is_loopback:
+            raise Failure(
+                f"SIGN=keyless needs the public transparency log, which is not used for the registry {registry.prefix}."
+                " Set SIGN to a key file from `cosign generate-key-pair`."
+            )
+        return ["--yes"]
+    if not Path(sign).is_file():
+        raise Failure(
+            f"SIGN is {sign!r}, which is not a file. Set it to `keyless` or to a key file from `cosign generate-key-pair`."
+        )
+    without_log = ["--use-signing-config=false", "--tlog-upload=false"] if registry.is_loopback else []
+    return ["--yes", f"--key={Path(sign).resolve()}", *without_log]
 
 
 def find_engine() -> str | None:
@@ -134,22 +214,82 @@ def build_wheel(destination: Path) -> Path:
     return wheel
 
 
+def package_krew_plugin(wheel: Path, version: str, download_url: str) -> Path:
+    """Write the krew archive and its manifest next to the wheel, and return the manifest.
+
+    Without `download_url`, the manifest works only with krew's --archive option.
+    """
+    archive = wheel.with_name(f"kubectl-deepseek-{version}.tar.gz")
+    with tarfile.open(archive, "w:gz") as contents:
+        contents.add(KREW_LAUNCHER, "kubectl-deepseek")
+        contents.add(PLUGIN_REQUIREMENTS, "requirements.txt")
+        contents.add(ROOT / "LICENSE", "LICENSE")
+        contents.add(wheel, wheel.name)
+    uri = f"{download_url.rstrip('/')}/{archive.name}" if download_url else archive.name
+    manifest = wheel.with_name("deepseek.yaml")
+    manifest.write_text(KREW_MANIFEST.format(version=version, uri=uri, sha256=hash_file(archive)))
+    return manifest
+
+
+def hash_file(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def write_checksums(directory: Path) -> Path:
+    """List all files of a directory in the format of sha256sum, and return the list's path."""
+    files = sorted(directory.glob("[!.]*"))  # uv leaves a .gitignore, which is not published.
+    lines = [f"{hash_file(path)}  {path.name}\n" for path in files]
+    checksums = directory / "SHA256SUMS"
+    checksums.write_text("".join(lines))
+    return checksums
+
+
+def sign_artifacts(registry: Registry, version: str, chart: Path, wheel: Path, options: list[str]) -> None:
+    """Sign each pushed artifact by its digest, and attach its SBOM. The SBOMs are also written next to the wheel."""
+    oras, syft, cosign = map(find_program, (ORAS, SYFT, COSIGN))
+    with tempfile.TemporaryDirectory() as plugin:
+        # syft does not look inside a wheel, and a wheel does not pin its dependencies.
+        with zipfile.ZipFile(wheel) as contents:
+            contents.extractall(plugin)
+        shutil.copy(PLUGIN_REQUIREMENTS, Path(plugin, "requirements.txt"))
+        local_sources = {WHEEL_REPOSITORY: f"dir:{plugin}", f"charts/{CHART.name}": f"file:{chart}"}
+        for name in (*IMAGES.values(), *local_sources):
+            repository = f"{registry.prefix}/{name}"
+            print_message(f"Signing {repository}:{version}")
+            digest = run(oras, "resolve", *registry.http_options, f"{repository}:{version}", capture=True)
+            reference, sbom = f"{repository}@{digest}", wheel.with_name(f"{name.replace('/', '-')}.spdx.json")
+            source = local_sources.get(name, f"registry:{reference}")
+            naming = [f"--source-name={repository}", f"--source-version={version}"]
+            run(syft, "scan", source, *naming, f"--output=spdx-json={sbom}", variables=SYFT_SETTINGS)
+            run(cosign, "sign", *options, reference)
+            run(cosign, "attest", *options, "--type=spdxjson", f"--predicate={sbom}", reference)
+
+
 def release(registry: Registry) -> None:
     """Build everything into dist/VERSION and push it."""
-    version, layout = read_version(), Layout.from_environment()
-    helm = shutil.which("helm") or binaries.install(layout, binaries.HELM) / "helm"
-    oras = shutil.which("oras") or binaries.install(layout, ORAS) / "oras"
+    version = read_version()
+    check_tag(os.environ.get("RELEASE_TAG", ""), version)
+    sign = os.environ.get("SIGN")
+    signing_options = select_signing_options(sign, registry) if sign else None
+    helm, oras = find_program(binaries.HELM), find_program(ORAS)
     destination = DIST / version
     shutil.rmtree(destination, ignore_errors=True)
     wheel = build_wheel(destination)
     chart = package_chart(helm, registry, version, destination)
+    package_krew_plugin(wheel, version, os.environ.get("DOWNLOAD_URL", ""))
     # The wheel is small, so a denied push fails early. The chart is last, so it never refers to missing images.
-    wheel_reference = f"{registry.prefix}/deepseekjob-wheel:{version}"
+    wheel_reference = f"{registry.prefix}/{WHEEL_REPOSITORY}:{version}"
     run(oras, "push", *registry.http_options, wheel_reference, wheel.name, cwd=destination)
     push_images(registry, version)
     run(helm, "push", *registry.http_options, chart, f"oci://{registry.prefix}/charts")
+    if signing_options:
+        sign_artifacts(registry, version, chart, wheel, signing_options)
+    checksums = write_checksums(destination)
+    if signing_options:
+        run(find_program(COSIGN), "sign-blob", *signing_options, f"--bundle={checksums}.sigstore.json", checksums)
     options = " ".join([*registry.http_options, "-n deepseekjob-system --create-namespace"])
-    print_message(f"Released version {version}. The chart and the wheel are also in {destination.relative_to(ROOT)}.")
+    state = "signed" if signing_options else "not signed"
+    print_message(f"Released version {version}, {state}. Its files are in {destination.relative_to(ROOT)}.")
     print(f"  helm install deepseekjob oci://{registry.prefix}/charts/deepseekjob --version {version} {options}")
     print(f"  oras pull {' '.join([*registry.http_options, wheel_reference])} && pipx install './{wheel.name}[cli]'")
 

@@ -1,17 +1,25 @@
 """Test the release tool without a registry."""
 
+import hashlib
+import subprocess
 import tarfile
 from pathlib import Path
 
 import pytest
 import yaml
 
-from localcluster import binaries, builds
+from localcluster import binaries, builds, conda_forge
 from localcluster.layout import Layout
 from localcluster.output import Failure
 from tools import release
 
 REGISTRY = release.Registry("registry.example.com/ml")
+LOOPBACK = release.Registry("127.0.0.1:5000/ml")
+ACTIONLINT = conda_forge.Package(
+    "actionlint-1.7.12-h8bc977c_0.conda",
+    "1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209",
+    ("actionlint",),
+)
 
 
 @pytest.mark.parametrize("value", ["", "ml", "registry.example.com/ML", "registry.example.com/ml:0.1.0"])
@@ -56,3 +64,59 @@ def test_packaged_chart_refers_to_the_pushed_images(tmp_path: Path, monkeypatch:
         values = yaml.safe_load(archive.extractfile("deepseekjob/values.yaml") or "")
     agent = f"{REGISTRY.prefix}/deepseekjob-agent:{version}"
     assert pushed == {f"{values['image']['repository']}:{version}", values["trainerImage"], agent}
+
+
+@pytest.mark.parametrize("tag", ["v0.1.1", "0.1.0", "v0.1.0-rc1"])
+def test_tag_must_name_the_version(tag: str) -> None:
+    release.check_tag("v0.1.0", "0.1.0")
+    with pytest.raises(Failure, match=r"Use the tag v0\.1\.0,"):
+        release.check_tag(tag, "0.1.0")
+
+
+@pytest.mark.parametrize(("variable", "message"), [("RELEASE_TAG", "The tag is wrong"), ("SIGN", "not a file")])
+def test_invalid_settings_fail_before_any_work(variable: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(variable, "wrong")
+    monkeypatch.delattr(release, "find_program")
+    with pytest.raises(Failure, match=message):
+        release.release(REGISTRY)
+
+
+def test_only_loopback_registries_skip_the_transparency_log(tmp_path: Path) -> None:
+    key = tmp_path / "cosign.key"
+    key.touch()
+    assert release.select_signing_options("keyless", REGISTRY) == ["--yes"]
+    assert release.select_signing_options(str(key), REGISTRY) == ["--yes", f"--key={key}"]
+    assert {f"--key={key}", "--tlog-upload=false"} <= {*release.select_signing_options(str(key), LOOPBACK)}
+    with pytest.raises(Failure, match="Set SIGN to a key file"):
+        release.select_signing_options("keyless", LOOPBACK)
+
+
+@pytest.fixture
+def manifest(tmp_path: Path) -> Path:
+    wheel = tmp_path / "deepseekjob-1.2.3-py3-none-any.whl"
+    wheel.touch()
+    return release.package_krew_plugin(wheel, "1.2.3", "https://example.com/v1.2.3/")
+
+
+def test_krew_manifest_describes_its_archive(manifest: Path) -> None:
+    plugin, archive = yaml.safe_load(manifest.read_text()), manifest.with_name("kubectl-deepseek-1.2.3.tar.gz")
+    (platform,) = plugin["spec"]["platforms"]
+    assert (plugin["metadata"]["name"], plugin["spec"]["version"]) == (manifest.stem, "v1.2.3")
+    assert platform["uri"] == f"https://example.com/v1.2.3/{archive.name}"
+    assert platform["sha256"] == hashlib.sha256(archive.read_bytes()).hexdigest()
+    with tarfile.open(archive) as contents:
+        assert contents.getmember(platform["bin"]).mode & 0o100
+        assert {"requirements.txt", "LICENSE", "deepseekjob-1.2.3-py3-none-any.whl"} <= {*contents.getnames()}
+
+
+def test_checksums_cover_only_published_files(tmp_path: Path) -> None:
+    (tmp_path / ".gitignore").touch()
+    (tmp_path / "chart.tgz").write_bytes(b"chart")
+    assert release.write_checksums(tmp_path).read_text() == f"{hashlib.sha256(b'chart').hexdigest()}  chart.tgz\n"
+
+
+def test_workflows_pass_actionlint() -> None:
+    workflows = sorted(release.ROOT.glob(".github/workflows/*.yaml"))
+    command: list[str | Path] = [release.find_program(ACTIONLINT), *workflows]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stdout + result.stderr
