@@ -1,6 +1,9 @@
 """Checks the commands, links and YAML samples in the documentation."""
 
 import re
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,8 +15,13 @@ from ciuic_cli.__main__ import app
 from tests.support import ROOT
 from tests.support.documentation import SAMPLES, TEXTS, complete_spec
 
+GUIDES = sorted({Path(page).name for page in TEXTS if page.startswith(("docs/guides/", "docs/zh/guides/"))})
+SAMPLE_IDS = [
+    f"{page}-{number}" for page, samples in groupby(SAMPLES, itemgetter(0)) for number, _ in enumerate(samples, 1)
+]
 
-@pytest.mark.parametrize(("page", "sample"), SAMPLES, ids=[f"{page}-{next(iter(sample))}" for page, sample in SAMPLES])
+
+@pytest.mark.parametrize(("page", "sample"), SAMPLES, ids=SAMPLE_IDS)
 def test_yaml_sample_is_valid(page: str, sample: dict[str, Any]) -> None:
     JobSpec.model_validate(complete_spec(sample))
 
@@ -37,9 +45,20 @@ def test_relative_links_resolve(page: str) -> None:
         assert not anchor or anchor in anchors(target.read_text()), link
 
 
+def parse_outline(page: str) -> list[str]:
+    """Return the heading levels and the code blocks of a page, in order."""
+    return re.findall(r"^#+(?= )|^ *```.*?^ *```$", TEXTS[page], re.MULTILINE | re.DOTALL)
+
+
+@pytest.mark.parametrize("guide", GUIDES)
+def test_chinese_guide_has_the_same_headings_and_code(guide: str) -> None:
+    assert parse_outline(f"docs/zh/guides/{guide}") == parse_outline(f"docs/guides/{guide}")
+
+
 def test_documented_cli_options_exist() -> None:
     commands: dict[str, Any] = vars(typer.main.get_command(app))["commands"]
-    documented = [line for text in TEXTS.values() for line in re.findall(r"kubectl deepseek ([^`#|&\n]+)", text)]
+    texts = [text.replace("\\\n", " ") for text in TEXTS.values()]  # Join continued lines.
+    documented = [line for text in texts for line in re.findall(r"kubectl deepseek ([^`#|&\n]+)", text)]
     assert len(documented) > 10
     for line in documented:
         name, *arguments = re.sub(r"^-n \S+ ", "", line).partition(" -- ")[0].split()

@@ -10,7 +10,7 @@ from tests.support import ROOT
 
 PAGES = [*sorted(ROOT.glob("README*.md")), ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TEXTS = {str(page.relative_to(ROOT)): page.read_text() for page in PAGES}
-SAMPLES = [
+_ALL_SAMPLES = [
     (page, sample)
     for page, text in TEXTS.items()
     for block in re.findall(r"```yaml\n(.*?)```", text, re.S)
@@ -20,6 +20,12 @@ SAMPLES = [
     and "nodeHealth" not in sample  # These are chart values too.
     and sample.get("kind", KIND) == KIND
 ]
+SAMPLES = [
+    (page, sample)
+    for index, (page, sample) in enumerate(_ALL_SAMPLES)
+    if all(sample != earlier for _, earlier in _ALL_SAMPLES[:index])
+]
+"""Each distinct job sample, with the first page that has it. Translations repeat the samples of the English pages."""
 
 
 def complete_spec(sample: dict[str, Any]) -> dict[str, Any]:
