@@ -271,7 +271,7 @@ function createPlot(chart, element) {
   return new uPlot({
     width: element.clientWidth,
     height: chart.isOverlay ? 380 : isMain ? 250 : 130,
-    padding: [isMain ? 20 : 8, 12, 0, 0],
+    padding: [isMain ? 20 : 8, 26, 0, 0],
     legend: { show: false },
     cursor: { y: false, sync: { key: "run", filters: { pub: (type) => type === "mousemove" || type === "mouseleave" } }, drag: { setScale: false }, bind: { dblclick: () => () => update({ zoom: null }) } },
     scales: { x: { time: Boolean(model.byTime), range: () => model.range }, y: scale },
