@@ -89,6 +89,12 @@ SUITES = {
         paths=("tests/e2e",),
         uses_cluster=True,
     ),
+    "guides": Suite(
+        description="The commands in the tutorial and the task guides that can run on CPUs",
+        needs="root",
+        paths=("tests/e2e",),
+        uses_cluster=True,
+    ),
     "localcluster": Suite(
         description="The local cluster itself, which is stopped and started several times",
         needs="root",
