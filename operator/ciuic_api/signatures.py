@@ -97,7 +97,7 @@ DRIVER_NOT_FOUND = Signature(
     Text("The container has no NVIDIA driver.", "容器中没有 NVIDIA 驱动。"),
     Text(
         "Check that the job requests GPUs. If the NVIDIA runtime is not the node's default, set runtimeClassName in podTemplate.",
-        "请确认作业申请了 GPU。如果 NVIDIA 运行时不是节点的默认运行时，请在 podTemplate 中设置 runtimeClassName。",
+        "请确认任务申请了 GPU。如果 NVIDIA 运行时不是节点的默认运行时，请在 podTemplate 中设置 runtimeClassName。",
     ),
     pattern=r"Found no NVIDIA driver on your system",
     symptom="`Found no NVIDIA driver on your system`",
@@ -147,7 +147,7 @@ GPU_ACCESS_LOST = Signature(
     Text(
         "Check that the job requests GPUs. If it does, enable CDI in the NVIDIA Container Toolkit: without CDI, containers can"
         " lose their GPUs when systemd reloads.",
-        "请确认作业申请了 GPU。如果已申请，请在 NVIDIA Container Toolkit 中启用 CDI："
+        "请确认任务申请了 GPU。如果已申请，请在 NVIDIA Container Toolkit 中启用 CDI："
         "未启用 CDI 时，systemd 重新加载可能使容器失去 GPU。",
     ),
     pattern=r"this pod has no cuda device|No CUDA GPUs are available|no CUDA-capable device is detected"
@@ -396,7 +396,7 @@ SHARED_MEMORY_FULL = Signature(
 GPU_OUT_OF_MEMORY = Signature(
     "GpuOutOfMemory",
     Scope.SPEC,
-    Text("The job needs more memory than the GPU has.", "作业所需的显存超过了 GPU 的容量。"),
+    Text("The job needs more memory than the GPU has.", "任务所需的显存超过了 GPU 的容量。"),
     Text(
         "Lower the micro-batch size or the sequence length, or shard the model over more GPUs.",
         "请减小 micro-batch 大小或序列长度，或将模型切分到更多 GPU 上。",
@@ -408,7 +408,7 @@ GPU_OUT_OF_MEMORY = Signature(
 GPU_MEMORY_OCCUPIED = Signature(
     "GpuMemoryOccupied",
     Scope.NODE,
-    Text("Something other than the job's ranks occupies the GPU's memory.", "GPU 显存被作业 rank 之外的进程占用。"),
+    Text("Something other than the job's ranks occupies the GPU's memory.", "GPU 显存被任务 rank 之外的进程占用。"),
     Text(
         "Find that process with nvidia-smi on the node. If the GPU is shared on purpose, limit the memory of each user.",
         "请在该节点上用 nvidia-smi 找到该进程。如果该 GPU 是有意共享的，请限制每个使用者的显存。",
@@ -420,7 +420,7 @@ GPU_MEMORY_CONTENDED = Signature(
     Scope.PROCESS,
     Text(
         "Another process holds most of the GPU's memory. It may belong to this job.",
-        "另一个进程占用了该 GPU 的大部分显存，它可能属于本作业。",
+        "另一个进程占用了该 GPU 的大部分显存，它可能属于本任务。",
     ),
     Text(
         "Find that process with nvidia-smi on the node, and check that each rank uses its own GPU.",
@@ -468,7 +468,7 @@ PEER_UNREACHABLE = Signature(
     Text("NCCL cannot connect to another rank.", "NCCL 无法连接到另一个 rank。"),
     Text(
         "Set network.interface: auto, and allow all TCP ports between the job's pods.",
-        "请设置 network.interface: auto，并放通作业各 Pod 之间的所有 TCP 端口。",
+        "请设置 network.interface: auto，并放通任务各 Pod 之间的所有 TCP 端口。",
     ),
     pattern=r"socket\w*Connect\w*: [Cc]onnect to \S+ (?:failed|returned [\w ]+, exceeded)|socket\w*Connect\w*: [Cc]onnect returned",
     symptom="`socketStartConnect: Connect to ... failed`",
