@@ -5,6 +5,7 @@ MINUTES (default 60) sets the planned training time, GAP_SECONDS (default 120) t
 order. A run of less than an hour only prints its report.
 """
 
+import json
 import os
 import random
 import re
@@ -23,7 +24,7 @@ from ciuic.protocol.units import format_bytes
 from localcluster.builds import IMAGES
 from tests.benchmarks.fault_matrix.__main__ import install
 from tests.benchmarks.fault_matrix.cases import node_lost, restart_nodes
-from tests.benchmarks.fault_matrix.environments import restart_operator
+from tests.benchmarks.fault_matrix.environments import OPERATOR, restart_operator, wait_for_operator
 from tests.benchmarks.recovery import kubectl
 from tests.support import ROOT, WORKLOADS, benchmark_report
 from tests.support.cluster import jobs
@@ -31,7 +32,7 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import operator_pid
 from tests.support.cluster.jobs import TrainingJob
-from tests.support.cluster.training_nodes import training_nodes
+from tests.support.cluster.training_nodes import FIRST_NODE, training_nodes
 
 MINUTES = float(os.environ.get("MINUTES", "60"))
 GAP_SECONDS = float(os.environ.get("GAP_SECONDS", "120"))
@@ -248,8 +249,16 @@ def render_report(status: dict[str, Any], observations: Observations, has_equal_
     return "\n".join(lines)
 
 
+def pin_operator() -> None:
+    """Keep the operator on the first node, which is never lost and is the only one that has its image."""
+    pod = {"nodeSelector": {"kubernetes.io/hostname": FIRST_NODE}}
+    kubectl("patch", *OPERATOR, "--patch", json.dumps({"spec": {"template": {"spec": pod}}}))
+    wait_for_operator()
+
+
 def main() -> None:
     install()
+    pin_operator()
     namespace = f"endurance-{uuid.uuid4().hex[:8]}"
     kubectl("create", "namespace", namespace)
     kubectl("apply", "-n", namespace, "-f", "-", stdin=jobs.SECRET)
