@@ -265,14 +265,12 @@ def main() -> None:
     kubectl("create", "configmap", "train", "-n", namespace, f"--from-file=train.py={WORKLOADS / 'hf_paced.py'}")
     expected_weights = train_without_faults(namespace)
     with training_nodes() as node_fields:
-        try:
-            job = start_job(namespace, node_fields)
-            observations = inject_faults(job)
-            status = job.wait("completion", lambda status: status["state"] == "Complete", RECOVERY_SECONDS)
-            observations.pod_uids.update(job.uids().values())
-            weights = find_weights(job.log())
-        finally:
-            kubectl("delete", "namespace", namespace, "--timeout=120s", check=False)
+        job = start_job(namespace, node_fields)
+        print(f"To watch the job or inspect it afterward, run: kubectl deepseek dashboard {job.name} -n {namespace}")
+        observations = inject_faults(job)
+        status = job.wait("completion", lambda status: status["state"] == "Complete", RECOVERY_SECONDS)
+        observations.pod_uids.update(job.uids().values())
+        weights = find_weights(job.log())
     report = render_report(status, observations, weights == expected_weights)
     print(report)
     if MINUTES >= 60:
