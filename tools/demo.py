@@ -139,14 +139,14 @@ def install_chart(local: bool, image_values: str) -> None:
     print_heading(f"Installing the chart into namespace {SYSTEM_NAMESPACE}")
     chart = str(ROOT / "charts" / "deepseekjob")
     values = ["--reset-values", "--set", image_values, "--set", f"chaos.allowed={str(local).lower()}"]
+    if local:  # A rebuilt image has the same tag, so something else must change to replace the operator's pod.
+        values += ["--set-string", f"podAnnotations.demo-started-at={time.time_ns()}"]
     namespace = ("-n", SYSTEM_NAMESPACE)
     create_namespace(SYSTEM_NAMESPACE)
     for pending in json.loads(run("helm", "list", *namespace, "--pending", "-o", "json", quiet=True)):
         # Helm cannot upgrade a release that an interrupted demo left pending. Jobs and their pods are not affected.
         run("helm", "uninstall", pending["name"], *namespace, "--wait")
     run("helm", "upgrade", "--install", "deepseekjob", chart, *namespace, "--labels", DEMO_LABEL, *values, quiet=True)
-    if local:  # A rebuilt image has the same tag, so the Deployment does not change.
-        run("kubectl", "-n", SYSTEM_NAMESPACE, "rollout", "restart", "deployment/deepseekjob", quiet=True)
     run("kubectl", "-n", SYSTEM_NAMESPACE, "rollout", "status", "deployment/deepseekjob", "--timeout=180s")
 
 
