@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -74,6 +75,7 @@ def install(directory: Path) -> None:
         return options
 
     def start_torchrun(config: Any, *_args: Any, **_kwargs: Any) -> None:
+        wrap(sys, "excepthook", print_torchrun_exception)
         configure_torchrun(topology, config)
         # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
         launchers.write_world_size(directory, config.max_nodes * config.nproc_per_node)
@@ -104,6 +106,14 @@ def configure_torchrun(topology: Topology, config: Any) -> None:
         config.min_nodes = config.max_nodes = topology.nodes
         config.rdzv_backend, config.rdzv_endpoint = "static", f"{host}:{topology.master_port}"
         config.rdzv_configs["rank"] = topology.node_rank
+
+
+def print_torchrun_exception(original: Callable[..., Any], kind: type, error: BaseException, traceback: object) -> None:
+    """Wrap `sys.excepthook`. torchrun raises an exception on SIGTERM, so a planned stop would look like a crash."""
+    if kind.__name__ == "SignalException" and getattr(error, "sigval", None) == signal.SIGTERM:
+        log("torchrun has stopped because it received SIGTERM")
+    else:
+        original(kind, error, traceback)
 
 
 def set_accelerate_topology(topology: Topology, options: Any) -> None:

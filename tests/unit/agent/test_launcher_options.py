@@ -1,9 +1,11 @@
 """Tests the variables and options that describe the job to a custom command and its launcher."""
 
 import os
+import signal
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -45,6 +47,18 @@ def test_torchrun_rendezvous_is_pinned_if_it_fits(endpoint: str, nodes: tuple[in
     config.min_nodes, config.max_nodes = nodes
     launcher_support.configure_torchrun(TOPOLOGY, config)
     assert (config.max_nodes, config.rdzv_endpoint, config.rdzv_configs) == expected
+
+
+def test_torchrun_prints_no_traceback_for_sigterm(capfd: pytest.CaptureFixture[str]) -> None:
+    class SignalException(Exception):
+        def __init__(self, sigval: signal.Signals) -> None:
+            self.sigval = sigval
+
+    excepthook, errors = Mock(), [SignalException(signal.SIGTERM), SignalException(signal.SIGHUP), ValueError()]
+    for error in errors:
+        launcher_support.print_torchrun_exception(excepthook, type(error), error, None)
+    assert [call.args[1] for call in excepthook.call_args_list] == errors[1:]
+    assert capfd.readouterr().err.count("received SIGTERM") == 1
 
 
 def test_accelerate_gets_missing_options_and_starts_workers(monkeypatch: pytest.MonkeyPatch) -> None:
