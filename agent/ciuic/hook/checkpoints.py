@@ -94,6 +94,7 @@ class CheckpointEvents:
 
     # --- Stages and steps ---
 
+    @guarded
     def begin_stage(
         self,
         framework: str,
@@ -113,23 +114,6 @@ class CheckpointEvents:
         Pass `has_generated_directory=True` if the directory has a new name after each start. A resumed stage then keeps its
         earlier one, and the adapter must direct the saves to `stage_directory`.
         """
-        try:
-            return self._begin_stage(
-                framework, directory, settings, str(requested), reports_saves, has_generated_directory
-            )
-        except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
-            log(f"cannot manage the checkpoints of {framework}: {error!r}")
-            return None
-
-    def _begin_stage(
-        self,
-        framework: str,
-        directory: PathLike | None,
-        settings: Sequence[object],
-        requested: str,
-        reports_saves: bool,
-        has_generated_directory: bool,
-    ) -> str | None:
         if workers.ATTEMPT_DIR not in os.environ or self.is_follower:
             return None
         if reports_saves:
@@ -141,7 +125,7 @@ class CheckpointEvents:
         repeats = sum(stage.identity.partition("-")[0] == stem for stage in begun)
         stage = TrainingStage(f"{stem}-{repeats}", framework, resolved)
         restored = self._briefing.stages if self._briefing else ()
-        if previous := self._find_restored_stage(stage, restored, begun, requested, location):
+        if previous := self._find_restored_stage(stage, restored, begun, str(requested), location):
             stage = replace(stage, identity=previous.identity, offset=previous.offset)
             if has_generated_directory and previous.directory:
                 stage = replace(stage, directory=previous.directory)

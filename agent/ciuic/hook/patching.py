@@ -9,9 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
-_callbacks: dict[str, list[Callable[[Any], None]]] = {}
+Result = TypeVar("Result")
+
+_callbacks: dict[str, list[Callable[[Any], object]]] = {}
 _fork_callbacks: list[Callable[[], object]] = []
 
 
@@ -21,21 +23,22 @@ def log(message: str) -> None:
         os.write(2, f"DeepSeekJob: {message}\n".encode(errors="replace"))
 
 
-def guarded(function: Callable[..., object]) -> Callable[..., None]:
-    """Make a function return None and never raise an `Exception`. Only its first error is logged."""
+def guarded(function: Callable[..., Result]) -> Callable[..., Result | None]:
+    """Make a function return None instead of raising an `Exception`. Only its first error is logged."""
     has_failed = False
 
     @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> None:
+    def call(*args: Any, **kwargs: Any) -> Result | None:
         nonlocal has_failed
         try:
-            function(*args, **kwargs)
+            return function(*args, **kwargs)
         except Exception as error:  # noqa: BLE001 - monitoring must not stop the training
             if not has_failed:
                 has_failed = True
                 log(
                     f"the startup hook ignored {error!r} in {call.__name__}; set spec.startupHook: Disabled to turn it off"
                 )
+            return None
 
     return call
 

@@ -21,7 +21,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, get_argument, guarded, log, replace_argument, wrap
+from ..patching import after_import, get_argument, guarded, replace_argument, wrap
 from ..save_requests import Saver, save_requests
 from . import deepspeed, saving
 from .adapter import Adapter
@@ -49,11 +49,7 @@ class _Session:
     # --- Stages ---
 
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        checkpoint = None
-        try:
-            checkpoint = self._begin_stage(trainer, get_argument(args, kwargs, 0, "resume_from_checkpoint"))
-        except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
-            log(f"cannot manage the checkpoints of the {NAME}: {error!r}")
+        checkpoint = self._begin_stage(trainer, get_argument(args, kwargs, 0, "resume_from_checkpoint"))
         self.is_resumed = checkpoint is not None
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "resume_from_checkpoint", checkpoint)
@@ -66,6 +62,7 @@ class _Session:
         checkpoints.end_stage()
         return result
 
+    @guarded
     def _begin_stage(self, trainer: Any, requested: object) -> str | None:
         if self.reports_saves:
             self.watch_saves(type(trainer))

@@ -24,7 +24,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, before_call, get_argument, guarded, log, replace_argument, wrap
+from ..patching import after_import, before_call, get_argument, guarded, replace_argument, wrap
 from ..save_requests import Saver, save_requests
 from . import deepspeed, pytorch, saving
 from .adapter import Adapter
@@ -70,11 +70,7 @@ class _Session:
 
     def restore(self, original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
         requested = get_argument(args, kwargs, 0, "checkpoint_path")
-        checkpoint = None
-        try:
-            checkpoint = self._begin_stage(connector.trainer, requested)
-        except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
-            log(f"cannot manage the checkpoints of {NAME}: {error!r}")
+        checkpoint = self._begin_stage(connector.trainer, requested)
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "checkpoint_path", checkpoint)
         result = original(connector, *args, **kwargs)
@@ -84,6 +80,7 @@ class _Session:
             checkpoints.report_load(checkpoint or requested)
         return result
 
+    @guarded
     def _begin_stage(self, trainer: Any, requested: object) -> str | None:
         if trainer.state.fn != "fit" or self._has_stage or _is_tuning(trainer):
             return None
