@@ -327,20 +327,19 @@ class CheckpointEvents:
     @contextmanager
     def saving(
         self, path: PathLike, scope: Scope, *, step: int | None = None, names_directory: bool = True
-    ) -> Iterator[list[PathLike]]:
-        """Report a synchronous save. Add companions to the list that this yields. Nested saves are not reported."""
-        companions: list[PathLike] = []
+    ) -> Iterator[None]:
+        """Report a synchronous save. Nested saves are not reported."""
         if getattr(self._depth, "is_saving", False):
-            yield companions
+            yield
             return
         self.begin_save(path, names_directory=names_directory)
         try:
             with self.hiding_saves():
-                yield companions
+                yield
         except BaseException:
             self._note_failed_save(path)
             raise
-        self.finish_save(path, scope, step=step, companions=companions)
+        self.finish_save(path, scope, step=step)
 
     @guarded
     def _note_failed_save(self, path: PathLike) -> None:
@@ -380,10 +379,6 @@ class CheckpointEvents:
         """Return whether a path is the restored checkpoint or a part of it."""
         restored = self._extra_directory or os.environ.get(records.RESUME_ENV)
         return bool(restored) and Path(path).resolve().is_relative_to(Path(restored or "").resolve())
-
-    def is_extra(self, path: PathLike) -> bool:
-        """Return whether a path is a restored extra save or a part of it. That is outside the script's directory."""
-        return self._extra_directory is not None and self.is_restored(path)
 
     @property
     def _extra_directory(self) -> str | None:

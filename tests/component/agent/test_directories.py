@@ -40,12 +40,13 @@ def write(name, text="data"):
     (root / name).write_text(text)
 
 def save(step, *companions, size=1):
-    with checkpoints.saving(root / f"checkpoint-{step}", Scope.RANK, step=step) as kept:
-        write(f"checkpoint-{step}/rank_{rank}.bin", f"{step}" * size)
-        write(f"checkpoint-{step}/zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
-        if rank == 0:
-            write("latest", f"checkpoint-{step}")
-        kept += [root / name for name in companions]
+    checkpoints.begin_save(root / f"checkpoint-{step}")
+    write(f"checkpoint-{step}/rank_{rank}.bin", f"{step}" * size)
+    write(f"checkpoint-{step}/zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
+    if rank == 0:
+        write("latest", f"checkpoint-{step}")
+    kept = [root / name for name in companions]
+    checkpoints.finish_save(root / f"checkpoint-{step}", Scope.RANK, step=step, companions=kept)
 
 BEGIN
 print(f"training from {origin};", flush=True)

@@ -35,16 +35,16 @@ def save() -> None:
         write(root)
 
 
-origin = checkpoints.begin_stage("Test", root)
-if origin is not None and checkpoints.is_extra(origin):
+origin, own_save = checkpoints.begin_stage("Test", root), os.environ["CIUIC_RESUME_FROM"] or None
+if origin not in (None, own_save):
     if (control / "crash").exists():
         raise RuntimeError("cannot load")
     if (control / "ignore").exists():
-        origin = os.environ["CIUIC_RESUME_FROM"] or None
+        origin = own_save
 if origin is not None:
     (step,) = {int(Path(origin, f"rank_{other}.bin").read_text()) for other in range(int(os.environ["WORLD_SIZE"]))}
     checkpoints.report_load(origin)
-kind = "an extra save" if origin and checkpoints.is_extra(origin) else "its own save"
+kind = "its own save" if origin in (None, own_save) else "an extra save"
 entries = sorted(path.name for path in root.iterdir())
 print(f"attempt {os.environ['CIUIC_ATTEMPT']} trains from {kind} of step {step} with {entries}", flush=True)
 heartbeats.begin_training(root, step)
