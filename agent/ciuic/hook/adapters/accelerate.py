@@ -67,4 +67,4 @@ def _attach(module: Any) -> None:
     heartbeats.report_as_phase(accelerator, "load_state", Phase.RESTORE)
 
 
-ADAPTER = Adapter(NAME, lambda: after_import("accelerate.accelerator", _attach))
+ADAPTER = Adapter(lambda: after_import("accelerate.accelerator", _attach))

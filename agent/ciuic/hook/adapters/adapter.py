@@ -14,8 +14,6 @@ def _is_never_unfinished(_paths: Collection[str]) -> bool:
 class Adapter:
     """Everything that we know about one framework. The agent reads the rules about files, also if the hook is disabled."""
 
-    name: str
-    """The name that messages use, such as `Hugging Face Trainer`."""
     install: Callable[[], None]
     """Registers callbacks with `patching.after_import`. It runs in every Python process, so it must import nothing."""
     private_files: str | None = None

@@ -172,7 +172,6 @@ def _is_unfinished(paths: Collection[str]) -> bool:
 
 
 ADAPTER = Adapter(
-    NAME,
     _install,
     private_files=r"zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt$",
     pointer_files=rf"(^|/){POINTER_FILE}(_universal)?$",

@@ -396,4 +396,4 @@ def _attach_trainer(module: Any) -> None:
     wrap(module.Trainer, "train", train)
 
 
-ADAPTER = Adapter(NAME, install, ranged_files=r"(^|/)__\d+_\d+\.distcp$", is_unfinished=is_unfinished)
+ADAPTER = Adapter(install, ranged_files=r"(^|/)__\d+_\d+\.distcp$", is_unfinished=is_unfinished)

@@ -418,4 +418,4 @@ def _is_unfinished(paths: Collection[str]) -> bool:
     return any(str(directory / STATE_FILE) not in paths for directory in begun)
 
 
-ADAPTER = Adapter(NAME, lambda: after_import("transformers.trainer", _attach), is_unfinished=_is_unfinished)
+ADAPTER = Adapter(lambda: after_import("transformers.trainer", _attach), is_unfinished=_is_unfinished)

@@ -503,4 +503,4 @@ def _install() -> None:
         )
 
 
-ADAPTER = Adapter(NAME, _install)
+ADAPTER = Adapter(_install)

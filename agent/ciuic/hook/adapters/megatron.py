@@ -623,4 +623,4 @@ def _train_swift(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
     return result
 
 
-ADAPTER = Adapter(NAME, install, pointer_files=POINTER_FILES, is_unfinished=is_unfinished)
+ADAPTER = Adapter(install, pointer_files=POINTER_FILES, is_unfinished=is_unfinished)

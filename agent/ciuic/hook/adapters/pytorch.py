@@ -127,4 +127,4 @@ def _install() -> None:
     after_import("torch", _attach_optimizers)
 
 
-ADAPTER = Adapter("PyTorch", _install)
+ADAPTER = Adapter(_install)

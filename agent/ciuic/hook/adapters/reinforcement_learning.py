@@ -415,4 +415,4 @@ def _report_openrlhf_save(save: Callable[[], Any], step: int) -> Any:
     return result
 
 
-ADAPTER = Adapter(VERL, install, pointer_files=rf"(^|/){re.escape(TRACKER_FILE)}$")
+ADAPTER = Adapter(install, pointer_files=rf"(^|/){re.escape(TRACKER_FILE)}$")
