@@ -141,32 +141,20 @@ def _override(settings: Settings, **values: object) -> Iterator[None]:
 _LOST_STATE = {"optim": "the optimizer's state and the learning rate schedule", "rng": "the random state"}
 
 
-def _warn_about_lost_state(settings: Settings, *, loads_own_checkpoint: bool, separator: str) -> None:
-    """Warn about each flag that makes a resume inexact. `separator` is the character between the words of a flag."""
+def _list_lost_state(settings: Settings, *, loads_own_checkpoint: bool, separator: str) -> list[tuple[str, str]]:
+    """Return the cause and the remedy for each flag that makes a resume inexact. `separator` joins the words of a flag."""
+    lost = []
     for part, state in _LOST_STATE.items():
         for action in ("save", "load") if loads_own_checkpoint else ("save",):
             if settings.get(f"no_{action}_{part}"):
                 flag = "--" + separator.join(("no", action, part))
-                checkpoints.warn(
-                    f"Because of {flag}, a restart does not restore {state}, and the training continues differently.",
-                    f"Remove {flag}.",
-                    affects_resume=True,
-                )
+                lost.append((f"Because of {flag}, a restart does not restore {state}.", f"Remove {flag}."))
+    return lost
 
 
 def _describe_full_load(settings: Settings) -> dict[str, Any]:
     """Return the flags that load everything that this run saves."""
     return {f"no_load_{part}": bool(settings.get(f"no_save_{part}")) for part in _LOST_STATE}
-
-
-def _find_lost_state(settings: Settings, actions: Collection[str], separator: str) -> tuple[str, str] | None:
-    """Return the cause and the remedy if a flag keeps a save from being resumed exactly."""
-    for part, state in _LOST_STATE.items():
-        for action in actions:
-            if settings.get(f"no_{action}_{part}"):
-                flag = "--" + separator.join(("no", action, part))
-                return f"Because of {flag}, a restart does not restore {state}.", f"Remove {flag}."
-    return None
 
 
 # --- Saves ---
@@ -213,10 +201,10 @@ def _attach_asynchronous_saves(module: Any) -> None:
     before_call(module, "schedule_async_save", add_request)
 
 
-def _can_observe_saves(settings: Settings, module: object, function: str, scheduler_module: object) -> bool:
+def _can_observe_saves(settings: Settings, owner: object, scheduler_module: object) -> bool:
     if settings.get("async_save") and not checkpoints.require(NAME, scheduler_module, "schedule_async_save"):
         return False
-    return checkpoints.require(NAME, module, function)
+    return checkpoints.require(NAME, owner, "save_checkpoint")
 
 
 def _attach_checkpointing(module: Any) -> None:
@@ -226,7 +214,7 @@ def _attach_checkpointing(module: Any) -> None:
         is_other_kind = any(named.get(name) for name in ("non_persistent_ckpt", "release", "save"))
         if is_other_kind or not directory or not isinstance(iteration, int):
             return original(*args, **kwargs)
-        if not _can_observe_saves(settings, module, "save_checkpoint", module):
+        if not _can_observe_saves(settings, module, module):
             return original(*args, **kwargs)
         return PendingSave(Path(directory, f"iter_{iteration:07d}"), iteration).run(original, *args, **kwargs)
 
@@ -288,12 +276,14 @@ class MegatronLoop:
                 "Megatron saves no checkpoints, because --save is not set. A restart loses all steps.",
                 "Set --save to a directory and --save-interval to a number of steps.",
             )
-        reports_saves = _can_observe_saves(settings, module, "save_checkpoint", module)
+        reports_saves = _can_observe_saves(settings, module, module)
         restored = checkpoints.begin_stage(NAME, save or None, reports_saves=reports_saves)
         is_same_directory = bool(save and load) and Path(load).resolve() == Path(save).resolve()
         loads_own_checkpoint = is_same_directory and not settings.get("finetune")
-        _warn_about_lost_state(settings, loads_own_checkpoint=loads_own_checkpoint, separator="-")
-        self._obstacle = _find_obstacle(settings, loads_own_checkpoint, reports_saves)
+        lost = _list_lost_state(settings, loads_own_checkpoint=loads_own_checkpoint, separator="-")
+        for cause, remedy in lost:
+            checkpoints.warn(cause, remedy, affects_resume=True)
+        self._obstacle = _find_obstacle(settings, reports_saves) or next(iter(lost), None)
         if restored is None:
             return
         if not loads_own_checkpoint:
@@ -418,7 +408,7 @@ class MegatronLoop:
             checkpoints.end_stage()
 
 
-def _find_obstacle(settings: Settings, loads_own_checkpoint: bool, reports_saves: bool) -> tuple[str, str] | None:
+def _find_obstacle(settings: Settings, reports_saves: bool) -> tuple[str, str] | None:
     """Return the cause and the remedy if Megatron cannot save on request."""
     functions = ("checkpoint_and_decide_exit", "save_checkpoint_and_time", "save_checkpoint")
     if not settings.get("save"):
@@ -430,7 +420,7 @@ def _find_obstacle(settings: Settings, loads_own_checkpoint: bool, reports_saves
             "Megatron's checkpoint does not have the data position of --dataloader-type external.",
             "Use the type single or cyclic, or rely on --save-interval.",
         )
-    return _find_lost_state(settings, ("save", "load") if loads_own_checkpoint else ("save",), "-")
+    return None
 
 
 def _attach_finalization(module: Any) -> None:
@@ -486,7 +476,7 @@ def _attach_swift(module: Any) -> None:
 
 def _can_observe_swift_saves(trainer: Any) -> bool:
     utilities = sys.modules.get("swift.megatron.utils.megatron_lm_utils", "swift.megatron.utils")
-    return _can_observe_saves(Settings(trainer.args), type(trainer), "save_checkpoint", utilities)
+    return _can_observe_saves(Settings(trainer.args), type(trainer), utilities)
 
 
 def _load_swift_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -494,7 +484,8 @@ def _load_swift_checkpoint(original: Callable[..., Any], trainer: Any, /, *args:
     restored = checkpoints.begin_stage(
         SWIFT, settings.get("output_dir"), (type(trainer).__name__,), reports_saves=_can_observe_swift_saves(trainer)
     )
-    _warn_about_lost_state(settings, loads_own_checkpoint=False, separator="_")
+    for cause, remedy in _list_lost_state(settings, loads_own_checkpoint=False, separator="_"):
+        checkpoints.warn(cause, remedy, affects_resume=True)
     if restored is None:
         return original(trainer, *args, **kwargs)
     is_adapter = settings.get("tuner_type") not in (None, "full")
@@ -554,8 +545,8 @@ def _offer_swift_saves(trainer: Any) -> None:
         save_requests.decline("This version of ms-swift saves in an unknown way.", "Use ms-swift 4.6 or later.")
     elif settings.get("streaming"):
         save_requests.decline("ms-swift restores no data position because of --streaming.", "Remove --streaming.")
-    elif obstacle := _find_lost_state(settings, ("save",), "_"):
-        save_requests.decline(*obstacle)
+    elif lost := _list_lost_state(settings, loads_own_checkpoint=False, separator="_"):
+        save_requests.decline(*lost[0])
     else:
         estimate = partial(_estimate_bytes, trainer.wrapped_models, trainer.optimizer, settings)
         save, save_extra = partial(_save_swift, trainer), partial(_save_swift_extra, trainer)
