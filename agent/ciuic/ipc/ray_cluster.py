@@ -7,11 +7,11 @@ progress file of its own. Any process in the pod can write these files, so reade
 from __future__ import annotations
 
 import enum
-import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from .checkpoint_directory import write_json
+from .workers import clean_text, read_json
 
 MEMBER_ENV = "CIUIC_IN_RAY"
 """This variable is set in every process that belongs to the job's Ray cluster and is therefore not a rank."""
@@ -19,7 +19,6 @@ NODE, COMMAND = "node", "command"
 """The value tells whether a Ray node has started the process, or whether it is part of a command whose result counts."""
 JOB_SUPERVISOR = "JobSupervisor"
 """This actor runs the command of `ray job submit`."""
-MAX_FILE_BYTES = 1 << 16
 MAX_NAME_CHARACTERS = 64
 
 
@@ -82,29 +81,20 @@ def list_pids(attempt_dir: Path) -> list[int]:
 
 def read_process(attempt_dir: Path, pid: int) -> RayProcess | None:
     """Return the registration of a process, or None if it is missing or invalid."""
-    path = get_record_file(attempt_dir, pid)
+    fields = read_json(get_record_file(attempt_dir, pid))
     try:
-        if not path.is_file():  # Opening a named pipe would block.
-            return None
-        with path.open("rb") as file:
-            fields = json.loads(file.read(MAX_FILE_BYTES))
         return RayProcess(
             pid=pid,
             role=Role(fields["role"]),
-            name=_clean_text(fields["name"])[:MAX_NAME_CHARACTERS],
-            group=_clean_text(fields["group"])[:MAX_NAME_CHARACTERS],
+            name=clean_text(fields["name"])[:MAX_NAME_CHARACTERS],
+            group=clean_text(fields["group"])[:MAX_NAME_CHARACTERS],
             rank=int(fields["rank"]) % 2**31,
             has_ended=bool(fields["has_ended"]),
         )
-    except (OSError, KeyError, TypeError, ValueError, OverflowError, RecursionError):
+    except (KeyError, TypeError, ValueError, OverflowError, RecursionError):
         return None
 
 
 def remove_process(attempt_dir: Path, pid: int) -> None:
     for path in get_directory(attempt_dir).glob(f"{pid}.*"):
         path.unlink(missing_ok=True)
-
-
-def _clean_text(value: object) -> str:
-    """Replace lone surrogates, which cannot be encoded in a report."""
-    return str(value).encode(errors="replace").decode()

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import enum
 import json
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
+
+from .checkpoint_directory import write_json
 
 ATTEMPT_DIR = "CIUIC_ATTEMPT_DIR"
 """This variable names the attempt's directory. The startup hook does nothing without it."""
@@ -78,11 +79,11 @@ class Program:
 
 
 def write_program(directory: Path, program: Program) -> None:
-    _write_json(directory / f"program-{program.pid}.json", asdict(program))
+    write_json(directory / f"program-{program.pid}.json", asdict(program))
 
 
 def read_program(directory: Path, pid: int) -> Program | None:
-    fields = _read_json(directory / f"program-{pid}.json")
+    fields = read_json(directory / f"program-{pid}.json")
     try:
         return Program(
             pid=pid,
@@ -90,7 +91,7 @@ def read_program(directory: Path, pid: int) -> Program | None:
             role=Role(fields["role"]),
             started_at=float(fields["started_at"]),
             is_background=bool(fields["is_background"]),
-            traceback=_clean_text(fields["traceback"]),
+            traceback=clean_text(fields["traceback"]),
         )
     except (KeyError, TypeError, ValueError, OverflowError):
         return None
@@ -119,7 +120,7 @@ def read_exit_code(directory: Path, pid: int) -> int | None:
 
 
 def write_worker(directory: Path, worker: Worker) -> None:
-    _write_json(_get_worker_file(directory, worker), asdict(worker))
+    write_json(_get_worker_file(directory, worker), asdict(worker))
 
 
 def remove_worker(directory: Path, worker: Worker) -> None:
@@ -128,18 +129,18 @@ def remove_worker(directory: Path, worker: Worker) -> None:
 
 def read_workers(directory: Path) -> dict[int, Worker]:
     """Return the latest worker of each local rank, including workers that have exited."""
-    parsed = (_parse_worker(_read_json(path)) for path in sorted(directory.glob("worker-*.json")))
+    parsed = (_parse_worker(read_json(path)) for path in sorted(directory.glob("worker-*.json")))
     return {worker.local_rank: worker for worker in parsed if worker is not None}
 
 
 def write_launcher(directory: Path, name: str) -> None:
-    _write_json(directory / _LAUNCHER_FILE, name)
+    write_json(directory / _LAUNCHER_FILE, name)
 
 
 def read_launcher(directory: Path) -> str | None:
     """Return the name of the launcher that the command has started, or None if it has started none."""
-    name = _read_json(directory / _LAUNCHER_FILE)
-    return _clean_text(name)[:64] if isinstance(name, str) else None
+    name = read_json(directory / _LAUNCHER_FILE)
+    return clean_text(name)[:64] if isinstance(name, str) else None
 
 
 def get_megatron_marker(directory: Path) -> Path:
@@ -150,11 +151,11 @@ def get_megatron_marker(directory: Path) -> Path:
 def write_rank_environs(directory: Path, environs: Sequence[Mapping[str, str]]) -> None:
     """Publish the CIUIC_ variables of each local rank, because a launcher gives all workers the same ones."""
     selected = [{name: value for name, value in environ.items() if name.startswith("CIUIC_")} for environ in environs]
-    _write_json(directory / _ENVIRONS_FILE, selected)
+    write_json(directory / _ENVIRONS_FILE, selected)
 
 
 def read_rank_environs(directory: Path) -> list[dict[str, str]]:
-    return _read_json(directory / _ENVIRONS_FILE) or []
+    return read_json(directory / _ENVIRONS_FILE) or []
 
 
 def _get_worker_file(directory: Path, worker: Worker) -> Path:
@@ -170,9 +171,9 @@ def _parse_worker(fields: Any) -> Worker | None:
             world_size=int(fields["world_size"]),
             stage=Stage(fields["stage"]),
             ended_at=None if fields["ended_at"] is None else float(fields["ended_at"]),
-            exception=_clean_text(fields["exception"]),
-            traceback=_clean_text(fields["traceback"]),
-            blocking_threads=tuple(map(_clean_text, fields["blocking_threads"])),
+            exception=clean_text(fields["exception"]),
+            traceback=clean_text(fields["traceback"]),
+            blocking_threads=tuple(map(clean_text, fields["blocking_threads"])),
         )
     except (KeyError, TypeError, ValueError, OverflowError):
         return None
@@ -180,7 +181,7 @@ def _parse_worker(fields: Any) -> Worker | None:
     return worker if worker.pid > 0 and all(0 <= number < 2**31 for number in numbers) else None
 
 
-def _clean_text(value: object) -> str:
+def clean_text(value: object) -> str:
     """Replace lone surrogates, which cannot be encoded in a report."""
     return str(value).encode(errors="replace").decode()
 
@@ -195,14 +196,9 @@ def read_file(path: Path, max_bytes: int = MAX_FILE_BYTES) -> bytes:
         return b""
 
 
-def _read_json(path: Path) -> Any:
+def read_json(path: Path) -> Any:
+    """Return the content of a file that any process may have written, or None if it is missing or invalid."""
     try:
         return json.loads(read_file(path))
     except (ValueError, RecursionError):
         return None
-
-
-def _write_json(path: Path, value: object) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    temporary.write_bytes(json.dumps(value).encode())
-    temporary.rename(path)
