@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 from inotify_simple import INotify, flags
@@ -21,7 +22,21 @@ from ciuic.system import procfs
 from ciuic_agent.directories.saves import Activity, select_newest_save
 from ciuic_agent.ranks.ray_cluster import ClusterProgress, has_ray_node
 
+Record = TypeVar("Record")
 MAX_RECORDS = 1024
+
+
+def read_records(attempt_dir: Path, pattern: str, kind: type[Record]) -> list[Record]:
+    """Return the valid records in the files that match a pattern, the most recently written one last."""
+    dated = []
+    for path in attempt_dir.glob(pattern):
+        with suppress(OSError):
+            dated.append((path.stat().st_mtime_ns, path))
+    valid = []
+    for _, path in sorted(dated)[-MAX_RECORDS:]:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            valid.append(msgspec.json.decode(workers.read_file(path), type=kind))
+    return valid
 
 
 class ProcessObserver:
@@ -52,12 +67,7 @@ class ProcessObserver:
         self.progress = [reader.read() for reader in self._readers.values()]
 
     def _read_observations(self) -> list[Observations]:
-        dated = []
-        for path in self._directory.glob(records.OBSERVATIONS_GLOB):
-            with suppress(OSError, msgspec.DecodeError):
-                if path.is_file() and (status := path.stat()).st_size < workers.MAX_FILE_BYTES:
-                    dated.append((status.st_mtime_ns, msgspec.json.decode(path.read_bytes(), type=Observations)))
-        return [record for _, record in sorted(dated, key=lambda item: item[0])[-MAX_RECORDS:]]
+        return read_records(self._directory, records.OBSERVATIONS_GLOB, Observations)
 
     def has_new_request(self) -> bool:
         """Return whether a process has begun to wait since the last `refresh`. This touches no volume."""

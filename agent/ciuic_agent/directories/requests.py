@@ -5,37 +5,33 @@ call it.
 """
 
 import logging
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
-
 from ciuic.ipc import save_requests as records
-from ciuic.ipc import workers
 from ciuic.ipc.save_requests import Orders, SaverState, StopSave
 from ciuic.system import procfs
+from ciuic_agent.directories.processes import read_records
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.messages import Directive, Finding, SaveReport
 from ciuic_store.redaction import redact
 
 logger = logging.getLogger(__name__)
 
-MAX_STATES = 256
 MAX_SECONDS = 1e9
 _URGENCY = (StopSave.SAVING, StopSave.POSSIBLE, StopSave.SAVED, StopSave.IMPOSSIBLE)
 """A pod is in the first of these states that any of its processes is in."""
 
 
 class SaveRequester:
-    """The requests of one pod. Other threads may read `states`, and set `extra_directory` and `extra_obstacle`."""
+    """The requests of one pod. Other threads may set `extra_directory` and `extra_obstacle`."""
 
     def __init__(self, overhead_fraction: float) -> None:
         self._initial = self._orders = Orders(overhead_fraction=overhead_fraction)
         self._written: Orders | None = None
         self._attempt_dir: Path | None = None
         self._errors = OnceLogger(logger)
-        self.states: tuple[SaverState, ...] = ()
+        self._states: tuple[SaverState, ...] = ()
         """The answers of this attempt's processes as of the last `poll`, including those that have exited."""
         self.extra_directory: Path | None = None
         """The directory to which the ranks may write an extra save, or None while there is no room."""
@@ -44,7 +40,7 @@ class SaveRequester:
 
     def begin_attempt(self, attempt_dir: Path) -> None:
         """Write the first orders. Call this before the ranks start."""
-        self._attempt_dir, self._orders, self._written, self.states = attempt_dir, self._initial, None, ()
+        self._attempt_dir, self._orders, self._written, self._states = attempt_dir, self._initial, None, ()
         self.poll()
 
     def end_attempt(self) -> None:
@@ -68,7 +64,7 @@ class SaveRequester:
         if self._attempt_dir is None:
             return
         self._write_orders()
-        self.states = read_states(self._attempt_dir)
+        self._states = read_states(self._attempt_dir)
 
     def _write_orders(self) -> None:
         directory = self.extra_directory
@@ -83,15 +79,15 @@ class SaveRequester:
 
     def get_stop_save(self) -> StopSave | None:
         """Return how far the save for a stop is, or None if no process in this pod runs a loop that has answered."""
-        found = {state.stop for state in self.states if state.stop is StopSave.SAVED or procfs.is_running(state.pid)}
+        found = {state.stop for state in self._states if state.stop is StopSave.SAVED or procfs.is_running(state.pid)}
         return next((stop for stop in _URGENCY if stop in found), None)
 
     def describe(self) -> SaveReport | None:
         """Summarize the answers of the latest training loop, or return None if there are none."""
-        if self._attempt_dir is None or not self.states:
+        if self._attempt_dir is None or not self._states:
             return None
-        latest = self.states[-1]
-        answers = [state.answer for state in self.states if state.answer is not None]
+        latest = self._states[-1]
+        answers = [state.answer for state in self._states if state.answer is not None]
         answer = next((item for item in answers if item.request_id == self._orders.request_id), None)
         saved_step = answer.step if answer is not None else None
         return SaveReport(
@@ -118,12 +114,7 @@ class SaveRequester:
 
 def read_states(attempt_dir: Path) -> tuple[SaverState, ...]:
     """Return the valid answers in an attempt's directory, the most recently written one last."""
-    dated = []
-    for path in list(attempt_dir.glob(records.STATES_GLOB))[:MAX_STATES]:
-        with suppress(OSError, msgspec.DecodeError):
-            if path.is_file() and (status := path.stat()).st_size < workers.MAX_FILE_BYTES:
-                dated.append((status.st_mtime_ns, msgspec.json.decode(path.read_bytes(), type=SaverState)))
-    return tuple(state for _, state in sorted(dated, key=lambda item: item[0]))
+    return tuple(read_records(attempt_dir, records.STATES_GLOB, SaverState))
 
 
 def _clean(cause: str, remedy: str) -> Finding:
