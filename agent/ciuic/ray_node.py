@@ -75,9 +75,7 @@ def main(arguments: Sequence[str]) -> None:
 
 def build_start_command(address: str, options: Sequence[str]) -> list[str]:
     # Ray's own choice exceeds a small /dev/shm, and it then keeps all objects on the disk.
-    memory_bytes = cgroup_memory.read_memory_stats().limit_bytes or os.sysconf("SC_PHYS_PAGES") * os.sysconf(
-        "SC_PAGE_SIZE"
-    )
+    memory_bytes = cgroup_memory.measure_capacity_bytes(pod_limit_bytes=0)
     store_bytes = min(
         SHM_SHARE * shutil.disk_usage("/dev/shm").free, MEMORY_SHARE * memory_bytes, MAX_OBJECT_STORE_BYTES
     )

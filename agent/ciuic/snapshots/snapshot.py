@@ -23,13 +23,12 @@ import torch
 from ciuic.engine.adapter import Engine, full_shape, partition_range, partition_size
 from ciuic.engine.device import Device
 from ciuic.errors import DamagedError, PeerDamagedError, RestoreError
-from ciuic.snapshots.resharding import Layout, plan_copies
+from ciuic.snapshots.resharding import PARTITIONED, Layout, plan_copies
 from ciuic.snapshots.shard_format import Shard, TensorSpec
 
 from .digest import Segment, compute_digest, reduce_digests
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
-KINDS = ("parameters", *MOMENTS)
 DTYPES = {
     torch.float64: "F64", torch.float32: "F32", torch.bfloat16: "BF16", torch.float16: "F16", torch.int64: "I64",
     torch.int32: "I32", torch.uint8: "U8", torch.bool: "BOOL",
@@ -66,7 +65,7 @@ def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any] | None
         "rng": rng_state,
         "digests": compute_state_digests(engine),
     }
-    return Snapshot({**_tensors(engine), **rng_tensors}, state)
+    return Snapshot({**_partitioned_tensors(engine), **get_persistent_buffers(engine), **rng_tensors}, state)
 
 
 def restore_engine(shard: Shard, engine: Engine, device: Device) -> None:
@@ -112,14 +111,10 @@ def _restore_partitions(shard: Shard, engine: Engine) -> None:
         )
     tensors = _partitioned_tensors(engine)
     for copy in plan_copies(saved, current, shard.identity.world_size):
-        for kind in KINDS:
+        for kind in PARTITIONED:
             source = _view_floats(shard.data(f"{kind}.{copy.source_group}"))
             target = tensors[f"{kind}.{copy.target_group}"].data
             target.narrow(0, copy.target_offset, copy.size).copy_(source.narrow(0, copy.source_offset, copy.size))
-
-
-def _tensors(engine: Engine) -> dict[str, torch.Tensor]:
-    return {**_partitioned_tensors(engine), **get_persistent_buffers(engine)}
 
 
 def _partitioned_tensors(engine: Engine) -> dict[str, torch.Tensor]:
@@ -132,7 +127,7 @@ def _partitioned_tensors(engine: Engine) -> dict[str, torch.Tensor]:
 
 
 def _partitioned_names(groups: int) -> list[str]:
-    return [f"{kind}.{index}" for kind in KINDS for index in range(groups)]
+    return [f"{kind}.{index}" for kind in PARTITIONED for index in range(groups)]
 
 
 def get_persistent_buffers(engine: Engine) -> dict[str, torch.Tensor]:
@@ -154,7 +149,7 @@ def _layout(engine: Engine) -> Layout:
     ]
 
 
-def compute_state_digests(engine: Engine, kinds: Sequence[str] = KINDS) -> dict[str, int]:
+def compute_state_digests(engine: Engine, kinds: Sequence[str] = PARTITIONED) -> dict[str, int]:
     """Return the digests of this rank's partitions of the given kinds: the parameters and both Adam moments."""
     tensors = _partitioned_tensors(engine)
     totals = dict.fromkeys(kinds, 0)
