@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import socket
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Union
@@ -79,14 +80,10 @@ class Sender:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
 
-    def send(self, message: RankMessage) -> bool:
-        """Send a message and return whether the agent's socket accepted it. A failure can safely be ignored."""
+    def send(self, message: RankMessage) -> None:
         datagram = json.dumps([type(message).__name__, asdict(message)]).encode()
-        try:
+        with suppress(OSError):
             self._socket.sendto(datagram, self._path)
-        except OSError:
-            return False
-        return True
 
 
 def bind(path: Path) -> socket.socket:
