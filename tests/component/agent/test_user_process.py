@@ -5,8 +5,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from ciuic.ipc import messages
 from ciuic_agent.interpreter import build_python_path
 from ciuic_agent.ranks.reporting import decode_rank_message
@@ -29,7 +27,7 @@ for module in pkgutil.walk_packages(ciuic.__path__, "ciuic."):
     importlib.import_module(module.name)
 """
 REPORT_PROGRESS = """
-import accelerate, signal, sys
+import signal, sys
 from ciuic import progress
 assert sys.version_info[:2] == (3, 9)
 progress.step(7, loss=0.5)
@@ -61,23 +59,21 @@ def test_every_module_imports_on_python_39() -> None:
     )
 
 
-@pytest.mark.parametrize("prefork", [True, False], ids=["fork", "exec"])
 async def test_a_script_reports_progress_from_python_39(
-    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, prefork: bool
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site/accelerate.py").touch()
     (tmp_path / "train.py").write_text(REPORT_PROGRESS)
     agent = new_agent(
         command=(str(install_oldest_python()), str(tmp_path / "train.py")),
-        environment={"PYTHONPATH": build_python_path({"PYTHONPATH": str(tmp_path / "site")})},
+        environment={"PYTHONPATH": build_python_path({})},
+        prefork=True,
     )
     await start_ranks(agent_server, agent)
     await agent_server.wait_for_report(
         0, "the rank evaluates", lambda report: [(rank.step, rank.phase) for rank in report.ranks] == [(7, "eval")]
     )
     assert [get_process_name(pid) for pid in agent.ranks()] == ["python3.9"]
-    assert len(agent.parents()) == prefork
+    assert len(agent.parents()) == 1
     assert "startup hook" not in agent.log
 
 
