@@ -231,8 +231,7 @@ def _get_checkpointer() -> _Checkpointer | None:
     if RESUME_ENV in os.environ:
         raise TrainerError(
             "ciuic.checkpoint requires checkpoint.mode: Snapshots in the job's spec; set it, and set checkpoint.memory.sizeLimit"
-            " to 3 times the"
-            " checkpoint size per pod, for example 24Gi"
+            " to 3 times the checkpoint size per pod, for example 24Gi"
         )
     env = RankEnv.from_environ(os.environ)
     return _Checkpointer(env) if env.checkpoint_every_steps or env.memory_every_steps else None

@@ -202,7 +202,7 @@ class CheckpointEvents:
 
     @property
     def has_stage(self) -> bool:
-        """Whether a stage is running. An engine begins one only if no trainer above it has done so."""
+        """Whether a stage is running, which means that a trainer owns the loop."""
         return self._stage is not None
 
     @property

@@ -1,6 +1,6 @@
 """The memory tier of one rank: a directory of two or three preallocated buffers in a memory-backed volume.
 
-The trainer writes a snapshot of its shard to a free buffer and continues. The agent uploads it from there. Training never
+A rank writes a snapshot of its shard to a free buffer and continues. The agent uploads it from there. Training never
 waits for a reader: if no buffer is free, the snapshot is skipped. A buffer's commit marker is written last, so a rank that
 dies while writing leaves a buffer that is recognizably incomplete. The newest complete snapshot is never overwritten.
 A reader pins a buffer with a shared flock, which is released if its process dies.

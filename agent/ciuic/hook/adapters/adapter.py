@@ -12,7 +12,7 @@ def _is_never_unfinished(_paths: Collection[str]) -> bool:
 
 @dataclass(frozen=True)
 class Adapter:
-    """Everything that we know about one framework. The agent reads the rules about files, also if the hook is disabled."""
+    """The support for one framework. The agent applies the rules about files even if the hook is disabled."""
 
     install: Callable[[], None]
     """Registers callbacks with `patching.after_import`. It runs in every Python process, so it must import nothing."""
