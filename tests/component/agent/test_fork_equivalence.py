@@ -140,15 +140,11 @@ class Comparison:
     root: Path
 
     async def compare(
-        self,
-        scripts: Mapping[str, str],
-        attempts: int = 2,
-        environment: Mapping[str, str] = {},
-        edit: Callable[[Path], object] = lambda _: None,
+        self, scripts: Mapping[str, str], attempts: int = 2, environment: Mapping[str, str] = {}
     ) -> list[str | None]:
         """Check that the scripts observe the same in every attempt, and return the obstacle of each restart."""
-        expected = await self._run(0, scripts, attempts, environment, edit)
-        actual = await self._run(1, scripts, attempts, environment, edit)
+        expected = await self.run(0, scripts, attempts, environment)
+        actual = await self.run(1, scripts, attempts, environment)
         for rank, name in enumerate(scripts):
             reports = [ranks[rank] for ranks in actual.reports]
             assert [item["observed"] for item in reports] == [item[rank]["observed"] for item in expected.reports], name
@@ -158,14 +154,15 @@ class Comparison:
                 assert after["late"] in (None, after["imported_by"]), name
         return actual.obstacles
 
-    async def _run(
+    async def run(
         self,
         pod: int,
         scripts: Mapping[str, str],
-        attempts: int,
-        environment: Mapping[str, str],
-        edit: Callable[[Path], object],
+        attempts: int = 2,
+        environment: Mapping[str, str] = {},
+        edit: Callable[[Path], object] = lambda _: None,
     ) -> Run:
+        """Run the scripts in pod 0, which starts them by exec, or in pod 1, which forks them."""
         directory = self.root / f"pod-{pod}"
         sources = {f"app/{rank}.py": PROLOGUE + script + EPILOGUE for rank, script in enumerate(scripts.values())}
         for name, source in (FILES | sources).items():
@@ -226,7 +223,8 @@ async def test_script_that_looks_for_its_newest_checkpoint_finds_it(comparison: 
 async def test_unsafe_or_changed_script_restarts_cold(
     comparison: Comparison, script: str, edited: str, obstacle: str
 ) -> None:
-    (cause,) = await comparison.compare({"only": script}, edit=lambda pod: (pod / edited).write_text("edited = 1"))
+    run = await comparison.run(1, {"only": script}, edit=lambda pod: (pod / edited).write_text("edited = 1"))
+    (cause,) = run.obstacles
     assert cause is not None and obstacle in cause
 
 
