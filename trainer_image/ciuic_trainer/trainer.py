@@ -60,8 +60,8 @@ from ciuic_trainer.metrics.evaluate import Evaluation, is_better
 from ciuic_trainer.metrics.log import Log, format_fp32
 from ciuic_trainer.metrics.mfu import UsageMeter
 from ciuic_trainer.metrics.profiling import Profiler
-from ciuic_trainer.model.moe_balance import ExpertBalance
-from ciuic_trainer.model.parts import find_biased_routers, find_moe_layers, list_parameters_without_gradient
+from ciuic_trainer.model.moe_balance import ExpertBalance, choose_moe_version
+from ciuic_trainer.model.parts import find_biased_routers, list_parameters_without_gradient
 from ciuic_trainer.model.precision import choose_precision, compile_fp8, get_effective_precision
 from ciuic_trainer.model.trainable import compute_frozen_digest, count_parameters, verify_frozen_digest
 from ciuic_trainer.optim.dynamic_accumulation import (
@@ -344,8 +344,7 @@ class Trainer:
                 self.training, self.device, precision, self.pretrained, self.env.restore is None, freezes_indexers
             )
         module = self.engine.module
-        self.frozen_indexers = list_parameters_without_gradient(module) if freezes_indexers else []
-        if names := self.frozen_indexers:
+        if freezes_indexers and (names := list_parameters_without_gradient(module)):
             self.log.info(f"model: {len(names)} tensors can get no gradient, so they are frozen, such as {names[0]}")
         self.precision = get_effective_precision(precision, module)
         self.parameter_count, self.trainable_count = count_parameters(module)
@@ -410,9 +409,7 @@ class Trainer:
 
     def _setup_checkpoints(self) -> None:
         as_specified = self.training.model_copy(update={"model": self.model_spec})
-        # An older trainer rejects the field, so it is stored only where it matters.
-        is_plain_pretraining = self.pretrained is None and self.model_spec.config is None and not self.samples.flagged
-        is_affected = bool(self.frozen_indexers or find_moe_layers(self.engine.module)) and not is_plain_pretraining
+        moe_version = choose_moe_version(self.engine.module, self.model_spec, flagged=self.samples.flagged)
         self.metadata = RunMetadata(
             compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
             data_digest=compute_data_digest(self.sources),
@@ -423,7 +420,7 @@ class Trainer:
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
             frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
-            moe_version=2 if is_affected and not self.is_legacy_moe else 1,
+            moe_version=1 if self.is_legacy_moe else moe_version,
             saves_best=self.started_with_save_best,
         )
         self.checkpoints: CheckpointManager = CheckpointManager(

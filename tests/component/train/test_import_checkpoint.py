@@ -12,10 +12,12 @@ import pytest
 from ciuic.snapshots.shard_format import parse_shard
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from tests.component.train.jobs import training
+from tests.component.train.published_configs import SUPPORTED
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 
@@ -105,6 +107,32 @@ def run_import(environment: dict[str, str], arguments: tuple[str, ...]) -> str |
     except SystemExit as error:
         return str(error.code)
     return None
+
+
+def describe_imported_run(directory: Path) -> tuple[int, float, bool]:
+    """Return the MoE version, the bias update rate and `saves_best` of an imported run with a pretrained model."""
+    import torch
+
+    from ciuic_trainer.commands.import_checkpoint import build_run_metadata
+    from ciuic_trainer.model.build import build_model, build_transformers_config
+    from ciuic_trainer.model.moe_balance import choose_bias_update_rate
+
+    fields = {"steps": 1, "sequenceLength": 64, "model": {"pretrained": str(directory)}, "eval": {"everySteps": 1}}
+    settings = Training.model_validate(fields)
+    with torch.device("meta"):
+        model = build_model(build_transformers_config(settings.model, 64, directory))
+    run = build_run_metadata(settings, model, [], None)
+    rate = choose_bias_update_rate(settings.model, model.config.model_type, legacy=run.moe_version == 1)
+    return run.moe_version, rate, run.saves_best
+
+
+@pytest.mark.parametrize(("name", "version"), [("DeepSeek-V3, V3.1, R1", 2), ("DeepSeek-V3.2", 1)])
+def test_imported_run_has_the_defaults_of_a_new_run(
+    context: ForkServerContext, tmp_path: Path, name: str, version: int
+) -> None:
+    """With version 2, a model with indexers could not restore the checkpoint."""
+    (tmp_path / "config.json").write_text(json.dumps(SUPPORTED[name]))
+    assert call(context, describe_imported_run, tmp_path) == (version, 0, True)
 
 
 def test_training_resumes_from_an_imported_checkpoint(

@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pydantic
@@ -35,8 +36,10 @@ from ciuic_store.manifest import RunMetadata, ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import add_run_options, open_run
 from ciuic_trainer.checkpoints.state import TrainState
-from ciuic_trainer.data.dataset import read_manifest
+from ciuic_trainer.data.dataset import FLAGGED_FORMAT, Manifest, read_manifest
 from ciuic_trainer.model.build import build_model, build_transformers_config
+from ciuic_trainer.model.moe_balance import choose_moe_version
+from ciuic_trainer.model.parts import list_parameters_without_gradient
 
 from .deepspeed_reader import DeepSpeedCheckpoint
 from .inputs import fetch_pretrained
@@ -71,20 +74,22 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     training = _read_training(options.job)
     if training.sequence_length == "auto":
         raise ExportError("training.sequenceLength is auto, but the checkpoint does not record it; set it to a number")
-    paths = [source.path for source in training.data.all_sources()]
+    paths = training.data.paths()
     remote_paths = [path for path in paths if path.startswith("s3://")]
     if remote_paths and not options.data:
         raise ExportError(
             f"the job's data is in {remote_paths[0]}; pass --data with a local directory that has its manifest.json"
         )
     sources = options.data or [Path(path) for path in paths]
-    data = " ".join(read_manifest(source).digest() for source in sources)
+    manifests = [read_manifest(source) for source in sources]
     saved = DeepSpeedCheckpoint(_resolve_tag(options.directory, options.tag))
     with tempfile.TemporaryDirectory() as scratch:
         pretrained, revision = fetch_pretrained(options, training.model, None, Path(scratch))
-        _require_model(saved.layout, training, pretrained)
-    key = build_compatibility_key(training)
-    run = open_run(options, compatibility_key=key)
+        with torch.device("meta"):
+            model = build_model(build_transformers_config(training.model, training.get_sequence_length(), pretrained))
+    _require_same_shapes(saved.layout, model)
+    metadata = build_run_metadata(training, model, manifests, revision)
+    run = open_run(options, compatibility_key=metadata.compatibility_key)
     if run.list_attempts() or run.list_checkpoints():
         raise ExportError(f"{options.run} has checkpoints already; choose another checkpoint.run")
     if (owner := run.read_owner()) is not None:
@@ -92,18 +97,30 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
             f"{options.run} was used by job {owner.namespace}/{owner.name}; choose another checkpoint.run"
         )
     checkpoint = CheckpointId(saved.steps, ATTEMPT)
-    metadata = RunMetadata(
-        compatibility_key=key,
-        data_digest=data,
-        sequence_length=training.get_sequence_length(),
-        data_paths=tuple(paths),
-        pretrained_revision=revision,
-    )
     for rank in range(saved.world_size):
         identity = ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=saved.world_size)
         _upload(run, _build_snapshot(saved, rank, metadata), identity)
     run.commit(checkpoint, [Attempt(attempt=ATTEMPT)], saved.world_size)
     return checkpoint, saved.world_size
+
+
+def build_run_metadata(
+    training: Training, model: Any, manifests: Sequence[Manifest], revision: str | None
+) -> RunMetadata:
+    """Describe an imported run as a new one. With the defaults of the fields, it would resume like that of an older trainer."""
+    is_pretrained = training.model.pretrained is not None
+    flagged = any(manifest.format == FLAGGED_FORMAT for manifest in manifests)
+    # Version 2 would freeze published indexers, and then reject the checkpoint because it has their state.
+    has_published_indexers = is_pretrained and bool(list_parameters_without_gradient(model))
+    return RunMetadata(
+        compatibility_key=build_compatibility_key(training),
+        data_digest=" ".join(manifest.digest() for manifest in manifests),
+        sequence_length=training.get_sequence_length(),
+        data_paths=tuple(training.data.paths()),
+        pretrained_revision=revision,
+        moe_version=1 if has_published_indexers else choose_moe_version(model, training.model, flagged=flagged),
+        saves_best=is_pretrained and training.eval.every_steps > 0 and training.saves_best(),
+    )
 
 
 def _read_training(job: Path) -> Training:
@@ -133,9 +150,7 @@ def _resolve_tag(directory: Path, tag: str | None) -> Path:
         raise ExportError(f"{directory} has no file `latest`; select a subdirectory with --tag") from error
 
 
-def _require_model(groups: Layout, training: Training, pretrained: Path | None) -> None:
-    with torch.device("meta"):
-        model = build_model(build_transformers_config(training.model, training.get_sequence_length(), pretrained))
+def _require_same_shapes(groups: Layout, model: Any) -> None:
     model_shapes = {name: list(parameter.shape) for name, parameter in model.named_parameters()}
     saved_shapes = {name: shape for group in groups for name, shape in group}
     if differing := sorted(

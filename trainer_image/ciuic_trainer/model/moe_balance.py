@@ -8,7 +8,7 @@ The auxiliary loss is added to the language model loss. Activation checkpointing
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 import torch.distributed
@@ -18,7 +18,7 @@ from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import DEFAULT_BIAS_UPDATE_RATE, MODEL_TYPES, Model
 from ciuic_api.training.spec import Training
 
-from .parts import find_moe_layers, has_bias
+from .parts import find_moe_layers, has_bias, list_parameters_without_gradient
 
 DEVICE_LOSS_WEIGHT, COMMUNICATION_LOSS_WEIGHT = 0.05 / 0.003, 0.02 / 0.003
 """The weights of DeepSeek-V2's device-level and communication balance losses, relative to its expert-level loss."""
@@ -31,6 +31,17 @@ class ExpertLoad(NamedTuple):
     """The highest ratio of an expert's token count to the mean of its layer. A value of 1 is perfectly balanced."""
     idle_experts: int
     """The number of experts, over all layers, that received no token."""
+
+
+def choose_moe_version(model: Any, spec: Model, *, flagged: bool) -> Literal[1, 2]:
+    """Return the `moe_version` that a new run stores. `flagged` says whether its tokens have flag bits.
+
+    An older trainer rejects version 2, so it is stored only where the versions can differ.
+    """
+    if spec.pretrained is None and spec.config is None and not flagged:
+        return 1
+    has_frozen_indexers = spec.pretrained is not None and bool(list_parameters_without_gradient(model))
+    return 2 if has_frozen_indexers or find_moe_layers(model) else 1
 
 
 def choose_bias_update_rate(model: Model, model_type: str, *, legacy: bool) -> float:
