@@ -135,6 +135,14 @@ def test_imported_run_has_the_defaults_of_a_new_run(
     assert call(context, describe_imported_run, tmp_path) == (version, 0, True)
 
 
+def test_job_with_frozen_weights_is_refused(context: ForkServerContext, tmp_path: Path) -> None:
+    """The job could not restore the imported checkpoint."""
+    fields = {"steps": 1, "model": {"pretrained": "/model"}, "freeze": ["lm_head"]}
+    (tmp_path / "job.json").write_text(json.dumps({"spec": {"training": fields}}))
+    arguments = (str(tmp_path), str(tmp_path / "job.json"), f"s3://bucket/{RUN}")
+    assert "training.freeze is set" in call(context, run_import, {}, arguments)
+
+
 def test_training_resumes_from_an_imported_checkpoint(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
 ) -> None:

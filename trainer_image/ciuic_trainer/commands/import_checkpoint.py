@@ -74,6 +74,9 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     training = _read_training(options.job)
     if training.sequence_length == "auto":
         raise ExportError("training.sequenceLength is auto, but the checkpoint does not record it; set it to a number")
+    if training.lora or training.freeze:
+        field = "lora" if training.lora else "freeze"
+        raise ExportError(f"training.{field} is set, but an imported run trains all parameters; remove the field")
     paths = training.data.paths()
     remote_paths = [path for path in paths if path.startswith("s3://")]
     if remote_paths and not options.data:
