@@ -42,9 +42,9 @@ class TrainState(msgspec.Struct, kw_only=True):
     samples_per_step: int = 0
     """The configured global batch size, before any adjustment of gradient accumulation."""
     skipped_steps: int = 0
-    last_eval_step: int | None = msgspec.field(default=None, name="last_eval_step")
+    last_eval_step: int | None = None
     eval_loss: float | None = None
-    eval_samples: int = msgspec.field(default=0, name="eval_samples")
+    eval_samples: int = 0
     """The number of samples on which the evaluation losses were measured, or 0 if unknown."""
     eval_data: str | msgspec.UnsetType = msgspec.UNSET
     """The digest of the validation data, if the losses were not measured on the held-out records."""
@@ -54,8 +54,8 @@ class TrainState(msgspec.Struct, kw_only=True):
     """The uploaded checkpoint with the lowest evaluation loss. Retention never deletes it."""
     best_checkpoint_loss: float | None = None
     mixture: Mixture = Mixture()
-    reduce_on_plateau: PlateauState = msgspec.field(default=PlateauState(), name="reduce_on_plateau")
-    dynamic_accumulation: AccumulationState = msgspec.field(default=AccumulationState(), name="dynamic_accumulation")
+    reduce_on_plateau: PlateauState = PlateauState()
+    dynamic_accumulation: AccumulationState = AccumulationState()
     guard: GuardState = GuardState()
     data: DataState | msgspec.UnsetType = msgspec.UNSET
     """Checkpoints of custom scripts do not store this field."""

@@ -16,9 +16,9 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the weights of the data sources and the position at which they took effect. It is stored in checkpoints."""
 
     weights: tuple[int, ...] = (1,)
-    start_cursor: int = msgspec.field(default=0, name="start_cursor")
+    start_cursor: int = 0
     """The data cursor at which the current weights took effect."""
-    consumed_per_source: tuple[int, ...] = msgspec.field(default=(0,), name="consumed_per_source")
+    consumed_per_source: tuple[int, ...] = (0,)
     """The number of samples consumed from each source before the current weights took effect."""
 
     def locate(self, position: int) -> tuple[int, int]:

@@ -37,7 +37,7 @@ class AccumulationState(msgspec.Struct, frozen=True, kw_only=True):
 
     factor: float = 1.0
     """The multiplier on accumulation.steps. It is relative, because that setting can change between attempts."""
-    consecutive_idle_steps: int = msgspec.field(default=0, name="consecutive_idle_steps")
+    consecutive_idle_steps: int = 0
 
 
 def update_accumulation(state: AccumulationState, load: GpuLoad) -> AccumulationState:

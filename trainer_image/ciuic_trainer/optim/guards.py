@@ -67,9 +67,9 @@ class Verdict(enum.StrEnum):
 class StepStart(msgspec.Struct, frozen=True, kw_only=True):
     """Records the step count and data cursor at the start of a training step."""
 
-    completed_steps: int = msgspec.field(default=0, name="completed_steps")
+    completed_steps: int = 0
     """The number of steps completed before this step."""
-    cursor: int = msgspec.field(default=0, name="cursor")
+    cursor: int = 0
     """The position of the step's first sample in the shuffled order."""
     micro_steps: int = 1
 
@@ -78,37 +78,37 @@ class LrReduction(msgspec.Struct, frozen=True, kw_only=True):
     """Records how far the learning rate has been reduced because of bad steps."""
 
     factor: float = 1.0
-    changed_at_step: int = msgspec.field(default=0, name="changed_at_step")
+    changed_at_step: int = 0
     last_bad_step: int | None = None
 
 
 class GuardState(msgspec.Struct, frozen=True, kw_only=True):
     losses: tuple[float, ...] = ()
-    gradient_norms: tuple[float, ...] = msgspec.field(default=(), name="gradient_norms")
+    gradient_norms: tuple[float, ...] = ()
     """The gradient norms of recent finite steps. Like `losses`, they include spikes, so that the baseline adapts."""
-    latest_step: StepStart = msgspec.field(default=StepStart(), name="latest_step")
+    latest_step: StepStart = StepStart()
     """The latest step, ignoring fp16 overflows, many of which can occur between a harmful update and the first bad step."""
-    consecutive_bad_steps: int = msgspec.field(default=0, name="consecutive_bad_steps")
+    consecutive_bad_steps: int = 0
     """The number of consecutive steps with a non-finite value or a loss spike."""
-    suspect_step: StepStart = msgspec.field(default=StepStart(), name="suspect_step")
+    suspect_step: StepStart = StepStart()
     """The step just before the consecutive bad steps. Its update may have damaged the weights."""
-    previous_step: StepStart = msgspec.field(default=StepStart(), name="previous_step")
+    previous_step: StepStart = StepStart()
     """The step that preceded `latest_step`."""
-    last_good_step: StepStart = msgspec.field(default=StepStart(), name="last_good_step")
+    last_good_step: StepStart = StepStart()
     """The step before `suspect_step`. Its samples are evaluated again to test whether the model got worse."""
-    lr_before_bad_steps: LrReduction = msgspec.field(default=LrReduction(), name="lr_before_bad_steps")
+    lr_before_bad_steps: LrReduction = LrReduction()
     """The learning rate reduction that was in effect before the consecutive bad steps."""
     last_bad_step: int | None = None
     """The most recent step with a spike or a non-finite value that was not attributed to specific samples."""
-    lr_factor: float = msgspec.field(default=1.0, name="lr_factor")
-    lr_changed_at_step: int = msgspec.field(default=0, name="lr_changed_at_step")
-    excluded_samples: tuple[int, ...] = msgspec.field(default=(), name="excluded_samples")
+    lr_factor: float = 1.0
+    lr_changed_at_step: int = 0
+    excluded_samples: tuple[int, ...] = ()
     """The sorted indices of the samples that are excluded because they caused a non-finite loss."""
     bad_rank: int | None = None
     """The only rank with non-finite losses in the latest step, or None if there was not exactly one."""
     bad_rank_steps: int = 0
     """The number of consecutive steps in which only `bad_rank` had non-finite losses."""
-    skipped_samples: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
+    skipped_samples: tuple[Skip, ...] = ()
     """The sample ranges to skip after a rollback. Ranges behind the data cursor are dropped."""
 
 

@@ -20,7 +20,7 @@ class PlateauState(msgspec.Struct, frozen=True, kw_only=True):
     loss_count: int = 0
     previous_mean: float | None = None
     """The mean loss of the previous window of steps."""
-    plateau_windows: int = msgspec.field(default=0, name="plateau_windows")
+    plateau_windows: int = 0
     """The number of consecutive windows in which the loss did not improve."""
 
 
