@@ -1,6 +1,13 @@
-"""Finds the experts, routers and indexers of a model by the interfaces that all models in transformers share."""
+"""Finds the experts, routers, indexers and linear layers of a model by the interfaces that all models in transformers share."""
 
 from typing import Any, NamedTuple
+
+from transformers.modeling_layers import GradientCheckpointingLayer
+
+ROUTERS = frozenset({"gate", "router"})
+"""transformers uses these module names for MoE routers."""
+PLAIN_LINEAR_CLASSES = frozenset({"Linear", "FalconLinear"})
+"""Some routers subclass Linear with extra logic that a conversion would drop, so classes are compared by name."""
 
 
 class MoeLayer(NamedTuple):
@@ -38,6 +45,17 @@ def has_bias(router: Any) -> bool:
 def find_biased_routers(model: Any) -> dict[str, Any]:
     """Return the MoE routers that have a load-balancing bias, by module name."""
     return {name: module for name, module in model.named_modules() if has_bias(module)}
+
+
+def find_decoder_linear_layers(model: Any) -> dict[str, Any]:
+    """Return the plain linear layers of the decoder layers by name, except those of routers."""
+    return {
+        name: module
+        for prefix, layer in model.named_modules()
+        if isinstance(layer, GradientCheckpointingLayer)  # Decoder layer names vary between models.
+        for name, module in layer.named_modules(prefix=prefix)
+        if type(module).__name__ in PLAIN_LINEAR_CLASSES and not ROUTERS & {*name.split(".")}
+    }
 
 
 def find_compressed_attention(model: Any) -> list[Any]:

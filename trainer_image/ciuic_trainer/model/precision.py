@@ -11,12 +11,13 @@ from typing import Any, NamedTuple
 
 import torch
 from torch.nn.functional import linear as multiply
-from transformers.modeling_layers import GradientCheckpointingLayer
 
 from ciuic.engine.device import Device
 from ciuic.errors import ConfigurationError
 from ciuic_api.training.deepspeed_config import Precision
 from ciuic_api.training.spec import LinearPrecision, Training
+
+from .parts import PLAIN_LINEAR_CLASSES, find_decoder_linear_layers
 
 
 class PrecisionChoice(NamedTuple):
@@ -68,11 +69,6 @@ FP8_ALIGNMENT = 16
 SMALL_INPUT, SMALL_OUTPUT = 4096, 1024
 """A layer that exceeds neither size is faster in bf16 than in FP8, according to torchao's measurements on an H100."""
 
-ROUTERS = frozenset({"gate", "router"})
-"""transformers uses these module names for MoE routers. They and their submodules are excluded from FP8."""
-PLAIN_LINEAR_CLASSES = frozenset({"Linear", "FalconLinear"})
-"""Only these plain linear classes are converted. Some routers subclass Linear with extra logic that conversion would drop."""
-
 
 def select_layers(model: Any, config: LinearPrecision) -> tuple[set[str], set[str]]:
     """Return the names of the linear layers that match `linearPrecision.fp32` and `linearPrecision.bf16`."""
@@ -112,13 +108,7 @@ def compute_in_fp8(model: Any, *, exclude: set[str], sequence_length: int, emula
     """Convert the decoder's large linear layers to FP8, except those in `exclude`. `emulate` allows tests without FP8 hardware."""
     from torchao.float8 import CastConfig, Float8LinearConfig, convert_to_float8_training
 
-    large = {
-        name
-        for prefix, layer in model.named_modules()
-        if isinstance(layer, GradientCheckpointingLayer)  # Decoder layer names vary between models.
-        for name, module in layer.named_modules(prefix=prefix)
-        if type(module).__name__ in PLAIN_LINEAR_CLASSES and is_large(module) and not ROUTERS & {*name.split(".")}
-    }
+    large = {name for name, layer in find_decoder_linear_layers(model).items() if _is_large(layer)}
     config = Float8LinearConfig(
         cast_config_input=CastConfig(target_dtype=torch.float8_e4m3fn),
         cast_config_weight=CastConfig(target_dtype=torch.float8_e4m3fn),
@@ -183,6 +173,6 @@ def _compile_training(layer: Any) -> None:
     layer.forward = forward
 
 
-def is_large(layer: torch.nn.Linear) -> bool:
+def _is_large(layer: torch.nn.Linear) -> bool:
     fits = layer.in_features % FP8_ALIGNMENT == 0 and layer.out_features % FP8_ALIGNMENT == 0
     return fits and (layer.in_features > SMALL_INPUT or layer.out_features > SMALL_OUTPUT)

@@ -20,15 +20,13 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
-from transformers.modeling_layers import GradientCheckpointingLayer
 
 from ciuic.engine.adapter import full_shape, local_partition, partition_new_parameters, partition_range
 from ciuic.errors import ConfigurationError
 from ciuic.snapshots.digest import Segment, compute_digest, reduce_digests
 from ciuic_api.training.spec import Lora, Training
 
-from .parts import list_parameters_without_gradient
-from .precision import PLAIN_LINEAR_CLASSES, ROUTERS
+from .parts import find_decoder_linear_layers, list_parameters_without_gradient
 from .pretrained import BlockSize, WeightIndex, read_tensors
 from .weight_files import WeightFiles
 
@@ -57,13 +55,8 @@ def freeze_parameters(model: Any, patterns: Sequence[str] | None) -> None:
 
 def select_adapted_layers(model: Any, lora: Lora) -> list[str]:
     """Return the names of the linear layers that get an adapter. Raises ConfigurationError if there are none."""
-    layers = {
-        name: module
-        for prefix, layer in model.named_modules()
-        if isinstance(layer, GradientCheckpointingLayer)
-        for name, module in layer.named_modules(prefix=prefix)
-        if type(module).__name__ in PLAIN_LINEAR_CLASSES and not {*ROUTERS, "experts"} & {*name.split(".")}
-    }
+    layers = find_decoder_linear_layers(model)
+    layers = {name: layer for name, layer in layers.items() if "experts" not in name.split(".")}
     if not layers:
         raise ConfigurationError(
             f"training.lora: the decoder layers of {model.config.model_type} have no plain linear layers; remove it"
