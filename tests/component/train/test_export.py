@@ -26,7 +26,8 @@ from ciuic_trainer.commands.export import list_weights, read_model
 from ciuic_trainer.data.dataset import read_manifest
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.export.description import describe_model
-from ciuic_trainer.export.writer import Weight, write_model
+from ciuic_trainer.export.source_tensors import Weight
+from ciuic_trainer.export.writer import write_model
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles
 from ciuic_trainer.pretrained.folders import LocalFolder

@@ -43,8 +43,8 @@ from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_sou
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.adapters import merge_adapters, write_adapters
 from ciuic_trainer.export.description import Description, describe_model
-from ciuic_trainer.export.source_tensors import STORED_DTYPES
-from ciuic_trainer.export.writer import Weight, write_model
+from ciuic_trainer.export.source_tensors import STORED_DTYPES, Weight
+from ciuic_trainer.export.writer import write_model
 from ciuic_trainer.model.trainable import compute_source_digest
 from ciuic_trainer.model.weight_files import WeightFiles
 from ciuic_trainer.pretrained.folders import LocalFolder

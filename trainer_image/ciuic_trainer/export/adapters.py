@@ -8,12 +8,11 @@ from safetensors.torch import save_file
 
 from ciuic_api.training.spec import ExportDtype, Lora
 from ciuic_trainer.model.trainable import build_peft_config, find_adapted_layer, name_adapter_parameters
-from ciuic_trainer.model.weight_files import CONFIG, INDEX
 from ciuic_trainer.pretrained.folders import Folder
 
 from .description import DTYPES, Description, encode_json
 from .source_tensors import Weight
-from .writer import ADAPTER_CONFIG, PROVENANCE, write_file
+from .writer import ADAPTER_CONFIG, PROVENANCE, remove_model, write_file
 
 ADAPTER_FILE = "adapter_model.safetensors"
 
@@ -71,10 +70,7 @@ def write_adapters(
         )
         for weight in adapters
     }
-    existing = folder.list_files()
-    old_weights = [name for name in existing if name.endswith(".safetensors") and "/" not in name]
-    for name in (*(name for name in (ADAPTER_CONFIG, CONFIG, INDEX) if name in existing), *old_weights):
-        folder.delete(name)
+    remove_model(folder, keep_weights=False)
     for name, content in (description.files | {PROVENANCE: encode_json(provenance)}).items():
         write_file(folder, name, content)
     folder.write(ADAPTER_FILE, partial(save_file, tensors, metadata={"format": "pt"}))

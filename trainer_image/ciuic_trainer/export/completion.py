@@ -17,7 +17,6 @@ from ciuic.snapshots.digest import reduce_digests
 from ciuic.snapshots.snapshot import compute_state_digests, get_persistent_buffers
 from ciuic_api.training.spec import ExportFormat, Training
 from ciuic_store.manifest import RunMetadata
-from ciuic_trainer.export.writer import Weight
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.model.pretrained_config import read_stored_config
 from ciuic_trainer.preparation.job_data import JobData
@@ -26,6 +25,7 @@ from ciuic_trainer.pretrained.source import Pretrained
 
 from .adapters import merge_adapters, write_adapters
 from .description import Description, describe_model, encode_json, require_dtype
+from .source_tensors import Weight
 from .writer import PROVENANCE, Team, read_exporting_job, write_file, write_model
 
 FIELD = "training.export.path"

@@ -29,8 +29,6 @@ from ciuic_trainer.pretrained.folders import Folder
 from .description import Description, encode_json
 from .source_tensors import Entry, Tensors, Weight, list_entries
 
-__all__ = ["ADAPTER_CONFIG", "PROVENANCE", "Team", "Weight", "read_exporting_job", "write_file", "write_model"]
-
 MAX_FILE_BYTES = 5 * 10**9
 ADAPTER_CONFIG = "adapter_config.json"
 PROVENANCE = "ciuic_export.json"
@@ -118,19 +116,25 @@ def _plan_files(entries: Sequence[Entry]) -> list[_Batch]:
 
 def _prepare_folder(folder: Folder, description: Description, provenance: dict[str, object]) -> tuple[set[str], str]:
     """Write the small files. Return the weight files that can stay, and a random value that identifies the folder."""
-    existing = folder.list_files()
     previous = _read_provenance(folder)
     previous.pop("nonce", None)
-    weights = {name for name in existing if name.endswith(".safetensors") and "/" not in name}
-    kept = weights if "digest" in provenance and previous == provenance else set()
-    for name in (*(name for name in (ADAPTER_CONFIG, CONFIG, INDEX) if name in existing), *sorted(weights - kept)):
-        folder.delete(name)
+    kept = remove_model(folder, keep_weights="digest" in provenance and previous == provenance)
     nonce = uuid.uuid4().hex
     write_file(folder, PROVENANCE, encode_json(provenance | {"nonce": nonce}))
     for name, content in description.files.items():
         if name != PROVENANCE:
             write_file(folder, name, content)
     return kept, nonce
+
+
+def remove_model(folder: Folder, *, keep_weights: bool) -> set[str]:
+    """Make an earlier export unloadable, and then remove its weights. Return the weight files that are kept."""
+    existing = folder.list_files()
+    weights = {name for name in existing if name.endswith(".safetensors") and "/" not in name}
+    kept = weights if keep_weights else set()
+    for name in (*(name for name in (ADAPTER_CONFIG, CONFIG, INDEX) if name in existing), *sorted(weights - kept)):
+        folder.delete(name)
+    return kept
 
 
 def _write_batches(folder: Folder, batches: Sequence[_Batch], writers: Sequence[int], rank: int) -> None:
