@@ -148,7 +148,7 @@ class Trainer:
         self._setup_data()
         self._setup_model()
         self._verify_frozen_weights(restored)
-        self._setup_stepper(stop_requested)
+        self._setup_stepper()
         self._setup_monitoring()
         self._setup_checkpoints()
 
@@ -371,7 +371,7 @@ class Trainer:
         if restored is not None and not verify_frozen_digest(restored.frozen_digest, self.frozen_digest, source):
             self.log.info(f"model: the precision has changed, so {source} is not compared with the checkpoint")
 
-    def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
+    def _setup_stepper(self) -> None:
         balance = ExpertBalance(self.engine.module, self.training, self.device.torch, legacy=self.is_legacy_moe)
         if self.pretrained is not None and find_biased_routers(self.engine.module):
             rate = balance.bias_update_rate
@@ -393,7 +393,7 @@ class Trainer:
             env=self.env,
             device=self.device,
             progress=self.progress,
-            stop_requested=stop_requested,
+            stop_requested=self.stop_requested,
         )
 
     def _setup_monitoring(self) -> None:

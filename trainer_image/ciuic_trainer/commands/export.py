@@ -12,7 +12,7 @@ import mmap
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Iterator, Sequence, Set
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -60,18 +60,18 @@ def read_run_metadata(run: CheckpointRepository, manifest: Manifest) -> RunMetad
         ) from error
 
 
-def download_parameters(
-    run: CheckpointRepository, manifest: Manifest, file: Path, bar: Callable[[int], "tqdm[None]"]
-) -> None:
-    """Download all parameters and buffers into `file` as a shard of world size 1. Raises ExportError."""
+def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Path) -> Shard:
+    """Download all parameters and buffers into `file`, and map it as a shard of world size 1. Raises ExportError."""
     try:
         size_bytes, chunks = run.open_reader(manifest).read_resharded(rank=0, world_size=1, kinds=["parameters"])
-        with file.open("wb") as out, bar(size_bytes) as progress:
+        with file.open("wb") as out, tqdm(desc="download", total=size_bytes, unit="B", unit_scale=True) as progress:
             for chunk in chunks:
                 progress.update(out.write(chunk))
     except (DamagedCheckpointError, ObjectNotFoundError) as error:
         message = f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint"
         raise ExportError(message) from error
+    with file.open("rb") as opened:
+        return parse_shard(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
 
 
 def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:
@@ -128,9 +128,7 @@ def export(options: argparse.Namespace) -> None:
             elif options.data or metadata.overrides_tokenizer or not description.has_tokenizer():
                 _add_tokenizer(description, options, options.data or metadata.data_paths[0])
             description.add_stop_token(metadata.stop_token)
-            file = Path(scratch) / "parameters"
-            download_parameters(run, manifest, file, _create_progress_bar)
-            shard = _open_shard(file)
+            shard = download_parameters(run, manifest, Path(scratch) / "parameters")
             provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
             provenance["revision"] = metadata.pretrained_revision or revision
             weights = list(list_weights(shard, torch.float32 if lora else description.dtype))
@@ -223,15 +221,6 @@ def _decode_model(stored: dict[str, Any]) -> Model:
         v_head_dim=stored["v_head_dim"],
         scoring_func=ScoringFunc(stored["scoring_func"]),
     )
-
-
-def _open_shard(file: Path) -> Shard:
-    with file.open("rb") as opened:
-        return parse_shard(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
-
-
-def _create_progress_bar(size_bytes: int) -> "tqdm[None]":
-    return tqdm(desc="download", total=size_bytes, unit="B", unit_scale=True)
 
 
 def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:

@@ -213,7 +213,7 @@ class JobData:
             self._log(f"data: downloaded the cached tokens of {path} from the checkpoint store")
         else:
             if source.is_on_hub():
-                commit, files = download_dataset(source, self._send_heartbeat)
+                commit, files = download_dataset(source, progress.heartbeat)
                 self._log(f"data: {path}, revision {commit}")
             self._tokenize(source, files, directory)
             if self._env.has_store and self._env.rank == 0:
@@ -230,7 +230,7 @@ class JobData:
 
         def on_read(size_bytes: int) -> None:
             nonlocal done_bytes, reported_at
-            self._send_heartbeat()
+            progress.heartbeat()  # Waiting ranks send none, so a tokenizer that hangs is still reported as a stall.
             done_bytes += size_bytes
             if time.monotonic() > reported_at + REPORT_SECONDS:
                 reported_at = time.monotonic()
@@ -278,15 +278,11 @@ class JobData:
         return self._request_all([file])[0]
 
     def _request_all(self, files: Sequence[DataFile]) -> list[bytes]:
-        self._send_heartbeat()
+        progress.heartbeat()
         return remote_files.run_requests(self._request_dir(files[0].url), files, "the copy in checkpoint.path")
 
     def _request_dir(self, url: str) -> Path:
         return remote_files.require_download_dir(self._env, FIELD, url)
-
-    def _send_heartbeat(self) -> None:
-        """Restart the data timeout. Waiting ranks send none, so a tokenizer that hangs is still reported as a stall."""
-        progress.heartbeat()
 
     def _require_tokenizer_dir(self) -> Path:
         if self._tokenizer_dir is None:
@@ -314,7 +310,7 @@ class JobData:
         with file.open() as stream:
             while block := stream.read(HASH_BLOCK_BYTES):
                 digest.update(block)
-                self._send_heartbeat()
+                progress.heartbeat()
         return digest.digest()
 
 

@@ -64,7 +64,7 @@ def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None) -> P
     assert model.pretrained is not None
     name = model.pretrained.rstrip("/")
     if hub.is_model_id(name):
-        return _open_from_hub(model, name, env, saved_revision, progress.heartbeat)
+        return _open_from_hub(model, name, env, saved_revision)
     if not name.startswith(remote_files.S3):
         revision = compute_revision(name, Path(name), saved_revision)
         return Pretrained(model, Path(name), revision, lambda: LocalWeightFiles(name, Path(name)))
@@ -90,16 +90,14 @@ def open_tokenizer(name: str, env: RankEnv) -> Path:
     return hub.download_model_files(name, None, progress.heartbeat, field)
 
 
-def _open_from_hub(
-    model: Model, model_id: str, env: RankEnv, saved_revision: str | None, on_progress: Callable[[], object]
-) -> Pretrained:
+def _open_from_hub(model: Model, model_id: str, env: RankEnv, saved_revision: str | None) -> Pretrained:
     # Only rank 0 resolves the branch, because it could move between the requests of two ranks.
     commits = [""]
     if env.rank == 0:
-        commits = [hub.download_model_files(model_id, saved_revision or model.revision, on_progress).name]
+        commits = [hub.download_model_files(model_id, saved_revision or model.revision, progress.heartbeat).name]
     torch.distributed.broadcast_object_list(commits)
     (commit,) = commits
-    directory = hub.download_model_files(model_id, commit, on_progress)
+    directory = hub.download_model_files(model_id, commit, progress.heartbeat)
     return Pretrained(model, directory, commit, lambda: open_hub_weights(model_id, directory, env))
 
 
