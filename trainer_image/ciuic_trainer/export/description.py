@@ -22,6 +22,8 @@ from ciuic_trainer.data.dataset import TOKENIZER, TOKENIZER_CONFIG, TOKENIZER_FI
 from ciuic_trainer.model.build import build_transformers_config, model_class
 from ciuic_trainer.model.hf_names import FileTensor, Shape, map_file_tensors, map_source_tensors
 from ciuic_trainer.model.pretrained_config import (
+    ROPE_FIELDS,
+    ROPE_SCALARS,
     coerce_floats,
     get_overrides,
     is_built_in,
@@ -35,8 +37,6 @@ from ciuic_trainer.pretrained.model_files import read_model_files
 GENERATION_CONFIG = "generation_config.json"
 DTYPES = {ExportDtype.BF16: "bfloat16", ExportDtype.FP16: "float16", ExportDtype.FP32: "float32"}
 _MTP_FIELDS = ("num_nextn_predict_layers", "num_mtp_layers")
-_ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
-_ROPE_FIELDS = (*_ROPE_SCALARS, "rope_scaling", "rope_parameters")
 _TRAINING_ONLY_FIELDS = ("output_router_logits",)
 
 
@@ -199,10 +199,10 @@ def _build_changed_config(stored: dict[str, Any], overrides: Mapping[str, Any], 
         if name not in _TRAINING_ONLY_FIELDS and (name not in stored or stored[name] != value)
     }
     if changes and trained is not None:
-        has_rope_changes = bool(changes.keys() & _ROPE_FIELDS)
+        has_rope_changes = bool(changes.keys() & ROPE_FIELDS)
         changes = coerce_floats(changes, type(trained))
         changes = {
-            trained.attribute_map.get(name, name): value for name, value in changes.items() if name not in _ROPE_FIELDS
+            trained.attribute_map.get(name, name): value for name, value in changes.items() if name not in ROPE_FIELDS
         }
         if "layer_types" in stored:  # Other fields determine it.
             changes["layer_types"] = trained.layer_types
@@ -222,8 +222,8 @@ def _convert_rope_parameters(rope: Mapping[str, Any]) -> dict[str, Any]:
         return _convert_rope_parameters(rope["full_attention"]) | local
     if "rope_theta" not in rope:
         return {}
-    scaling = {name: value for name, value in rope.items() if name not in _ROPE_SCALARS}
+    scaling = {name: value for name, value in rope.items() if name not in ROPE_SCALARS}
     kind = scaling.get("rope_type", "default")
-    scalars = {name: rope[name] for name in _ROPE_SCALARS if name in rope}
+    scalars = {name: rope[name] for name in ROPE_SCALARS if name in rope}
     # The code that comes with DeepSeek's models reads `type`.
     return scalars | {"rope_scaling": None if kind == "default" else scaling | {"type": kind}}

@@ -22,9 +22,9 @@ from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, Model
 from ciuic_trainer.model.weight_files import CONFIG, FIELD
 
-_ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
+ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
 _ROPE_MAPPINGS = ("rope_scaling", "rope_parameters")
-_ROPE_FIELDS = (*_ROPE_SCALARS, *_ROPE_MAPPINGS)
+ROPE_FIELDS = (*ROPE_SCALARS, *_ROPE_MAPPINGS)
 _LAYER_TYPE_FIELDS = ("use_sliding_window", "max_window_layers", "sliding_window_pattern")
 """transformers derives `layer_types` from these fields, but only if config.json does not list it."""
 _UNSET = object()
@@ -47,7 +47,7 @@ def apply_overrides(
     config = _rebuild_config(base, stored, changes)
     applied = config.to_dict()
     for name, value in changes.items():
-        if name in _ROPE_FIELDS:
+        if name in ROPE_FIELDS:
             continue
         if name not in stored and not hasattr(base, name):
             raise _rejection(name, value, f"{base.model_type} has no such field; correct the name or remove it")
@@ -77,8 +77,8 @@ def _rebuild_config(base: PreTrainedConfig, stored: Mapping[str, Any], changes: 
         fields.pop(name, None)
         fields[base.attribute_map.get(name, name)] = value
     try:
-        if changes.keys() & _ROPE_FIELDS:
-            fields = {name: value for name, value in fields.items() if name not in _ROPE_FIELDS}
+        if changes.keys() & ROPE_FIELDS:
+            fields = {name: value for name, value in fields.items() if name not in ROPE_FIELDS}
             fields["rope_parameters"] = _merge_rope_parameters(base, changes)
         return type(base).from_dict(deepcopy(fields))
     except ConfigurationError:
@@ -90,7 +90,7 @@ def _rebuild_config(base: PreTrainedConfig, stored: Mapping[str, Any], changes: 
 def _merge_rope_parameters(base: PreTrainedConfig, changes: Mapping[str, Any]) -> dict[str, Any]:
     """Fold all RoPE overrides into `rope_parameters`, which takes precedence over the older top-level fields."""
     rope = dict(getattr(base, "rope_parameters", None) or {})
-    first = next(name for name in _ROPE_FIELDS if name in changes)
+    first = next(name for name in ROPE_FIELDS if name in changes)
     if not rope:
         raise _rejection(first, changes[first], f"{base.model_type} has no configurable rotary embeddings; remove it")
     if "rope_theta" not in rope:
@@ -98,11 +98,11 @@ def _merge_rope_parameters(base: PreTrainedConfig, changes: Mapping[str, Any]) -
             problem = f"{base.model_type} configures RoPE per layer type; set rope_parameters for {' or '.join(rope)}"
             raise _rejection(first, changes[first], problem)
         return {**rope, **changes[first]}
-    scalars = {name: rope[name] for name in _ROPE_SCALARS if name in rope}
+    scalars = {name: rope[name] for name in ROPE_SCALARS if name in rope}
     for name in _ROPE_MAPPINGS:
         if name in changes:
             rope = scalars | (changes[name] or {})
-    return rope | {name: changes[name] for name in _ROPE_SCALARS if name in changes}
+    return rope | {name: changes[name] for name in ROPE_SCALARS if name in changes}
 
 
 def _require_same_weights(
