@@ -10,6 +10,7 @@ from ciuic.errors import DivergedError, TrainerError
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic_api.wire.messages import Rollback, WarningReason
 from ciuic_trainer.checkpoints.state import TrainState
+from ciuic_trainer.data.batch import read_micro_batch
 from ciuic_trainer.data.sampler import SampleOrder
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import (
@@ -135,7 +136,7 @@ class AnomalyMonitor:
             scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
             return samples, f"the gradient of {result.bad_gradient}{scaled}"
         positions = result.positions[int(finite.argmin())]
-        batch = stepper.read_micro_batch(order, cursor, positions).move(stepper.device.copy_from_host)
+        batch = read_micro_batch(stepper.samples, order, cursor, positions).move(stepper.device.copy_from_host)
         location = find_nonfinite_output(stepper.engine, batch.model_inputs(), stepper.device.torch)
         return samples, location or "the loss itself"
 

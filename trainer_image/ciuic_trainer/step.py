@@ -17,9 +17,9 @@ from ciuic.engine.device import Device
 from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Training
-from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.data.batch import Batch, read_micro_batch
 from ciuic_trainer.data.batch_split import BatchSplit
-from ciuic_trainer.data.dataset import TokenSplit, read_batch
+from ciuic_trainer.data.dataset import TokenSplit
 from ciuic_trainer.data.sampler import SampleOrder
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.model.build import compute_loss_sum
@@ -89,12 +89,6 @@ class Stepper:
         split = self.split_step(micro_steps)
         return [split.get_positions(cursor, micro_step, self.env.rank) for micro_step in range(split.micro_steps)]
 
-    def read_micro_batch(self, order: SampleOrder, cursor: int, positions: range) -> Batch:
-        """Read a micro-batch into host memory. Without positions, it holds the sample at `cursor` but no labels."""
-        samples = read_batch(self.samples, order, positions.start if positions else cursor, len(positions) or 1)
-        batch = Batch.from_samples(samples, flagged=self.samples.flagged, end_token=self.samples.end_token)
-        return batch if positions else batch.without_labels()
-
     def count_labels(self, batches: Sequence[Batch], micro_steps: int) -> torch.Tensor:
         """Count the labels of a step on all ranks, as an fp32 scalar on the device. All ranks must call this."""
         if not self.samples.flagged:
@@ -111,7 +105,8 @@ class Stepper:
         """Return the mean loss of an earlier step's samples under the current weights. All ranks must call this."""
         self.engine.eval()
         total = torch.zeros((), device=self.device.torch)
-        batches = [self.read_micro_batch(order, cursor, part) for part in self.list_positions(cursor, micro_steps)]
+        positions = self.list_positions(cursor, micro_steps)
+        batches = [read_micro_batch(self.samples, order, cursor, part) for part in positions]
         for batch in batches:
             total += compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
         self.engine.train()
@@ -122,7 +117,7 @@ class Stepper:
         """Run one optimizer step on the samples starting at `cursor`. The update is skipped if `classify` rejects the step."""
         start_time = time.perf_counter()
         positions = self.list_positions(cursor, micro_steps)
-        batches = [self.read_micro_batch(order, cursor, part) for part in positions]
+        batches = [read_micro_batch(self.samples, order, cursor, part) for part in positions]
         data_seconds = time.perf_counter() - start_time
         labels = self.count_labels(batches, micro_steps)
         # The balance loss is a sum over all tokens, including those without a label.

@@ -7,7 +7,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK
+from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK, TokenSplit, read_batch
+from .sampler import SampleOrder
 
 IGNORED_LABEL = -100
 MIN_DOCUMENTS, MIN_DOCUMENT_TOKENS = 8, 512
@@ -101,10 +102,6 @@ class Batch(NamedTuple):
         offsets, longest = Documents.from_positions(self.position_ids)
         return moved._replace(documents=Documents(copy(offsets), longest))
 
-    def without_labels(self) -> "Batch":
-        """Return a batch that adds nothing to the loss. It lets a rank without samples take part in the collectives."""
-        return self._replace(labels=torch.full_like(self.labels, IGNORED_LABEL))
-
     def count_labels(self) -> int:
         """Return the number of tokens that count toward the loss. On a device, this synchronizes."""
         return int((self.labels != IGNORED_LABEL).sum())
@@ -113,3 +110,13 @@ class Batch(NamedTuple):
         if self.position_ids is None:
             return {"input_ids": self.input_ids}
         return {"input_ids": self.input_ids, "position_ids": self.position_ids}
+
+
+def read_micro_batch(split: TokenSplit, order: SampleOrder, cursor: int, positions: range) -> Batch:
+    """Read the samples at `positions` of the order into host memory.
+
+    Without positions, the batch holds the sample at `cursor` but no labels. It lets the rank take part in the collectives.
+    """
+    samples = read_batch(split, order, positions.start if positions else cursor, len(positions) or 1)
+    batch = Batch.from_samples(samples, flagged=split.flagged, end_token=split.end_token)
+    return batch if positions else batch._replace(labels=torch.full_like(batch.labels, IGNORED_LABEL))

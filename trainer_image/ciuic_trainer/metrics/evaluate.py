@@ -10,9 +10,9 @@ from ciuic import progress
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.data.batch import read_micro_batch
 from ciuic_trainer.data.batch_split import BatchSplit
-from ciuic_trainer.data.dataset import TokenSplit, read_batch
+from ciuic_trainer.data.dataset import TokenSplit
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.model.build import compute_loss_sum
@@ -53,9 +53,7 @@ class Evaluation:
             if number > 0:  # A full evaluation can take longer than the hang timeout.
                 progress.heartbeat()
             positions = self._batch_split.get_positions(0, number, self._env.rank)
-            samples = read_batch(self._split, self._order, positions.start if positions else 0, len(positions) or 1)
-            batch = Batch.from_samples(samples, flagged=self._split.flagged, end_token=self._split.end_token)
-            batch = batch if positions else batch.without_labels()
+            batch = read_micro_batch(self._split, self._order, 0, positions)
             sums[0] += compute_loss_sum(engine, batch.move(self._device.copy_from_host))
             sums[1] += batch.count_labels()
         engine.train()
