@@ -93,7 +93,7 @@ def _build_zero_overrides(training: Training) -> dict[str, Any]:
     given = zero.model_dump(exclude_none=True, exclude={"stage", "offload_param", "offload_optimizer"})
     overrides = {key: int(value) if isinstance(value, float) else value for key, value in given.items()}
     for key, offload in (("offload_param", zero.offload_param), ("offload_optimizer", zero.offload_optimizer)):
-        if offload.device is not OffloadDevice.NONE:  # For NVMe, see engine/py.
+        if offload.device is not OffloadDevice.NONE:  # NVMe is CPU offload into memory-mapped files.
             overrides[key] = {"device": "cpu", "pin_memory": offload.pin_memory}
     if zero.stage < 3:
         overrides["stage3_param_persistence_threshold"] = sys.maxsize

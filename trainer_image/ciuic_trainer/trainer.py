@@ -99,9 +99,8 @@ def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) 
     try:
         trainer = Trainer(env, training, stop_requested)
     except Exception:
-        verify_restored_shard(
-            env
-        )  # The setup reads the shard's header before it is verified, so that may be the cause.
+        # The setup reads the shard's header before it is verified, so that may be the cause.
+        verify_restored_shard(env)
         raise
     trainer.restore()
     return trainer.run()

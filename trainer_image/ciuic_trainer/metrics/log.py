@@ -5,8 +5,8 @@ If CIUIC_JSON_LOG_DIR is set, each rank writes a file there, such as `rank-00000
 S3. With JsonStdout, rank 0 also writes its JSON lines to stdout.
 
 Each record has `kind`, `time` (Unix seconds), `attempt` and `rank`. The kinds are start, warning, restore, step, experts,
-lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile and end. Each step has exactly one `step`
-record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly. Non-finite values are written as the
+lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile, export and end. Each step has exactly one
+`step` record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly. Non-finite values are written as the
 strings "nan" and "inf".
 """
 
@@ -33,7 +33,7 @@ class Log:
         self._identity = {"attempt": env.attempt, "rank": env.rank}
         self._human = out if env.rank == 0 else None
         self._out = out if env.rank == 0 and TrackerKind.JSON_STDOUT in trackers else None
-        directories = [Path(directory) for directory in (environ.get(JSON_LOG_DIR),) if directory]
+        directories = [Path(environ[JSON_LOG_DIR])] if environ.get(JSON_LOG_DIR) else []
         if TrackerKind.JSON_LINES in trackers:
             directories.append(env.log_dir)
         name = f"rank-{env.rank:05d}"

@@ -21,10 +21,9 @@ from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Pr
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy
 from ciuic_trainer.kernels.varlen_attention import uses_varlen_attention
-from ciuic_trainer.model.pretrained_config import coerce_floats
 
 from .parts import find_biased_routers
-from .pretrained_config import load_pretrained_config
+from .pretrained_config import coerce_floats, load_pretrained_config
 
 EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
 """The MoE expert implementations to try, fastest first. grouped_mm does not support every device, dtype and size.
@@ -59,7 +58,7 @@ def build_transformers_config(model: Model, sequence_length: int, pretrained: Pa
         config = AutoConfig.for_model(**coerce_floats(values, CONFIG_MAPPING[values["model_type"]]))
     except Exception as error:  # Each architecture raises its own error types.
         raise ConfigurationError(f"training.model.config is rejected by transformers: {error}") from error
-    config.pad_token_id = None  # Samples are never padded, and ZeRO-3 cannot index a padding row of the embedding.
+    config.pad_token_id = None  # Padding uses the end token, and ZeRO-3 cannot index a padding row of the embedding.
     config.use_cache = False
     return _check_sequence_length(config, sequence_length)
 

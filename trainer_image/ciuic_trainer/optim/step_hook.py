@@ -30,7 +30,7 @@ class OptimizerStepHook:
         )
 
     def step(self, classify: Callable[[float], Verdict]) -> None:
-        """Run an optimizer step. The update is applied only if `judge` accepts the gradient norm."""
+        """Run an optimizer step. The update is applied only if `classify` accepts the gradient norm."""
         self._classify = classify
         self.verdict, self.norm, self.bad_gradient = Verdict.OVERFLOW, math.inf, None
         self._engine.step()
