@@ -1,7 +1,6 @@
 """Training specs and checkpoint helpers that the tests of the trainer share."""
 
 import socket
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -35,16 +34,9 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
     } | changes
 
 
-def install_shards(
-    running: Job,
-    checkpoint: CheckpointId,
-    payloads: list[bytearray],
-    alter: Callable[[memoryview], None] | None = None,
-) -> None:
+def install_shards(running: Job, checkpoint: CheckpointId, payloads: list[bytearray]) -> None:
     """Write shards to the memory tiers, as the agent does after a download from S3."""
     for rank, shard in enumerate(payloads):
-        if alter is not None:
-            alter(memoryview(shard))
         tier = MemoryTier(running.tier_directory(rank), rank, WORLD_SIZE)
         tier.prepare(len(shard), 1)
         assert tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))

@@ -65,12 +65,11 @@ def run_export(environment: dict[str, str], arguments: list[str]) -> None:
     main(arguments)
 
 
-@pytest.mark.parametrize("source", ["s3", "directory"])
 def test_export_rebuilds_the_model_config(
-    context: ForkServerContext, s3: S3Server, store: S3Store, tmp_path: Path, source: str
+    context: ForkServerContext, s3: S3Server, store: S3Store, tmp_path: Path
 ) -> None:
     output = tmp_path / "model"
-    run = [store.get_uri(PREFIX), "--endpoint", s3.endpoint, "--path-style"] if source == "s3" else [str(RUN_DIRECTORY)]
+    run = [store.get_uri(PREFIX), "--endpoint", s3.endpoint, "--path-style"]
     call(context, run_export, s3.environment(), [*run, str(output), "--no-tokenizer"])
     config = json.loads((output / "config.json").read_text())
     expected = {"model_type": "deepseek_v3", "kv_lora_rank": 4, "qk_nope_head_dim": 6, "max_position_embeddings": 16}

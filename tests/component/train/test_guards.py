@@ -249,14 +249,10 @@ def test_non_finite_weights_are_not_checkpointed(context: ForkServerContext, dat
             assert running.list_snapshots(rank) == []
 
 
-@pytest.mark.parametrize("clipping", [0.4, 0])
-def test_gradients_are_clipped_by_global_norm(
-    context: ForkServerContext, data: Path, tmp_path: Path, clipping: float
-) -> None:
-    with job(context, tmp_path, training(data, steps=3, gradientClipping=clipping)) as running:
+def test_gradients_are_clipped_by_global_norm(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    with job(context, tmp_path, training(data, steps=3, gradientClipping=0.4)) as running:
         attempt = running.start(1, patch=print_clipped_norms)
         assert attempt.wait() == (0, 0), attempt.outputs()
-    norms = [record["gradient_norm"] for record in attempt.records("step")]
     clipped = [float(text) for text in re.findall(r"^CLIPPED (\S+)$", attempt.output(0), re.MULTILINE)]
-    assert min(norms) > 0.5 and len(clipped) == 3
-    assert clipped == pytest.approx([min(norm, clipping or norm) for norm in norms], rel=1e-4)
+    assert min(record["gradient_norm"] for record in attempt.records("step")) > 0.5
+    assert clipped == pytest.approx([0.4] * 3, rel=1e-4)

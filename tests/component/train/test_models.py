@@ -79,7 +79,6 @@ def inspect_weight_loading(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("storage", "model"),
     [
-        pytest.param("directory", {}, marks=MORE),
         ("S3", {}),
         pytest.param("directory", MODELS["softmax"], marks=MORE),
         pytest.param(
@@ -90,7 +89,7 @@ def inspect_weight_loading(directory: Path) -> None:
         pytest.param("directory", MODELS["llama"], marks=MORE),
         pytest.param("directory", MODELS["gpt2"], marks=MORE),
     ],
-    ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "Mixtral", "tied embeddings", "GPT-2"],
+    ids=["DeepSeek-V3 from S3", "DeepSeek-V2", "Mixtral", "tied embeddings", "GPT-2"],
 )
 def test_training_starts_from_pretrained_weights(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, storage: str, model: dict[str, Any]

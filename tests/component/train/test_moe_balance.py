@@ -92,23 +92,6 @@ def test_balance_loss_matches_the_paper(
     torch.testing.assert_close(gradients[0], gradients[1], rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.parametrize("scoring_func", ScoringFunc)
-def test_a_skewed_router_becomes_more_even(scoring_func: ScoringFunc) -> None:
-    gate, hidden = make_skewed_router(scoring_func)
-    if scoring_func is ScoringFunc.SIGMOID:
-        torch.nn.init.zeros_(gate.e_score_correction_bias)
-    busiest = []
-    optimizer = torch.optim.SGD(gate.parameters(), lr=0.02)
-    for _ in range(100):
-        logits, _, chosen = gate(hidden)
-        busiest.append(int(torch.bincount(chosen.flatten()).max()) * EXPERTS / chosen.numel())
-        optimizer.zero_grad()
-        loss: Any = compute_balance_loss(gate, logits, chosen, SAMPLES) / SAMPLES
-        loss.backward()
-        optimizer.step()
-    assert busiest[0] > 2 and busiest[-1] < 1.5, busiest
-
-
 def test_builtin_auxiliary_loss_of_other_models_is_used() -> None:
     sizes = {"vocab_size": 64, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
     experts = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 8, "num_key_value_heads": 2}

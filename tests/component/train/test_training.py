@@ -4,7 +4,7 @@ import math
 import os
 import re
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
@@ -245,37 +245,17 @@ def corrupt_moment(shard: memoryview) -> None:
     moments[0] += 1
 
 
-@pytest.mark.parametrize(
-    ("altered", "text", "error_text"),
-    [
-        (
-            corrupt_moment,
-            None,
-            "parameters or optimizer state differ from what was saved, although the shard's checksum is valid",
-        ),
-        (None, "Other words.\n" * 5000, "the checkpoint is incompatible: the digest of training.data is "),
-    ],
-    ids=["corrupted moment", "changed data"],
-)
-def test_damaged_or_incompatible_checkpoint_is_rejected(
-    clean: tuple[Job, Attempt],
-    context: ForkServerContext,
-    data: Path,
-    tmp_path: Path,
-    altered: Callable[[memoryview], None] | None,
-    text: str | None,
-    error_text: str,
+def test_checkpoint_of_other_data_is_rejected(
+    clean: tuple[Job, Attempt], context: ForkServerContext, tmp_path: Path
 ) -> None:
-    if text is not None:
-        data = tmp_path / "tokens"
-        (tmp_path / "text").write_text(text)
-        tokenize([tmp_path / "text"], data, Options(vocabulary=512, document_lines=8, held_out_every=10))
+    (tmp_path / "text").write_text("Other words.\n" * 5000)
+    tokenize([tmp_path / "text"], tmp_path / "tokens", Options(vocabulary=512, document_lines=8, held_out_every=10))
     newest = clean[0].newest()
-    with job(context, tmp_path, training(data)) as running:
-        install_shards(running, newest, read_shards(clean[0], newest), altered)
+    with job(context, tmp_path, training(tmp_path / "tokens")) as running:
+        install_shards(running, newest, read_shards(clean[0], newest))
         refused = running.start(2, restore=newest, compatibility_key=build_compatibility_key(clean[0].training))
         assert refused.wait() == (1, 1), refused.outputs()
-    assert error_text in refused.output(0)
+    assert "the checkpoint is incompatible: the digest of training.data is " in refused.output(0)
 
 
 def test_only_the_rank_with_a_damaged_shard_reports_it(
@@ -293,6 +273,7 @@ def test_only_the_rank_with_a_damaged_shard_reports_it(
         reports = [report for report in receive_all(receiver) if isinstance(report, messages.RestoreFailed)]
     assert [(report.rank, report.failure.checkpoint) for report in reports] == [(1, newest)]
     assert "the checkpoint shard of another rank differs from what was saved" in refused.output(0)
+    assert "differ from what was saved, although the shard's checksum is valid" in refused.output(1)
 
 
 def test_shard_with_a_corrupt_header_is_reported_as_a_corrupt_copy(

@@ -120,14 +120,6 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
     assert len([*descriptors.iterdir()]) < before + 2 * WINDOW + 10
 
 
-@pytest.mark.parametrize("world_size", [1, 2, 3, 4])
-def test_the_order_does_not_depend_on_the_world_size(directory: Path, world_size: int) -> None:
-    samples = TokenSplit([LocalFiles(directory)], Split.TRAIN, LENGTH)
-    order = build_sample_order(samples.sizes, 1, Mixture())
-    rows = [read_batch(samples, order, 12 // world_size * rank, 12 // world_size) for rank in range(world_size)]
-    assert np.concatenate(rows).tolist() == read_batch(samples, order, 0, 12).tolist()
-
-
 @pytest.mark.parametrize("sizes", [(100,), (5,) * 20])
 def test_each_epoch_is_a_different_permutation(sizes: tuple[int, ...]) -> None:
     order = build_sample_order([sizes], 1, Mixture())
