@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.training.spec import LinearPrecision
 from tests.component.train.jobs import training
 from tests.component.train.patches import with_fp8
 from tests.support.processes.ranks import Attempt, call, job
@@ -240,14 +241,18 @@ def test_layers_are_excluded_by_name(context: ForkServerContext, data: Path, tmp
     assert layers["lm_head"] == "float32" and layers["model.layers.2.mlp.shared_experts.up_proj"] == "fp8"
 
 
-def test_unmatched_layer_pattern_is_reported(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    fields = training(data, **SHORT_RUN | {"steps": 2, "linearPrecision": {"fp32": ["*.o_prj"]}})
-    with job(context, tmp_path, fields) as running:
-        attempt = running.start(1)
-        assert attempt.wait() == (1, 1), attempt.outputs()
-    assert "linearPrecision.fp32: '*.o_prj' matches no linear layer of the model; its layers include" in attempt.output(
-        0
-    )
+def select_misspelled_layer() -> None:
+    import torch
+
+    from ciuic_trainer.model.precision import select_layers
+
+    model = torch.nn.ModuleDict({"o_proj": torch.nn.Linear(1, 1)})
+    select_layers(model, LinearPrecision.model_validate({"fp32": ["*.o_prj"]}))
+
+
+def test_unmatched_layer_pattern_is_reported(context: ForkServerContext) -> None:
+    with pytest.raises(AssertionError, match=r"fp32: '\*\.o_prj' matches no linear layer .* its layers include o_proj"):
+        call(context, select_misspelled_layer)
 
 
 @pytest.mark.parametrize(("ranks", "expert_parallel"), [(2, 1), (4, 2)], ids=["gathered experts", "expert parallelism"])
