@@ -4,8 +4,6 @@ import shutil
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-import pytest
-
 from ciuic_agent.data.cache import ShardCache
 from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_trainer.commands.tokenize import Options, tokenize
@@ -15,14 +13,6 @@ from tests.support.processes.s3_server import S3Server
 
 CACHE_BYTES = 300_000
 """This holds about half of the shards."""
-
-
-@pytest.fixture
-def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S3Server:
-    gateway = S3Server(tmp_path / "s3")
-    for name, value in gateway.environment().items():
-        monkeypatch.setenv(name, value)
-    return gateway
 
 
 def test_s3_and_local_data_give_the_same_losses(
@@ -37,19 +27,15 @@ def test_s3_and_local_data_give_the_same_losses(
         min_free_fraction=0.0,
     )
     losses: list[dict[int, float]] = []
-    s3.start()
-    try:
-        for path in (str(tokens), "s3://checkpoints/tokens"):
-            directory = tmp_path / str(len(losses))
-            (directory / "data").mkdir(parents=True)
-            DataRequestServer(s3.config(), disk).serve_directory(directory / "data")
-            fields = training(data, **SHORT_RUN | {"eval": {"everySteps": STEPS, "batches": 1}}) | {
-                "data": {"path": path}
-            }
-            with job(context, directory, fields) as running:
-                attempt = running.start(1, data_dir=directory / "data")
-                assert attempt.wait() == (0, 0), attempt.outputs()
-                losses.append(attempt.losses() | attempt.evaluations())
-    finally:
-        s3.stop()
+    for path in (str(tokens), "s3://checkpoints/tokens"):
+        directory = tmp_path / str(len(losses))
+        (directory / "data").mkdir(parents=True)
+        DataRequestServer(s3.config(), disk).serve_directory(directory / "data")
+        fields = training(data, **SHORT_RUN | {"eval": {"everySteps": STEPS, "batches": 1}}) | {
+            "data": {"path": path}
+        }
+        with job(context, directory, fields) as running:
+            attempt = running.start(1, data_dir=directory / "data")
+            assert attempt.wait() == (0, 0), attempt.outputs()
+            losses.append(attempt.losses() | attempt.evaluations())
     assert losses[0] == losses[1]

@@ -17,7 +17,7 @@ from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.jobs import MIDDLE, SHORT_RUN, STEPS, training
-from tests.component.train.patches import with_fp8, with_fp16
+from tests.component.train.patches import after_build, with_fp8, with_fp16
 from tests.support.deepspeed_configs import AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK, SHORT_NAMES
 from tests.support.processes.ranks import Attempt, call, job
 from tests.support.workloads.injections import POISONED_PARAMETER, inject_at_steps, print_clipped_norms
@@ -28,13 +28,10 @@ DISK = {"device": "nvme", "nvme_path": tempfile.gettempdir()}
 
 def print_engine() -> None:
     """Print an ENGINE line with DeepSpeed's effective configuration."""
-    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
-    build = trainer.build_engine
 
-    def build_engine(*arguments: Any) -> Any:
+    def inspect_engine(adapter: Any) -> None:
         from deepspeed.utils import z3_leaf_module
 
-        adapter = build(*arguments)
         engine = adapter.wrapped
 
         def offload_device(offload: Any) -> str | None:
@@ -67,9 +64,8 @@ def print_engine() -> None:
             ),
             flush=True,
         )
-        return adapter
 
-    trainer.build_engine = build_engine
+    after_build(inspect_engine)
 
 
 def read_memory_maps() -> str:

@@ -2,6 +2,7 @@
 
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from ciuic_store import __main__ as checkpoints
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.repository import CheckpointRepository
 from tests.component.train.jobs import commit_snapshot
+from tests.component.train.patches import with_logits_limit
 from tests.support.processes.ranks import Attempt, Job, call, job
 
 STEPS = 4
@@ -203,12 +205,6 @@ def test_resume_with_dropout_is_exact_and_needs_the_same_weights(
         assert f"the weights in {source} have changed since the checkpoint was written" in refused.output(0)
 
 
-def limit_logits() -> None:
-    from ciuic_api.training import memory_estimate
-
-    memory_estimate.MAX_LOGITS_PER_CHUNK = 8 * 1024
-
-
 def set_zero(**settings: Any) -> dict[str, Any]:
     return {"deepspeed": {"zero_optimization": {"stage": 3} | settings}}
 
@@ -228,7 +224,7 @@ def test_variant_matches_a_plain_loop_and_resumes(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path, variant: str
 ) -> None:
     fields = describe_training(model, data, export={"path": str(tmp_path / "export")}, **VARIANTS[variant])
-    with job(context, tmp_path, fields, memory_every=2, patch=limit_logits) as running:
+    with job(context, tmp_path, fields, memory_every=2, patch=partial(with_logits_limit, 8 * 1024)) as running:
         first, resumed = run(running), run(running, 2, MIDDLE)
     assert "chunked loss" in first.records("start")[0]["kernels"]
     losses, trained = call(context, train_with_peft, running.training)

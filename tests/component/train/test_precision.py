@@ -12,7 +12,7 @@ import pytest
 
 from ciuic_api.training.spec import LinearPrecision
 from tests.component.train.jobs import training
-from tests.component.train.patches import with_fp8
+from tests.component.train.patches import after_build, with_fp8
 from tests.support.processes.ranks import Attempt, call, job
 
 SHORT_RUN: dict[str, Any] = {"accumulation": {"steps": 1}, "eval": {"everySteps": 0}}
@@ -30,13 +30,11 @@ MIXED = {
 
 def print_layers() -> None:
     """Print a LAYERS line with each linear layer's output dtype, or fp8."""
-    trainer: Any = importlib.import_module("ciuic_trainer.trainer")
-    build = trainer.build_engine
 
-    def build_engine(*arguments: Any) -> Any:
+    def inspect_engine(engine: Any) -> None:
         import torch
 
-        engine, actual = build(*arguments), {}
+        actual: dict[str, str] = {}
 
         def make_hook(name: str) -> Any:
             def hook(module: Any, _inputs: Any, output: Any) -> None:
@@ -56,9 +54,8 @@ def print_layers() -> None:
         for handle in handles:
             handle.remove()
         print("\nLAYERS", json.dumps(actual), flush=True)
-        return engine
 
-    trainer.build_engine = build_engine
+    after_build(inspect_engine)
 
 
 def print_kept_weights() -> None:
