@@ -147,6 +147,7 @@ def read_loads(first_step: int) -> None:
     trainer.LoadMonitor = FakeLoadMonitor
 
 
+@pytest.mark.suite("trainer")
 def test_dynamic_accumulation_is_consistent_across_ranks_and_restarts(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -47,6 +47,7 @@ def throttle_rank(attempt: Attempt, rank: int) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.suite("trainer")
 def test_only_the_straggler_reports_a_longer_compute_time(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

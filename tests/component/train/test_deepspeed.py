@@ -101,6 +101,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp8,
             id="fp8 with parameter offload",
+            marks=pytest.mark.suite("trainer"),
         ),
         pytest.param(
             FP16_BLOCK,

@@ -4,6 +4,8 @@ import pydoc_data.topics
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+import pytest
+
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import Split
 from tests.component.train.jobs import SHORT_RUN, shard_bytes, training
@@ -25,6 +27,7 @@ def get_epoch_rng_state(epoch: int, rank: int) -> bytes:
     return bytes(torch.get_rng_state().numpy())
 
 
+@pytest.mark.suite("trainer")
 def test_generators_are_reseeded_at_each_epoch(context: ForkServerContext, tmp_path: Path, s3: S3Server) -> None:
     text = tmp_path / "short.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values())[:20_000])

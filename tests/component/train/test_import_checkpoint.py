@@ -143,6 +143,7 @@ def test_job_with_frozen_weights_is_refused(context: ForkServerContext, tmp_path
     assert "training.freeze is set" in call(context, run_import, {}, arguments)
 
 
+@pytest.mark.suite("trainer")
 def test_training_resumes_from_an_imported_checkpoint(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
 ) -> None:

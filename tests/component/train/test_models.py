@@ -40,7 +40,8 @@ MODELS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", [name if name == "llama" else pytest.param(name, marks=MORE) for name in MODELS])
+@MORE
+@pytest.mark.parametrize("name", MODELS)
 def test_model_trains_and_resumes_exactly(context: ForkServerContext, data: Path, tmp_path: Path, name: str) -> None:
     balance = 0.003 if "scoringFunc" in MODELS[name] else None
     fields = training(data, model=MODELS[name], precision="bf16", auxLossCoefficient=balance, **SHORT_RUN)

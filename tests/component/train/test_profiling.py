@@ -44,14 +44,9 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-DEFAULT_CASES = ("stage 3", "stage 2")
-
-
 @pytest.fixture(
     scope="module",
-    params=[
-        pytest.param(name, marks=pytest.mark.suite("default" if name in DEFAULT_CASES else "trainer")) for name in CASES
-    ],
+    params=[name if name == "stage 3" else pytest.param(name, marks=pytest.mark.suite("trainer")) for name in CASES],
 )
 def recorded(
     request: pytest.FixtureRequest, context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory

@@ -5,6 +5,8 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
+import pytest
+
 from ciuic_api.training.memory_estimate import AUTO_MEMORY_FRACTION, MIN_AUTO_SEQUENCE_LENGTH, estimate_memory
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import job
@@ -22,6 +24,7 @@ def limit_memory_of_rank_1(limit_bytes: int) -> None:
         cgroup_memory.read_memory_stats = read_fake_stats  # type: ignore[assignment]
 
 
+@pytest.mark.suite("trainer")
 def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     training = {
         "steps": 4,
