@@ -151,9 +151,9 @@ SUITES = {
         paths=("tests/component/operator",),
     ),
     "monitoring": Suite(
-        description="The alerting rules and Grafana queries with a real Prometheus and Alertmanager",
+        description="Alerting rules, Grafana queries and dynamic accumulation with a real Prometheus and Alertmanager",
         needs="root on Debian",
-        paths=("tests/component/operator",),
+        paths=("tests/component/operator", "tests/component/train/test_dynamic_accumulation.py"),
     ),
     "dashboard": Suite(
         description="The dashboard in Chromium, with synthetic jobs and a real hang",

@@ -1,7 +1,6 @@
 """Tests dynamic accumulation with a real Prometheus server that scrapes a fake GPU exporter."""
 
 import asyncio
-import subprocess
 import threading
 from collections import deque
 from collections.abc import Iterator
@@ -19,10 +18,11 @@ from ciuic_trainer.optim.dynamic_accumulation import (
     read_prometheus_load,
     update_accumulation,
 )
-from localcluster import packages
-from localcluster.layout import Layout
 from tests.support.processes.api_server import free_ports
+from tests.support.processes.prometheus import run_prometheus
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.suite("monitoring")
 
 Reading = tuple[int, int]
 """A reading holds the utilization and free memory of a device, in percent."""
@@ -37,10 +37,6 @@ QUERIES = {
     "utilization": "avg(DCGM_FI_DEV_GPU_UTIL)",
     "freeMemory": "min(DCGM_FI_DEV_FB_FREE / (DCGM_FI_DEV_FB_FREE + DCGM_FI_DEV_FB_USED)) * 100",
 }
-CONFIGURATION = """
-global: {{scrape_interval: 200ms, scrape_timeout: 200ms}}
-scrape_configs: [{{job_name: gpus, static_configs: [{{targets: ["127.0.0.1:{port}"]}}]}}]
-"""
 
 
 class Exporter:
@@ -72,22 +68,17 @@ class Exporter:
 @pytest.fixture
 def exporter(tmp_path: Path) -> Iterator[tuple[Exporter, str]]:
     """Yield the fake exporter and the URL of the Prometheus server that scrapes it."""
-    packages.ensure(Layout.from_environment(), {"prometheus": "prometheus"})
-    exported, served = free_ports(2)
-    exporter = Exporter(exported)
-    configuration = tmp_path / "prometheus.yml"
-    configuration.write_text(CONFIGURATION.format(port=exported))
-    command = ["prometheus", f"--config.file={configuration}", f"--storage.tsdb.path={tmp_path / 'data'}"]
-    with (tmp_path / "log").open("w") as log:
-        process = subprocess.Popen(
-            [*command, f"--web.listen-address=127.0.0.1:{served}"], stdout=log, stderr=subprocess.STDOUT
-        )
-        try:
-            yield exporter, f"http://127.0.0.1:{served}"
-        finally:
-            process.terminate()
-            process.wait()
-            exporter.server.shutdown()
+    (port,) = free_ports(1)
+    exporter = Exporter(port)
+    configuration = {
+        "global": {"scrape_interval": "200ms", "scrape_timeout": "200ms"},
+        "scrape_configs": [{"job_name": "gpus", "static_configs": [{"targets": [f"127.0.0.1:{port}"]}]}],
+    }
+    try:
+        with run_prometheus(tmp_path, configuration) as url:
+            yield exporter, url
+    finally:
+        exporter.server.shutdown()
 
 
 async def test_accumulation_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
