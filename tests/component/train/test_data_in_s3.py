@@ -31,9 +31,7 @@ def test_s3_and_local_data_give_the_same_losses(
         directory = tmp_path / str(len(losses))
         (directory / "data").mkdir(parents=True)
         DataRequestServer(s3.config(), disk).serve_directory(directory / "data")
-        fields = training(data, **SHORT_RUN | {"eval": {"everySteps": STEPS, "batches": 1}}) | {
-            "data": {"path": path}
-        }
+        fields = training(data, **SHORT_RUN | {"eval": {"everySteps": STEPS, "batches": 1}}) | {"data": {"path": path}}
         with job(context, directory, fields) as running:
             attempt = running.start(1, data_dir=directory / "data")
             assert attempt.wait() == (0, 0), attempt.outputs()

@@ -110,7 +110,7 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
 def build_run_metadata(
     training: Training, model: Any, manifests: Sequence[Manifest], revision: str | None
 ) -> RunMetadata:
-    """Describe an imported run as a new one. With the defaults of the fields, it would resume like that of an older trainer."""
+    """Describe an imported run as a new one. Omitted fields would select the behavior of an older trainer."""
     is_pretrained = training.model.pretrained is not None
     flagged = any(manifest.format == FLAGGED_FORMAT for manifest in manifests)
     # Version 2 would freeze published indexers, and then reject the checkpoint because it has their state.

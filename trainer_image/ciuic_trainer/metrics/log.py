@@ -5,9 +5,9 @@ If CIUIC_JSON_LOG_DIR is set, each rank writes a file there, such as `rank-00000
 S3. With JsonStdout, rank 0 also writes its JSON lines to stdout.
 
 Each record has `kind`, `time` (Unix seconds), `attempt` and `rank`. The kinds are start, warning, restore, step, experts,
-lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile, export and end. Each step has exactly one
-`step` record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly. Non-finite values are written as the
-strings "nan" and "inf".
+lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile, export and end. Each step has exactly
+one `step` record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly. Non-finite values are
+written as the strings "nan" and "inf".
 """
 
 import json
