@@ -67,7 +67,7 @@ CREATION_BUDGET_SECONDS = 30.0
 """One reconcile pass creates pods for at most this long and leaves the rest to the next, as admission webhooks can be slow."""
 MAX_REFUSAL_CHARACTERS = 600
 POD_SECURITY_TEXT = "violates PodSecurity"
-"""The API server gives these rejections no reason code of their own. This text only selects a hint for the user."""
+"""The API server gives these rejections no reason code of their own. If the text changes, they are treated like a full quota."""
 
 PROGRESS_FIELDS = (
     "message",
@@ -203,7 +203,7 @@ class Executor:
         return min(plan.recheck_after, self._progress_seconds()) if active else plan.recheck_after
 
     async def dry_run_pods(self, job: Job) -> str | None:
-        """Return why a new rank pod or spare would be invalid, or None. Raises Unavailable if the API server fails."""
+        """Return why a new rank pod or spare would be rejected, or None. Raises Unavailable if the API server fails."""
         incarnation = job.status.next_incarnation
         for slot in (0, SPARE) if job.watchdog_config.spares else (0,):
             try:
@@ -214,12 +214,13 @@ class Executor:
                 if job.schedulers:
                     body = await self._groups.add_dry_run_pod(job, body)
                 await _submit_pod(partial(self._kube.dry_run_pod, job.namespace), body)
-            except Invalid as error:
-                cause = error.server_message.replace(f'"{pod_name(job.name, slot, incarnation)}" ', "")
-                return f"the API server rejects its pods: {cause[:MAX_REFUSAL_CHARACTERS]}"
             except Unavailable:
                 raise
-            except KubeError as error:  # For example, the current pods still use the namespace's quota.
+            except KubeError as error:
+                cause = _explain_rejection(job, pod_name(job.name, slot, incarnation), error)
+                if isinstance(error, Invalid) or POD_SECURITY_TEXT in cause:
+                    return f"the API server rejects its pods: {cause[:MAX_REFUSAL_CHARACTERS]}"
+                # For example, the current pods still use the namespace's quota.
                 log.info("%s/%s: ignoring the result of a dry run: %s", job.namespace, job.name, error)
         return None
 
@@ -350,12 +351,7 @@ class Executor:
                 self._creation_errors.record_name_conflict(job.uid, name)
                 return
         except (Forbidden, Invalid, Unavailable) as error:
-            # The server's message names the quota, policy or webhook at fault. Removing the pod name keeps it stable.
-            message = error.server_message.replace(f'"{name}" ', "")
-            if isinstance(error, RequestTimeout):
-                message = "pod creation timed out; check for a slow admission webhook"
-            if POD_SECURITY_TEXT in message:
-                message = f"{message}. {explain_privileges(job)}".rstrip()
+            message = _explain_rejection(job, name, error)
             if action.slot == SPARE:
                 self._record_refusal(job, batch, message or str(error))
                 return  # Training does not depend on a spare, so do not make the reconcile loop back off.
@@ -414,6 +410,14 @@ async def _submit_pod(send: Callable[[PodBody], Awaitable[T]], body: PodBody) ->
         if (reduced := remove_default_requests(body)) is None:
             raise
     return await send(reduced)
+
+
+def _explain_rejection(job: Job, name: str, error: KubeError) -> str:
+    """Return the server's message, which names the quota, policy or webhook at fault. Removing the pod name keeps it stable."""
+    if isinstance(error, RequestTimeout):
+        return "pod creation timed out; check for a slow admission webhook"
+    message = error.server_message.replace(f'"{name}" ', "")
+    return f"{message}. {explain_privileges(job)}".rstrip() if POD_SECURITY_TEXT in message else message
 
 
 def is_transition(before: JobStatus, after: JobStatus) -> bool:
