@@ -445,6 +445,8 @@ class InternalState(Schema):
     rollback: PendingRollback | None = None
     saved_generation: int | None = None
     """The metadata.generation of the spec in the job's DeepSeekJobRecord."""
+    defaults_error: Annotated[str | None, Truncated(1024)] = None
+    """Why the namespace's defaults could not be written into the new job. Such a job never starts."""
     known_script: KnownScript | None = None
     drain_deadline: DrainDeadline | None = None
     unused_attempts: int = 0

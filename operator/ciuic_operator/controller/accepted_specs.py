@@ -11,7 +11,8 @@ operator repeats the dry run.
 A record that cannot be written or read never stops a pass. The request is repeated later.
 
 A new job first gets its namespace's defaults (`ciuic_api.spec.defaults`). Its first status is written only afterwards, so an
-operator that stops in between repeats the step, and the spec of a job that has a status is never changed.
+operator that stops in between repeats the step, and the spec of a job that has a status is never changed. If the API server
+refuses the defaults, that first status records why, so that the job never starts without them.
 """
 
 import logging
@@ -70,9 +71,7 @@ class AcceptedSpecs:
             found = await self._kube.get_defaults(job.namespace)
         except (NotFound, Forbidden):  # With an older chart, the operator has neither the CRD nor the permission.
             return
-        body = await self._kube.get_job(job.namespace, job.name)
-        if body["metadata"]["uid"] != uid:
-            raise Conflict(f"job {job.namespace}/{job.name} was deleted")
+        body = await self._read_job(job)
         if "state" in body.get("status", {}) or find_size_error(body["spec"]):
             return
         completed = defaults.add_defaults(body, found["spec"])
@@ -117,15 +116,14 @@ class AcceptedSpecs:
         if message is None:
             self._checked_generations[job.uid] = job.generation
             return True
-        body = await self._kube.get_job(job.namespace, job.name)
-        if body["metadata"]["uid"] != job.uid:
-            raise Conflict(f"job {job.namespace}/{job.name} was deleted")
-        self._jobs.refuse(job.uid, body, Refusal(job.generation, message))
+        self._jobs.refuse(job.uid, await self._read_job(job), Refusal(job.generation, message))
         return False
 
     async def save(self, parsed: ParsedJob, plan: Plan) -> Plan:
-        """Write the record of a spec that the plan accepts, and return the plan with that write in its status."""
+        """Write the record of a spec that the plan accepts. Return the plan with that write, or refused defaults, in its status."""
         job = parsed.job
+        if parsed.refusal and not job.status.reason:  # A new job has had no dry run.
+            return replace(plan, status=update_status(plan.status, defaults_error=parsed.refusal))
         if not _needs_record(job, plan) or self._clock() < self._next_write_at.get(job.uid, 0.0):
             return plan
         assert parsed.source is not None
@@ -142,6 +140,12 @@ class AcceptedSpecs:
         self._checked_generations.pop(uid, None)
         self._next_read_at.pop(uid, None)
         self._next_write_at.pop(uid, None)
+
+    async def _read_job(self, job: Job) -> JsonObject:
+        body = await self._kube.get_job(job.namespace, job.name)
+        if body["metadata"]["uid"] != job.uid:
+            raise Conflict(f"job {job.namespace}/{job.name} was deleted")
+        return body
 
 
 def _needs_record(job: Job, plan: Plan) -> bool:

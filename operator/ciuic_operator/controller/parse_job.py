@@ -63,7 +63,7 @@ class SpecSource:
 
 @dataclass(frozen=True)
 class Refusal:
-    """The reason why a dry run could not create a pod from one generation of a spec."""
+    """Why the API server refused one generation of a spec: its pods in a dry run, or the namespace's defaults for it."""
 
     generation: int
     message: str
@@ -83,6 +83,8 @@ class ParsedJob:
     """Whether the current spec has no known problem and would replace the pods of a job that is training."""
     accepted: SpecSource | None = None
     """The last accepted spec, while an edit is unusable or may still be refused by a dry run."""
+    refusal: str | None = None
+    """The message of the refusal that applies to the current spec."""
 
     def explain_unmanaged(self, has_pods: bool) -> str | None:
         """Return why the planner must not act on this job, or None if it may."""
@@ -103,21 +105,22 @@ def parse(
 ) -> ParsedJob:
     """Parse a job. With `spec_error`, the current spec is treated as unreadable for that reason.
 
-    `refusal` counts as an error in the spec until the next edit.
+    `refusal` counts as an error in the spec until the next edit. Refused defaults are in the status, and always count.
     """
     stored = read_status(body.get("status") or {})
     status, generation = stored.status, int(body["metadata"].get("generation", 0))
     is_training = status.state in TRAINING_STATES
     build_job = partial(_build_job, body["metadata"], status, default_image, agent_image)
-    result = partial(ParsedJob, version=str(body["metadata"]["resourceVersion"]), stored=stored)
+    refused = refusal.message if refusal is not None and refusal.generation == generation else status.defaults_error
+    result = partial(ParsedJob, version=str(body["metadata"]["resourceVersion"]), stored=stored, refusal=refused)
     if accepted is not None and (status.revision is None or accepted.generation < status.revision.generation):
         accepted = None  # The pods may have been built from a later spec.
 
     spec, unknown_fields, error = (None, (), spec_error) if spec_error else _parse_spec(body.get("spec"))
     if spec is not None:
         job = replace(build_job(spec), revision=compute_revision(spec, generation), unknown_fields=unknown_fields)
-        if refusal is not None and refusal.generation == generation:
-            job = replace(job, problems=(*job.problems, (Reason.INVALID_SPEC, refusal.message)))
+        if refused:
+            job = replace(job, problems=(*job.problems, (Reason.INVALID_SPEC, refused)))
         replaces_pods = is_training and bool(list_outdated_fields(job))
         problem = find_spec_problem(job) if replaces_pods else None
         if replaces_pods and problem is None:
