@@ -89,6 +89,7 @@ PROGRESS_FIELDS = (
     "slow_rank",
     "last_checkpoint",
     "last_committed",
+    "unsaved_steps",
     "stored",
     "goodput",
     "ettr",

@@ -10,6 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import SlowRank, State
 from ciuic_api.wire.messages import LogObservation, Metrics, NamedValue, RankState
 from ciuic_operator import planner
+from ciuic_operator.controller.execute import is_transition
 from ciuic_operator.core.status import find_warning
 from tests.support.builders import PODS, job, status, training_report, world
 from tests.unit.operator.planner_cases.fixtures import log_rule_world
@@ -34,6 +35,14 @@ def test_named_metrics_keep_their_last_value_and_a_logged_step_is_not_progress()
         current = planner.plan(world(job(current), PODS, reports)).status
     assert [(each.name, each.value) for each in current.metrics] == [("accuracy", "0.5"), ("reward", "0.333333")]
     assert current.loss == "2.0000" and current.step != 9000
+
+
+def test_another_step_is_only_a_progress_update() -> None:
+    statuses = [status()]
+    for step in (17, 18, 19):
+        reports = {slot: training_report(slot, step=step, metrics=Metrics(step=step)) for slot in (0, 1)}
+        statuses.append(planner.plan(world(job(statuses[-1]), PODS, reports)).status)
+    assert statuses[-1].unsaved_steps == 19 and not is_transition(statuses[-2], statuses[-1])
 
 
 def test_rule_that_only_records_neither_restarts_nor_warns() -> None:
