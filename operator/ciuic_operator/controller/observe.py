@@ -204,7 +204,7 @@ class Observer:
         for pod in pods:
             if pod.node is not None:
                 on_node = occupants.setdefault(pod.node, [])
-                if pod.phase not in ("Succeeded", "Failed"):
+                if not pod.has_terminated:
                     on_node.append(pod)
         return {
             name: self._node_health.assess(record.node, on_node)
@@ -248,7 +248,7 @@ class Observer:
     def _is_occupied(self, node: str) -> bool:
         """Return whether any DeepSeekJob has an unfinished pod on the node."""
         managed = filter(self._jobs.is_managed, self._pods.by_index("node", node))
-        return any(record.pod.phase not in ("Succeeded", "Failed") for record in managed)
+        return any(not record.pod.has_terminated for record in managed)
 
     async def _owner_alive(self, world: World) -> bool | None:
         """Return whether the other job in this cluster that owns the checkpoint run still exists, or None if not checked."""
@@ -322,7 +322,7 @@ class Observer:
 
     def _is_defunct(self, pod: Pod, now: datetime) -> bool:
         """Return whether a pod has finished, is stuck or is terminating on a lost node, so that a job need not wait for it."""
-        if pod.phase in ("Succeeded", "Failed") or pod.is_stuck(now):
+        if pod.has_terminated or pod.is_stuck(now):
             return True
         nodes = [record.node for record in self._nodes.by_index("name", pod.node)] if pod.node is not None else []
         return pod.deleting and pod.node is not None and all(node.unreachable for node in nodes)

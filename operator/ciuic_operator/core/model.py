@@ -140,6 +140,11 @@ class Job:
         return self.spec.capabilities
 
     @property
+    def is_restart_requested(self) -> bool:
+        """Return whether the user has requested a restart that the operator has not handled yet."""
+        return self.restart_request not in ("", self.status.handled_restart_request)
+
+    @property
     def has_store(self) -> bool:
         return self.capabilities.has_store
 
@@ -248,6 +253,11 @@ class Pod:
         """Return whether the pod should have finished terminating long ago."""
         deadline = self.deletion_deadline
         return deadline is not None and now >= deadline + timedelta(seconds=STUCK_POD_SECONDS)
+
+    @property
+    def has_terminated(self) -> bool:
+        """Return whether all containers have exited for good, so that the pod uses no resources."""
+        return self.phase in ("Succeeded", "Failed")
 
     @cached_property
     def active(self) -> bool:

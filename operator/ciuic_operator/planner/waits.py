@@ -110,7 +110,7 @@ def _check_wait(world: World, status: JobStatus, overdue: Wait | None, pods: tup
 def check_stuck_pods(world: World, _status: JobStatus) -> Notice | None:
     """Report a pod that does not terminate. One that has exited holds nothing, and a lost node is reported as such."""
     for pod in world.pods:
-        is_alive = pod.deleting and pod.phase not in ("Succeeded", "Failed")
+        is_alive = pod.deleting and not pod.has_terminated
         if is_alive and pod.is_stuck(world.now) and not world.is_on_lost_node(pod):
             return Notice("A pod is still terminating after its grace period.", pod=pod.name, node=pod.node)
     return None

@@ -51,17 +51,16 @@ def clean_up_finished_job(world: World) -> Plan:
     if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
         actions.append(DeleteJob())
     for pod in world.pods:
-        has_exited = pod.phase in ("Succeeded", "Failed")
         is_late = elapsed_seconds > EXIT_TIMEOUT_SECONDS and not is_uploading
-        is_overdue = policy is not CleanPodPolicy.NONE and not has_exited and is_late
+        is_overdue = policy is not CleanPodPolicy.NONE and not pod.has_terminated and is_late
         if pod.deleting:
             continue
         if is_overdue and pod.done and policy is CleanPodPolicy.RUNNING:
             if not pod.stop_requested:
                 actions.append(StopPod(name=pod.name, uid=pod.uid))
-        elif is_overdue or (policy is CleanPodPolicy.ALL and has_exited):
+        elif is_overdue or (policy is CleanPodPolicy.ALL and pod.has_terminated):
             actions.append(DeletePod(name=pod.name, uid=pod.uid, message="the job has finished"))
-    has_active_pods = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
+    has_active_pods = any(not pod.deleting and not pod.has_terminated for pod in world.pods)
     recheck = EXIT_TIMEOUT_SECONDS / 2 if has_active_pods else 3600.0
     if ttl is not None:
         recheck = min(recheck, max(ttl - elapsed_seconds, 1.0))

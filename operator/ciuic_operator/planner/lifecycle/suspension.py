@@ -204,7 +204,7 @@ def _describe_obstacle(job: Job) -> str | None:
 
 
 def _describe_retry_request(job: Job) -> str | None:
-    if job.restart_request and job.restart_request != job.status.handled_restart_request:
+    if job.is_restart_requested:
         return "a restart was requested"
     if fields := list_changed_fields(job.status.revision, job.revision):
         return f"{', '.join(fields)} changed"

@@ -232,7 +232,7 @@ def pod_age_seconds(world: World, pod: Pod) -> float:
 def list_obsolete_pods(world: World) -> list[Pod]:
     """List the terminated pods to delete. Each slot keeps its newest for the logs, unless a sidecar keeps it running."""
     terminated = sorted(
-        (pod for pod in world.pods if pod.phase in ("Failed", "Succeeded") and not pod.deleting),
+        (pod for pod in world.pods if pod.has_terminated and not pod.deleting),
         key=lambda pod: -pod.incarnation,
     )
     seen: set[int] = set()

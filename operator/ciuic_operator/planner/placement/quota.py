@@ -28,7 +28,7 @@ from .pods import get_termination_deadline
 
 def list_quota_holders(world: World) -> list[Pod]:
     """List the pods that may still use resources. A pod that is stuck or is terminating on a lost node does not count."""
-    return [pod for pod in world.pods if pod.phase not in ("Succeeded", "Failed") and not world.is_gone(pod)]
+    return [pod for pod in world.pods if not pod.has_terminated and not world.is_gone(pod)]
 
 
 def is_outdated(world: World, scheduler: AnyScheduler, group: Group) -> bool:

@@ -58,8 +58,7 @@ def apply_crash_loop_backoff(world: World, fault: Fault) -> Plan | None:
 
 def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Plan | None:
     job, status = world.job, world.job.status
-    is_requested = bool(job.restart_request) and job.restart_request != status.handled_restart_request
-    if is_requested or not job.watchdog:
+    if job.is_restart_requested or not job.watchdog:
         return None
     remaining_seconds, is_new = (parse_time(backoff.until) - world.now).total_seconds(), status.backoff is None
     if not 0 < remaining_seconds <= MAX_BACKOFF_SECONDS:  # A longer wait means that the clock was set back.

@@ -135,12 +135,11 @@ def _is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
 
 def handle_restart_request(world: World) -> Plan | None:
     """Restart the ranks when the user requests it, even if the watchdog is disabled."""
-    status, request = world.job.status, world.job.restart_request
-    if not request or request == status.handled_restart_request:
+    if not world.job.is_restart_requested:
         return None
-    message = f"A manual restart was requested ({request})."
+    message = f"A manual restart was requested ({world.job.restart_request})."
     fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=message, fingerprint="requested")
-    return _begin_restart(world, _record_failure(world, status, fault), fault)
+    return _begin_restart(world, _record_failure(world, world.job.status, fault), fault)
 
 
 def fail_without_retry(world: World, fault: Fault, note: str = "") -> Plan:
