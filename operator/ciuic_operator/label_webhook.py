@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import web
 
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
+from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.core.errors import OperatorError
 from ciuic_operator.core.listener import Limits, Listener
 from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME, JsonObject, Kube
@@ -105,18 +106,15 @@ async def _handle_review(request: web.BaseRequest) -> web.Response:
 
 async def _sync_ca_bundle(kube: Kube, get_ca_pem: Callable[[], str]) -> None:
     """Check the CA bundle periodically, because the configuration can be created late or replaced at any time."""
-    failing = False
+    errors = OnceLogger(log)
     while True:
         try:
             await kube.ensure_webhook_ca_bundle(base64.b64encode(get_ca_pem().encode()).decode())
-            failing = False
+            errors.reset()
         except OperatorError as error:
-            if not failing:
-                log.warning(
-                    "Cannot set the CA bundle of webhook %s, so jobs with the label %s may be rejected. Retrying: %s",
-                    LABEL_WEBHOOK_NAME,
-                    LABEL,
-                    error,
-                )
-            failing = True
+            errors.log(
+                f"Cannot set the CA bundle of webhook {LABEL_WEBHOOK_NAME}, so jobs with the label {LABEL} may be"
+                f" rejected. Retrying: {error}",
+                key="sync",
+            )
         await asyncio.sleep(CA_SYNC_INTERVAL_SECONDS)

@@ -8,6 +8,7 @@ The effective training time ratio (ETTR) is productive time divided by elapsed t
 from datetime import UTC, datetime
 
 from ciuic_api.status.goodput import Goodput, ProgressMark
+from ciuic_operator.core.status import parse_time
 
 HOUR_MILLISECONDS = 3_600_000
 BUCKET_MILLISECONDS = 600_000
@@ -23,13 +24,9 @@ def format_timestamp(time: datetime) -> str:
     return time.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.") + f"{time.microsecond // 1000:03d}Z"
 
 
-def parse_timestamp(text: str) -> datetime:
-    return datetime.fromisoformat(text)
-
-
 def milliseconds_since(text: str, now: datetime) -> int:
     """Return the milliseconds since an RFC 3339 timestamp, or 0 if clock skew puts it in the future."""
-    return max(0, round((now - parse_timestamp(text)).total_seconds() * 1000))
+    return max(0, round((now - parse_time(text)).total_seconds() * 1000))
 
 
 def start_accounting(now: datetime, step: int) -> Goodput:
@@ -41,7 +38,7 @@ def start_accounting(now: datetime, step: int) -> Goodput:
 
 def elapsed_milliseconds(goodput: Goodput, now: datetime) -> int:
     """Return the milliseconds since the job's ranks first started, excluding the time that the job was suspended."""
-    end = parse_timestamp(goodput.suspended_since) if goodput.suspended_since is not None else now
+    end = parse_time(goodput.suspended_since) if goodput.suspended_since is not None else now
     return max(
         milliseconds_since(goodput.since, end) - goodput.suspended_milliseconds, goodput.marks[-1].elapsed_milliseconds
     )

@@ -10,13 +10,14 @@ import logging
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
+from datetime import datetime
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.reasons import Reason
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.core.errors import AlreadyExists, Forbidden, Invalid, NotFound, OperatorError
 from ciuic_operator.core.model import Job
+from ciuic_operator.core.status import timestamp
 
 from .client import JsonObject
 
@@ -106,7 +107,7 @@ def build_event(job: Job, reason: Reason, message: str, warning: bool, now: date
     """Build an Event manifest. Its name hashes its content and a ten-minute window, so a restart creates no duplicates."""
     window = int(now.timestamp() // DEDUPLICATION_SECONDS)
     digest = hashlib.sha256(f"{job.uid}/{reason}/{message}/{window}".encode()).hexdigest()[:16]
-    stamp = now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    stamp = timestamp(now)
     return {
         "apiVersion": "v1",
         "kind": "Event",
@@ -119,7 +120,7 @@ def build_event(job: Job, reason: Reason, message: str, warning: bool, now: date
             "uid": job.uid,
         },
         "reason": str(reason),
-        "message": message[:MESSAGE_MAX],
+        "message": message,
         "type": "Warning" if warning else "Normal",
         "source": {"component": COMPONENT},
         "firstTimestamp": stamp,

@@ -16,9 +16,8 @@ from ciuic_api.wire.messages import (
     Diagnostics,
     Stack,
 )
-from ciuic_operator.core.goodput import parse_timestamp
 from ciuic_operator.core.model import Agent
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.core.status import find_warning, parse_time
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 
 MAX_INCIDENTS = 200
@@ -36,11 +35,11 @@ def list_incidents(status: JobStatus) -> list[Incident]:
     """Return the job's last failure and its current stall, if any, without evidence."""
     incidents = []
     if (failure := status.last_failure) is not None:
-        time = parse_timestamp(failure.failed_at or failure.at).timestamp()
+        time = parse_time(failure.failed_at or failure.at).timestamp()
         incidents.append(Incident(failure.attempt, time, failure.to_json(), is_failure=True))
     stall = find_warning(status, Reason.NO_PROGRESS)
     if stall is not None and (failure is None or failure.attempt < status.attempt):
-        time = parse_timestamp(stall.since).timestamp()
+        time = parse_time(stall.since).timestamp()
         incidents.append(Incident(status.attempt, time, stall.to_json(), is_failure=False))
     return incidents
 

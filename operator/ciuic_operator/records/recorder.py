@@ -20,8 +20,8 @@ from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Metrics, Report
 from ciuic_operator.core.errors import Invalid, KubeError, LeaseLost, NotFound
-from ciuic_operator.core.goodput import parse_timestamp
 from ciuic_operator.core.model import Agent, World, get_counting_origin
+from ciuic_operator.core.status import parse_time
 from ciuic_operator.kube.client import JsonObject
 
 from . import incidents
@@ -155,7 +155,7 @@ class Recorder:
             buffer.attempts = [*buffer.attempts, start][-history.MAX_ATTEMPTS :]
             buffer.mark_changed(Part.HISTORY)
         if (committed := status.last_committed) is not None and committed != before.last_committed:
-            commit = Commit(parse_timestamp(committed.at).timestamp(), committed.attempt, committed.step)
+            commit = Commit(parse_time(committed.at).timestamp(), committed.attempt, committed.step)
             buffer.checkpoints = history.thin_commits([*buffer.checkpoints, commit])
             buffer.mark_changed(Part.HISTORY)
         if status.ranks_started and now - buffer.gpus_sampled_at >= GPU_SAMPLE_SECONDS:

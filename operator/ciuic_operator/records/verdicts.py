@@ -55,7 +55,7 @@ def _list_problems(world: World, status: JobStatus) -> Iterator[tuple[str, str]]
             yield exclusion.node, str(MEASURED_EXCLUSIONS[exclusion.reason])
 
     # A job that fails, or that finds no free node, excludes nothing. Later jobs should still know.
-    failure = status.failure_history[-1] if status.failure_history else None
+    failure = status.last_failure
     if failure is not None and failure.is_verified and failure.node is not None and not failure.correlated:
         signature = find_signature(failure.signature)
         is_new = all(earlier.attempt != failure.attempt for earlier in previous.failure_history)

@@ -347,7 +347,7 @@ class Metrics:
         self._record_recovery(before, after)
 
     def _record_recovery(self, before: JobStatus, after: JobStatus) -> None:
-        newest = after.failure_history[-1] if after.failure_history else None
+        newest = after.last_failure
         if newest is None or newest.stages is None or not newest.recovered:
             return
         if any(entry.attempt == newest.attempt and entry.recovered for entry in before.failure_history):

@@ -7,11 +7,8 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_running_plan, make_wait_plan
-from ciuic_operator.core.status import (
-    seconds_since,
-    update_status,
-)
-from ciuic_operator.diagnosis.hang_detection import may_still_be_stalled, seconds_until_stall
+from ciuic_operator.core.status import seconds_since, update_status
+from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES, may_still_be_stalled, seconds_until_stall
 from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
 from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
@@ -79,10 +76,9 @@ def _describe_restore_wait(world: World) -> str | None:
 def _has_started_training(world: World, status: JobStatus) -> bool:
     """Return whether all pods have launched their ranks and, if they must report steps, a new step has completed."""
     reports = world.reports
-    ready = (AgentState.RUNNING, AgentState.EXITED)
     if len(reports) < world.job.nodes:
         return False
-    if any(report.attempt != status.attempt or report.state not in ready for report in reports.values()):
+    if any(report.attempt != status.attempt or report.state not in LAUNCHED_STATES for report in reports.values()):
         return False
     if not world.job.capabilities.has_steps:
         return True

@@ -70,7 +70,7 @@ class NodeDecision(NamedTuple):
 def needs_free_nodes(world: World) -> bool:
     """Return whether planning needs the list of free nodes, which requires a scan of the whole cluster."""
     job = world.job
-    last = job.status.failure_history[-1] if job.status.failure_history else None
+    last = job.status.last_failure
     failed = last is not None and seconds_since(last.at, world.now) <= job.watchdog_config.restarts.window_seconds
     return (
         failed

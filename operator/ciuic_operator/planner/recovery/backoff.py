@@ -121,9 +121,8 @@ def _failed_recently(status: JobStatus, now: datetime) -> bool:
     # Only the time of detection counts. If a backoff or its end counted, waiting jobs would keep each other waiting.
     if status.backoff is not None and status.backoff.since is not None:
         return seconds_since(status.backoff.since, now) <= CORRELATION_WINDOW_SECONDS
-    if not status.failure_history:
+    if (last := status.last_failure) is None:
         return False
-    last = status.failure_history[-1]
     waited_milliseconds = last.stages.decide if last.stages is not None else None
     age_seconds = seconds_since(last.at, now) + (waited_milliseconds or 0) / 1000
     return (last.counts_toward_limit or last.correlated) and age_seconds <= CORRELATION_WINDOW_SECONDS

@@ -10,11 +10,10 @@ from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Report, Tier
 from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Plan, World, find_completed_step, get_counting_origin
-from ciuic_operator.core.status import follows_failure, update_last_failure, update_status
+from ciuic_operator.core.status import follows_failure, parse_time, update_last_failure, update_status
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
+from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES
 from ciuic_operator.planner.checkpoints.selection import select_tier
-
-LAUNCHED = (AgentState.RUNNING, AgentState.EXITED)
 
 
 def update_accounting(world: World, plan: Plan) -> Plan:
@@ -65,11 +64,7 @@ def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
     ):
         return after
     counts = after.restarts.model_copy(update={"false_positive": after.restarts.false_positive + 1})
-    return update_status(
-        after,
-        restarts=counts,
-        failure_history=(*after.failure_history[:-1], entry.model_copy(update={"false_positive": True})),
-    )
+    return update_last_failure(update_status(after, restarts=counts), false_positive=True)
 
 
 def _find_origin(status: JobStatus, reports: list[Report]) -> int:
@@ -120,7 +115,7 @@ def _count_finished_stages(world: World, after: JobStatus) -> int:
         return STAGES.index("kill")
     if not after.ranks_started:
         return STAGES.index("pods")
-    if len(reports) < world.job.nodes or any(report.state not in LAUNCHED for report in reports):
+    if len(reports) < world.job.nodes or any(report.state not in LAUNCHED_STATES for report in reports):
         return STAGES.index("restore")
     if any(rank.phase in (*LOADING_PHASES, Phase.SCRIPT) for report in reports for rank in report.ranks):
         return STAGES.index("start")
@@ -158,7 +153,7 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         start = after.restored.step if after.restored is not None else 0
         record = goodput.start_accounting(world.now, max(start, completed))
     failure = _find_new_failure(before, after)
-    until = goodput.parse_timestamp(failure.failed_at) if failure is not None and failure.failed_at else world.now
+    until = parse_time(failure.failed_at) if failure is not None and failure.failed_at else world.now
     capabilities = world.job.capabilities
     if not capabilities.resumes_exactly and record.attempt != before.attempt and world.has_script_stepped:
         record, after = _record_script_resume(world, record, after)
