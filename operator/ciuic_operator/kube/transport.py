@@ -100,30 +100,17 @@ class Transport:
         The timeout `seconds` excludes time in the queue. `allow` is called just before sending and may raise to cancel
         the request.
         """
+        timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
         async with self._permits.acquire(_parse_namespace(path)):
             allow()
-            return await self._call(method, path, query, body, content_type, accept, seconds, max_bytes)
-
-    async def _call(
-        self,
-        method: str,
-        path: str,
-        query: Query,
-        body: Any,
-        content_type: str,
-        accept: str,
-        seconds: float,
-        max_bytes: int,
-    ) -> bytes:
-        timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
-        try:
-            response = await self._send(method, path, query, body, content_type, accept, timeout)
-            async with response:
-                content = await _read_limited(response, max_bytes)
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            if type(error) is TimeoutError:  # This is the total timeout. Connection timeouts are subclasses.
-                raise RequestTimeout(f"{method} {path}: no response within {seconds:.0f} s") from error
-            raise _build_connection_error(method, path, error) from error
+            try:
+                response = await self._send(method, path, query, body, content_type, accept, timeout)
+                async with response:
+                    content = await _read_limited(response, max_bytes)
+            except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                if type(error) is TimeoutError:  # This is the total timeout. Connection timeouts are subclasses.
+                    raise RequestTimeout(f"{method} {path}: no response within {seconds:.0f} s") from error
+                raise _build_connection_error(method, path, error) from error
         if response.status >= 300:
             raise _build_response_error(method, path, response, content)
         return content

@@ -9,7 +9,7 @@ from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.core.receivers import ReceiverType
 
 from . import alertmanager, dingtalk, feishu, slack, webhook, wecom
-from .http import DeliveryResult, Request, Response
+from .http import DeliveryResult, Request, Response, check_http_status
 
 
 class Format(NamedTuple):
@@ -21,7 +21,7 @@ FORMATS = {
     ReceiverType.WECOM: Format(wecom.build_request, wecom.check_response),
     ReceiverType.DINGTALK: Format(dingtalk.build_request, dingtalk.check_response),
     ReceiverType.FEISHU: Format(feishu.build_request, feishu.check_response),
-    ReceiverType.SLACK: Format(slack.build_request, slack.check_response),
-    ReceiverType.WEBHOOK: Format(webhook.build_request, webhook.check_response),
-    ReceiverType.ALERTMANAGER: Format(alertmanager.build_request, alertmanager.check_response),
+    ReceiverType.SLACK: Format(slack.build_request, check_http_status),
+    ReceiverType.WEBHOOK: Format(webhook.build_request, check_http_status),
+    ReceiverType.ALERTMANAGER: Format(alertmanager.build_request, check_http_status),
 }

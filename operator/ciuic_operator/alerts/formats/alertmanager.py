@@ -10,7 +10,7 @@ from ciuic_operator.alerts.model import Alert, Message
 from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.alerts.render import render_alert
 
-from .http import DeliveryResult, Request, Response, check_http_status, encode_json
+from .http import Request, encode_json
 from .truncation import escape_markdown
 
 PATH = "/api/v2/alerts"
@@ -63,7 +63,3 @@ def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, An
         "startsAt": alert.at.strftime(time_format),
         "endsAt": (alert.at if alert.resolved else max(alert.at, now) + lifetime).strftime(time_format),
     }
-
-
-def check_response(response: Response) -> DeliveryResult:
-    return check_http_status(response)

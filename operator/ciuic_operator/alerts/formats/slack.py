@@ -8,7 +8,7 @@ from ciuic_operator.alerts.model import Message
 from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.alerts.render import RenderedAlert
 
-from .http import DeliveryResult, Request, Response, check_http_status, encode_json
+from .http import Request, encode_json
 from .truncation import Content, collapse_to_line, defang, fit_message, format_rows
 
 SECTION_CHARACTERS = 3000
@@ -58,7 +58,3 @@ def escape_text(text: str) -> str:
 def _escape_markup(text: str) -> str:
     """Escape Slack's control characters and backticks, so that text cannot form mentions, links or code spans."""
     return collapse_to_line(text).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("`", "ˋ")
-
-
-def check_response(response: Response) -> DeliveryResult:
-    return check_http_status(response)

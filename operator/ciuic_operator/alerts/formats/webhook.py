@@ -9,7 +9,7 @@ from ciuic_operator.alerts.model import Alert, Message
 from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.alerts.render import render_alert
 
-from .http import DeliveryResult, Request, Response, check_http_status, encode_json
+from .http import Request, encode_json
 
 VERSION = 1
 
@@ -61,7 +61,3 @@ def _serialize_alert(alert: Alert, language: str) -> dict[str, Any]:
         "next": text.command and text.command[1],
     }
     return {name: value for name, value in fields.items() if value is not None}
-
-
-def check_response(response: Response) -> DeliveryResult:
-    return check_http_status(response)

@@ -46,10 +46,8 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     world = world.with_status(status)
     leader = world.reports.get(0)
     rendezvous = leader.rendezvous if leader is not None and leader.attempt == status.attempt else None
-    common = _build_common_directive(world, status, rendezvous or "")
-    checkpoint = None
-    if status.ranks_started and status.restored is not None:
-        checkpoint = status.restored
+    common = _build_common_directive(world, rendezvous or "")
+    checkpoint = status.restored if status.ranks_started else None
     slots, reports, nodes = world.current_pods, world.reports, world.job.nodes
     if common.run and rendezvous is None:
         # Ranks cannot start until slot 0 reconnects and reports the rendezvous address.
@@ -73,7 +71,7 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     for slot, boot in find_containers_to_restart(world).items():
         by_pod[slots[slot].uid] = replace(by_pod[slots[slot].uid], restart_boot=boot)
     if 0 in slots:
-        by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world, status))
+        by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world))
     if common.save is not None and (status.capacity_wait is not None or find_replicated_snapshot(world) is not None):
         for slot in list_replica_uploaders(world, common.save):
             # The pod that uploads the shards of slot 0 commits the checkpoint, for which it must claim the run.
@@ -82,7 +80,7 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     # Terminating agents keep waiting for the shards of other pods while they receive directives.
     # The pass that ends a drain still has to tell the terminating agents that they may exit.
     if common.save is not None or _is_saving(status) or was_waiting_for_peers:
-        should_claim = _should_claim_run(world, status)
+        should_claim = _should_claim_run(world)
         by_pod |= {
             agent.pod_uid: replace(common, run=False, slot=slot, claim=should_claim and slot == 0)
             for slot, agent in find_terminating_agents(world).items()
@@ -137,9 +135,9 @@ def _waits_for_peers(world: World, status: JobStatus) -> bool:
     return is_draining and world.job.capabilities.has_checkpoint_directory
 
 
-def _should_claim_run(world: World, status: JobStatus) -> bool:
+def _should_claim_run(world: World) -> bool:
     """Return whether the agent in slot 0 should record in the store that this job owns the run."""
-    return status.attempt > 0 and world.job.has_store
+    return world.job.status.attempt > 0 and world.job.has_store
 
 
 def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
@@ -163,9 +161,9 @@ def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     return {slot: tuple(filter(None, peers)) if None in peers else peers for slot, peers in enumerate(peers_by_slot)}
 
 
-def _build_common_directive(world: World, status: JobStatus, rendezvous: str) -> Directive:
+def _build_common_directive(world: World, rendezvous: str) -> Directive:
     """Build the part of the agent directive that is the same for all slots."""
-    job = world.job
+    job, status = world.job, world.job.status
     checkpoint = job.spec.checkpoint
     leader = world.reports.get(0)
     run = leader.run if leader is not None else None
@@ -190,7 +188,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
         per_node=status.launch_mode is LaunchMode.PER_NODE or starts_ray,
         is_warm=is_warm(status),
         starts_ray=starts_ray,
-        has_driver_succeeded=not stopping and status.attempt == job.status.attempt and world.has_driver_succeeded,
+        has_driver_succeeded=not stopping and world.has_driver_succeeded,
         lineage=merge_attempts(status, run)[-32:],
         take_over=get_takeover_uid(world, run.owner if run is not None else None),
         stop=status.ranks_started and (stopping or (is_finished and not finish)),
