@@ -119,9 +119,9 @@ class Cluster:
     script_steps: int = 0
     """The step at which a custom script ends."""
     saves_on_sigterm: bool = True
+    """Whether a custom script saves a checkpoint once all of its ranks have received SIGTERM. Otherwise it just dies."""
     resumes: bool = True
     """Whether a script loads the restored checkpoint. Otherwise it starts at step 0."""
-    """Whether a custom script saves a checkpoint once all of its ranks have received SIGTERM. Otherwise it just dies."""
     failed_nodes: set[str] = field(default_factory=set)
     """Nodes that are down."""
     neighbors: list["Cluster"] = field(default_factory=list)

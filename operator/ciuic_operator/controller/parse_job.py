@@ -35,7 +35,7 @@ from ciuic_operator.planner.lifecycle.validation import find_spec_problem
 from .stored_fields import StoredStatus, read_known_fields, read_status
 
 Problem = tuple[Reason, str]
-MAX_EXCLUDED_NODES = 64
+MAX_AVOIDED_NODES = 64
 NO_IMAGE = (
     "spec.image is missing and the operator has no default image; set spec.image to your trainer image, or ask an"
     " administrator to set the chart value trainerImage"
@@ -321,16 +321,14 @@ def _find_s3_input(spec: JobSpec) -> str | None:
 def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], Problem | None]:
     """Parse the avoid-nodes annotation. Return its valid node names, and an error if any are invalid or there are too many."""
     nodes = names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, ""))
-    valid = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MAX_EXCLUDED_NODES]
+    valid = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MAX_AVOIDED_NODES]
     if len(valid) == len(nodes):
         return nodes, None
     invalid = next((name for name in nodes if name not in valid), "")
     detail = f"contains the invalid node name {invalid[:80]!r}"
-    if len(nodes) > MAX_EXCLUDED_NODES:
+    if len(nodes) > MAX_AVOIDED_NODES:
         detail = f"lists {len(nodes)} nodes"
-    problem = (
-        f"annotation {names.ANNOTATION_AVOID} {detail}; list at most {MAX_EXCLUDED_NODES} names, as in node7,node9"
-    )
+    problem = f"annotation {names.ANNOTATION_AVOID} {detail}; list at most {MAX_AVOIDED_NODES} names, as in node7,node9"
     return valid, (Reason.INVALID_SPEC, problem)
 
 

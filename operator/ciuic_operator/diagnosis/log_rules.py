@@ -35,7 +35,7 @@ class Finding:
 
     @property
     def key(self) -> str:
-        """Return the identifier of this finding in the LogRuleTriggered condition."""
+        """Return the identifier of this finding in the LogRuleTriggered warning."""
         return self.rule.name if self.rank is None else f"{self.rule.name}/{self.rank}"
 
 

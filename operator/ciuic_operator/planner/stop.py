@@ -413,9 +413,8 @@ def _has_useful_upload(world: World, agent: Agent, has_all_shards: bool) -> bool
         return False
     if has_all_shards or _has_own_upload(world, agent):
         return True
-    return (
-        world.job.status.ranks_started and report.upload_idle_seconds is None
-    )  # It may not have seen the snapshot yet.
+    # It may not have seen the snapshot yet.
+    return world.job.status.ranks_started and report.upload_idle_seconds is None
 
 
 def _has_own_upload(world: World, agent: Agent) -> bool:

@@ -397,9 +397,8 @@ def _mark_secret_env(container: dict[str, Any]) -> None:
     """
     for entry in list(container["env"]):
         match entry:
-            case {"name": name, "valueFrom": {"secretKeyRef": _}} if (
-                name not in STORE_KEYS
-            ):  # those are always redacted
+            # The store's keys are always redacted.
+            case {"name": name, "valueFrom": {"secretKeyRef": _}} if name not in STORE_KEYS:
                 container["env"].append({**entry, "name": f"{REDACT_ENV_PREFIX}{name}"})
     sources = container.get("envFrom")
     if isinstance(sources, list):

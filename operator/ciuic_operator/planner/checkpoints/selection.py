@@ -97,9 +97,8 @@ def find_complete_snapshots(reports: Mapping[int, Report], nodes: int) -> set[Ch
         if not snapshots:
             break
         report = reports.get(slot)
-        if report is None or not snapshots.issubset(
-            report.local_checkpoints
-        ):  # Usually all shards are local, so this is skipped.
+        # Usually all shards are local, so this is skipped.
+        if report is None or not snapshots.issubset(report.local_checkpoints):
             snapshots &= _find_slot_snapshots(reports, nodes, slot)
     return snapshots
 

@@ -96,14 +96,14 @@ def end_capacity_wait(world: World) -> Plan | None:
     wait, elastic = world.job.status.capacity_wait, world.job.spec.elastic
     if wait is None or not (_lacks_capacity(world) or _has_unhealthy_pod(world)) or not _is_idle(world):
         return None
-    nodes = find_smaller_size(world)
+    nodes = _find_smaller_size(world)
     waited_seconds = seconds_since(wait.since, world.now)
     is_shrink_due = nodes is not None and elastic is not None and waited_seconds >= elastic.shrink_after_seconds
     if not is_shrink_due and not _is_release_due(world, wait):
         return None
     assessment = assess_checkpoint(world, StopCause.SHORTAGE)
     if assessment.outcome is Outcome.SAVED:
-        return shrink_job(world, nodes) if nodes is not None else _release_pods(world, wait)
+        return _shrink_job(world, nodes) if nodes is not None else _release_pods(world, wait)
     if world.stale_agents or assessment.obstacle is Obstacle.SHARDS_MISSING:
         return None  # Other rules replace an unreachable pod, after which its shards no longer count.
     if assessment.outcome is Outcome.PENDING:
@@ -268,13 +268,13 @@ def _resize(world: World, nodes: int) -> JobStatus:
 # Shrinking
 
 
-def find_smaller_size(world: World) -> int | None:
+def _find_smaller_size(world: World) -> int | None:
     """Return the number of pods on which a waiting job could start now, or None if it has too few or lacks none."""
     usable = sum(_is_usable(world, pod) for pod in world.current_pods.values())
     return _select_size(world.job, usable) if usable < world.job.nodes else None
 
 
-def shrink_job(world: World, nodes: int) -> Plan:
+def _shrink_job(world: World, nodes: int) -> Plan:
     """Continue a job whose ranks are not running on fewer pods."""
     status = _resize(world, nodes)
     message = f"Shrinking from {world.job.nodes} to {nodes} nodes because no other node is available."

@@ -22,9 +22,8 @@ def report_running(world: World) -> Plan:
     status = world.job.status
     if world.reconnecting or may_still_be_stalled(world):
         return keep_state(world)
-    if (
-        status.diagnostics_request_time is not None
-    ):  # The stall has cleared. A later failure must not reuse its diagnostics.
+    if status.diagnostics_request_time is not None:
+        # The stall has cleared. A later failure must not reuse its diagnostics.
         status = update_status(status, diagnostics_request_id=status.diagnostics_request_id + 1)
     status = clear_stall(world, status)
     if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= MIN_UPTIME_SECONDS:

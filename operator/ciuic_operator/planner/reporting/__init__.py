@@ -1,1 +1,1 @@
-"""Planner steps that publish progress, conditions and recovery times in the status."""
+"""Planner steps that publish progress, warnings and recovery times in the status."""

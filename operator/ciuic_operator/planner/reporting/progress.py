@@ -61,9 +61,8 @@ def aggregate_reports(world: World) -> JobStatus:
     ready = f"{connected}/{world.job.nodes}"
     status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
     if not status.ranks_started and status.state is not State.FAILED:
-        status = update_status(
-            status, handled_restart_request=world.job.restart_request
-        )  # The coming start satisfies the request.
+        # The coming start satisfies the request.
+        status = update_status(status, handled_restart_request=world.job.restart_request)
     current_reports = world.attempt_reports
     if world.completed_step is not None:
         floor = 0 if _reveals_first_step(world) else status.highest_step
