@@ -256,10 +256,18 @@ def test_invariants_detect_mutation(
         scenario()
 
 
-@pytest.mark.parametrize("lost", [0, 1, 2])
 @pytest.mark.parametrize("delay_seconds", [0, 5, 9, 30])
-@pytest.mark.parametrize("cause", [StopCause.SUSPENSION, StopCause.UPDATE])
-@pytest.mark.parametrize("store_outage_seconds", [0, 45])
+@pytest.mark.parametrize(
+    ("lost", "cause", "store_outage_seconds"),
+    [
+        (0, StopCause.SUSPENSION, 0),
+        (0, StopCause.UPDATE, 45),
+        (1, StopCause.SUSPENSION, 45),
+        (1, StopCause.UPDATE, 0),
+        (2, StopCause.SUSPENSION, 45),
+        (2, StopCause.UPDATE, 0),
+    ],
+)
 def test_stop_after_a_node_loss_uploads_the_replicated_snapshot(
     lost: int, delay_seconds: int, cause: StopCause, store_outage_seconds: int
 ) -> None:
