@@ -472,7 +472,7 @@ class CheckpointRepository:
         for checkpoint in times:
             is_known = checkpoint in known and not known[checkpoint].is_damaged
             with suppress(ObjectNotFoundError):
-                traits[checkpoint] = known[checkpoint] if is_known else self._read_traits(checkpoint)
+                traits[checkpoint] = known[checkpoint] if is_known else self.read_traits(checkpoint)
         self._traits = traits
         return Inventory(
             tip=tip,
@@ -483,7 +483,8 @@ class CheckpointRepository:
             old={checkpoint for checkpoint in traits if times[checkpoint] < old_before},
         )
 
-    def _read_traits(self, checkpoint: CheckpointId) -> Traits:
+    def read_traits(self, checkpoint: CheckpointId) -> Traits:
+        """Read the facts that retention needs from a manifest. Raises ObjectNotFoundError."""
         try:
             manifest = self.get_manifest(checkpoint)
         except DamagedCheckpointError:

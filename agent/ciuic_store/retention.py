@@ -15,7 +15,7 @@ If the attempt records do not show whether a checkpoint is on the lineage, it is
 """
 
 import enum
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import NamedTuple
@@ -73,7 +73,8 @@ def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId
     on_lineage = filter_by_lineage(run.committed, tip, attempts)
     intact = [checkpoint for checkpoint in on_lineage if not run.committed[checkpoint].is_damaged]
     extras = {checkpoint for checkpoint in intact if run.committed[checkpoint].is_extra}
-    expired = find_expired(intact, tip, attempts, keep, _find_best(intact, run.committed), extras)
+    best = find_best(on_lineage, run.committed.__getitem__)
+    expired = find_expired(intact, tip, attempts, keep, best, extras)
     oldest_recent = min(intact[: _count_recent(keep)], default=None)
     if oldest_recent is not None and len(intact) >= _count_recent(keep):
         expired += [item for item in on_lineage if run.committed[item].is_damaged and item < oldest_recent]
@@ -115,6 +116,20 @@ def find_expired(
     older = {*newest_first[_count_recent(keep) :], *superseded}
     retained = {best, *_find_milestones(newest_first, keep.every_steps), *_find_restored(on_lineage, attempts, keep)}
     return sorted(checkpoint for checkpoint in older if checkpoint not in retained)
+
+
+def find_best(
+    newest_first: Sequence[CheckpointId], get_traits: Callable[[CheckpointId], Traits]
+) -> CheckpointId | None:
+    """Return the checkpoint with the lowest evaluation loss among the committed ones of a lineage.
+
+    Each manifest names the best checkpoint up to its step. If that one is missing or damaged, an older manifest decides.
+    """
+    for checkpoint in newest_first:
+        best = get_traits(checkpoint).best
+        if best is not None and best in newest_first and not get_traits(best).is_damaged:
+            return best
+    return None
 
 
 def find_abandoned(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
@@ -159,15 +174,6 @@ def _find_restored(
     count = _count_recent(keep)
     last_released = writers[count - 1] if len(writers) >= count else 0
     return {link.restored for link in attempts if link.restored is not None and link.attempt > last_released}
-
-
-def _find_best(newest_first: Sequence[CheckpointId], traits: Mapping[CheckpointId, Traits]) -> CheckpointId | None:
-    """Return the committed checkpoint with the lowest validation loss, according to the newest manifests."""
-    for checkpoint in newest_first:
-        best = traits[checkpoint].best
-        if best is None or best in newest_first:
-            return best
-    return None
 
 
 def _collect_required(checkpoints: Iterable[CheckpointId], traits: Mapping[CheckpointId, Traits]) -> set[CheckpointId]:

@@ -1,12 +1,11 @@
 """Selects a checkpoint of a run by its ID, its step or its evaluation loss. Ranks use this too, so it needs no S3 client."""
 
-from contextlib import suppress
-
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.retention import Traits, find_best
 
 BEST = "best"
 """Selects the checkpoint with the lowest evaluation loss."""
@@ -24,10 +23,26 @@ def find_last_attempt(run: CheckpointRepository) -> int:
     return max([*writers, *(link.attempt for link in run.list_attempts())], default=0)
 
 
+def find_best_checkpoint(run: CheckpointRepository) -> CheckpointId | None:
+    """Return the checkpoint that retention keeps for its evaluation loss, if there is one."""
+
+    def read_traits(checkpoint: CheckpointId) -> Traits:
+        try:
+            return run.read_traits(checkpoint)
+        except ObjectNotFoundError:  # The job has deleted it since the listing.
+            return Traits(is_damaged=True)
+
+    return find_best(list_current_checkpoints(run), read_traits)
+
+
 def select_checkpoint(run: CheckpointRepository, requested: Selection) -> Manifest:
     """Return the manifest of the requested checkpoint. A step, or None for the newest, refers to the current lineage."""
     if requested == BEST:
-        requested = _find_best(run)
+        requested = find_best_checkpoint(run)
+        if requested is None:
+            raise ExportError(
+                "the run has no checkpoint that the built-in trainer has evaluated; choose a step instead"
+            )
     committed = sorted(run.list_checkpoints(), reverse=True)
     if isinstance(requested, CheckpointId):
         matches = [checkpoint for checkpoint in committed if checkpoint == requested]
@@ -48,14 +63,3 @@ def select_checkpoint(run: CheckpointRepository, requested: Selection) -> Manife
         raise ExportError(
             f"checkpoint {matches[0]} cannot be used: {error}; choose another with --checkpoint"
         ) from error
-
-
-def _find_best(run: CheckpointRepository) -> CheckpointId:
-    """Return the committed checkpoint that the newest manifests name as the best. Raises ExportError."""
-    current = list_current_checkpoints(run)
-    for checkpoint in current:
-        with suppress(DamagedCheckpointError, ObjectNotFoundError):
-            best = run.get_manifest(checkpoint).shards[0].best
-            if best is not None and best in current:
-                return best
-    raise ExportError("the run has no checkpoint that the built-in trainer has evaluated; choose a step instead")

@@ -10,6 +10,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.selection import BEST, select_checkpoint
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import (
     FIRST,
@@ -99,16 +100,20 @@ def build_shard_header(checkpoint: CheckpointId, best: CheckpointId | None) -> b
     [
         pytest.param({10: 10, 20: 20, 30: 20, 40: 20, 50: 20}, [10, 30], id="named-by-newest"),
         pytest.param({10: 10, 20: 20, 30: 20, 40: 35, 50: 35}, [10, 30], id="previous-best-if-never-uploaded"),
+        pytest.param({10: 10, 20: 20, 30: 20, 40: 20, 50: None}, [10, 30], id="newest-names-none"),
     ],
 )
-def test_best_checkpoint_is_retained(run: CheckpointRepository, best: dict[int, int], superfluous: list[int]) -> None:
+def test_best_checkpoint_is_retained(
+    run: CheckpointRepository, best: dict[int, int | None], superfluous: list[int]
+) -> None:
     for step, best_step in best.items():
-        checkpoint = CheckpointId(step, 1)
+        checkpoint, named = CheckpointId(step, 1), CheckpointId(best_step, 1) if best_step else None
         for rank in range(WORLD):
-            put_data(run, checkpoint, rank, build_shard_header(checkpoint, CheckpointId(best_step, 1)))
+            put_data(run, checkpoint, rank, build_shard_header(checkpoint, named))
         assert run.commit(checkpoint, (FIRST,), WORLD) == []
     deleted = apply_retention(run, 1, (FIRST,))
     assert [checkpoint.step for checkpoint in deleted] == superfluous
+    assert select_checkpoint(run, BEST).checkpoint == CheckpointId(20, 1)
     assert read_best_checkpoint(memoryview(build_shard_header(CheckpointId(10, 1), None))) is None
     assert read_best_checkpoint(memoryview(b"of another trainer")) is None
 
