@@ -40,7 +40,7 @@ from ciuic_store.run_options import (
     open_run,
     parse_checkpoint,
 )
-from ciuic_store.selection import find_last_attempt, list_current_checkpoints, select_checkpoint
+from ciuic_store.selection import find_best_checkpoint, find_last_attempt, list_current_checkpoints, select_checkpoint
 from ciuic_store.shards import ShardReader
 
 MAX_PIN_DAYS = 3650
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def list_checkpoints(options: argparse.Namespace) -> None:
     """Print the committed checkpoints, newest first. Shards are checked for their size but not read."""
     run = open_run(options)
-    times, current = run.list_commit_times(), list_current_checkpoints(run)
+    times, current, best = run.list_commit_times(), list_current_checkpoints(run), find_best_checkpoint(run)
     pins = [pin for pin in run.pins.read().values() if pin.is_active(datetime.now(UTC))]
     rows = []
     for checkpoint in sorted(times, reverse=True):
@@ -70,6 +70,8 @@ def list_checkpoints(options: argparse.Namespace) -> None:
             "committed": f"{times[checkpoint]:%Y-%m-%dT%H:%M:%SZ}",
             "state": "Available" if checkpoint in current else "Abandoned",
         }
+        if checkpoint == best:
+            row |= {"best": True, "message": "lowest evaluation loss"}
         if own_pins := [pin.describe() for pin in pins if pin.checkpoint == checkpoint]:
             row["pins"] = own_pins
         try:

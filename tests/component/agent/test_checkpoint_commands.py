@@ -39,6 +39,16 @@ def test_list_shows_abandoned_and_damaged_checkpoints(source: Path, capsys: pyte
     assert "Damaged: rank-00001 is missing\nStored: 8." in capsys.readouterr().out
 
 
+def test_list_marks_the_best_checkpoint(source: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = source / "manifests/20.a2.mine.json"
+    manifest = json.loads(path.read_text())
+    manifest["shards"][0]["best_checkpoint"] = {"step": 10, "attempt": 1}
+    path.write_text(json.dumps(manifest))
+    main(["list", str(source)])
+    (line,) = (line for line in capsys.readouterr().out.splitlines() if line.endswith(": lowest evaluation loss"))
+    assert line.startswith("10.a1 ")
+
+
 def test_verify_finds_a_flipped_bit(source: Path, capsys: pytest.CaptureFixture[str]) -> None:
     corrupt_file(source / "steps/20.a1.mine/rank-00001")
     main(["verify", str(source)])
