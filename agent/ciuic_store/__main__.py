@@ -210,7 +210,7 @@ class _ShardSource(RangeReader):
 
 
 def fork_run(options: argparse.Namespace) -> None:
-    """Copy one checkpoint to an unused run. An interrupted copy can be repeated."""
+    """Copy one checkpoint and the run's code to an unused run. An interrupted copy can be repeated."""
     run = open_run(options)
     with hold_checkpoint(run, options.checkpoint, f"fork to {options.destination}") as manifest:
         _copy_checkpoint(run, manifest, options)
@@ -229,6 +229,7 @@ def _copy_checkpoint(run: CheckpointRepository, manifest: Manifest, options: arg
         raise ExportError(f"{options.destination} is already in use; choose another name for the new run")
     # With this record, a job that starts before the copy is complete fails instead of training from step 0.
     target.record_lineage(checkpoint.attempt, lineage)
+    run.copy_code(target)  # Pods look for the code that `spec.code` names in their own run.
     reader = run.open_reader(manifest)
     for shard in manifest.shards:
         record = replace(shard, best=None, requires=UNSET, block_size_bytes=BLOCK_BYTES)

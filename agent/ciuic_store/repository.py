@@ -2,6 +2,7 @@
 
 claims/                                       the jobs that have owned the run
 pins/                                         the checkpoints that users, forks and exports keep from being deleted
+code/                                         the code snapshots of jobs with `spec.code`, and their package versions
 fingerprint.json                              the settings of the last job that started its ranks; it can be overwritten
 attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
 steps/<step>.a<attempt>.<uid>/rank-%05d       a shard
@@ -195,6 +196,11 @@ class CheckpointRepository:
         starts = range(0, size_bytes, PART_BYTES)
         parts = [(key, range(start, min(start + PART_BYTES, size_bytes))) for start in starts]
         return self._store.read_ranges(parts, lambda: True)
+
+    def copy_code(self, target: "CheckpointRepository") -> None:
+        """Copy the code snapshots and the recorded package versions to another run."""
+        for key in self._store.list_files(self._key("code/")):
+            target._store.upload(target._key("code", _basename(key)), io.BytesIO(self._store.get(key)[0]))
 
     def read_requirements(self, digest: str, image_hash: str) -> str | None:
         """Return the package versions that were resolved for a snapshot in an image, or None if there are none yet."""

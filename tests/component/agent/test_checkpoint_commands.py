@@ -69,6 +69,15 @@ def test_fork_copies_the_step_of_the_current_lineage(source: Path, tmp_path: Pat
     assert fork.list_checkpoints() == [checkpoint] and read(fork, checkpoint, 1) == content(checkpoint, 1)
 
 
+def test_fork_copies_the_code_and_its_package_versions(source: Path, tmp_path: Path) -> None:
+    open_run(source).record_requirements("sha256:ab", "image", "six==1.0")
+    (source / "code/ab.tar.gz").write_bytes(b"code")
+    main(["fork", str(source), str(tmp_path / "fork")])
+    fork = open_run(tmp_path / "fork")
+    assert b"".join(fork.read_code("sha256:ab")) == b"code"
+    assert fork.read_requirements("sha256:ab", "image") == "six==1.0"
+
+
 def test_failed_fork_commits_nothing_and_can_be_repeated(source: Path, tmp_path: Path) -> None:
     arguments, fork = ["fork", str(source), str(tmp_path / "fork")], open_run(tmp_path / "fork")
     corrupt_file(source / "steps/20.a2.mine/rank-00001")
