@@ -24,7 +24,7 @@ from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import read_status
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.records import read_failures
-from ciuic_cli.client.store import read_diagnostics
+from ciuic_cli.client.store import RunLocation, read_diagnostics
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
 from ciuic_cli.common.output import OutputFormat, print_data
@@ -121,6 +121,8 @@ def _print_recorded_evidence(cluster: Cluster, job: Json, failure: Json, output:
         return False
     if output is OutputFormat.TABLE:
         out.print(_render_evidence(failure, evidence), crop=False)
+        if RunLocation.from_job(job) is None:
+            print_hint("The complete files are lost when the pods end. To keep them, set checkpoint.path.")
     else:
         print_data({"failure": failure, "pods": [], "evidence": json.loads(msgspec.json.encode(evidence))}, output)
     return True
@@ -145,10 +147,13 @@ def _render_headline(failure: Json) -> Text:
 
 def _fetch_from_store(cluster: Cluster, job: Json, failure: Json) -> tuple[dict[str, bytes], str]:
     """Return a failure's diagnostics files and their location. Both are empty if the store is not accessible."""
-    uri = failure.get("diagnosticsURI")
-    if not uri:
+    directory = (failure.get("diagnosticsURI") or "").rpartition("/")[0]
+    has_failed_rank = "rank" in failure and failure.get("attempt") and failure["reason"] != Reason.NO_PROGRESS
+    if not directory and has_failed_rank and (location := RunLocation.from_job(job)):
+        # The pods of a failed job exit right after their upload, so the operator may not have recorded the URI.
+        directory = f"{location.uri}/diagnostics/a{failure['attempt']}"
+    if not directory:
         return {}, ""
-    directory = uri.rpartition("/")[0]
     try:
         return read_diagnostics(cluster, job, directory), directory
     except CliError as error:

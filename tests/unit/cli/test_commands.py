@@ -379,6 +379,20 @@ def test_diagnostics_fall_back_to_pods_without_s3_access(monkeypatch: pytest.Mon
     assert "Secret keys does not exist" in result.stderr and "from the pods instead" in result.stderr
 
 
+def test_diagnostics_are_found_in_the_store_without_a_recorded_uri(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = json.dumps({"number": 0, "slot": 0, "ranks": [{"rank": 0, "exit_code": 3, "last_lines": ["boom"]}]})
+
+    def read(_: Cluster, job: Any, directory: str) -> dict[str, bytes]:
+        assert directory.startswith(job["spec"]["checkpoint"]["path"]) and directory.endswith("/tiny/diagnostics/a3")
+        return {"slot-00000.json": text.encode()}
+
+    monkeypatch.setattr("ciuic_cli.commands.diagnostics.read_diagnostics", read)
+    data = responses("restarting")
+    data[f"GET {TINY}"][1]["status"]["failureHistory"][-1]["attempt"] = 3
+    result = run(monkeypatch, FakeApi(data), "diagnostics", "tiny")
+    assert result.exit_code == 0 and "boom" in result.stdout, result.exception
+
+
 def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     """An ongoing stall takes precedence over the last failure and is stored under the current attempt."""
     content = ""
