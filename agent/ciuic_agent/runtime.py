@@ -120,6 +120,9 @@ class Runtime:
     def build_report(self) -> Report:
         """Return the next report for the operator. The run's archive takes its curves from the same reports."""
         report = self.reporter.build_report()
+        if report.failure is not None:
+            # An abort becomes a failure after a delay, so the operator could end the attempt before the main loop sees it.
+            self._runner.collect_diagnostics()
         if self._archiver is not None and self._pod.directive is not None:
             self._archiver.observe(self._pod.directive, report)
         return report
