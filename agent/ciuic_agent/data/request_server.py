@@ -51,8 +51,7 @@ class DataRequestServer:
         self._problems: dict[str, DownloadProblem] = {}
         """The download errors last published to the ranks, keyed by file name."""
         self._problems_dir: Path | None = None
-        self._stores: dict[str, S3Store] = {}
-        self._run_store: Store | None = None
+        self._stores: dict[str, Store] = {}
         self._denied_since: float | None = None
         self._worker = Worker("data requests", self._fetch_until_stopped)
 
@@ -119,13 +118,13 @@ class DataRequestServer:
     def _fetch_file(self, directory: Path, file: DataFile) -> bool:
         """Download a file or link it from the cache. Returns False if it is present or another pod is downloading it."""
         path = directory / file.name
-        bucket, key = self._locate(file.url)
+        store, key = self._locate(file.url)
         if file.crc32 is None or file.size_bytes is None:
             if path.exists():
                 return False
             temporary = path.with_name(f".{file.name}")
             with watch_volume(None), temporary.open("wb") as stream:
-                size_bytes = sum(stream.write(piece) for piece in self._run_operation(bucket, key, file))
+                size_bytes = sum(stream.write(piece) for piece in _run_operation(store, key, file))
             if file.pieces and size_bytes != sum(piece.size_bytes for piece in file.pieces):
                 raise DamagedCheckpointError(f"a file in {file.url} is truncated; upload it again")
             temporary.rename(path)
@@ -135,7 +134,7 @@ class DataRequestServer:
         if not self._cache.acquire(file):
             starts = range(0, file.size_bytes, PART_BYTES)
             parts = [(key, range(start, min(start + PART_BYTES, file.size_bytes))) for start in starts]
-            with closing(self._get_store(bucket).read_ranges(parts, lambda: True)) as chunks:
+            with closing(store.read_ranges(parts, lambda: True)) as chunks:
                 # Without the lock, a more urgent file that does not fit either would evict this one in every round.
                 if not self._cache.put(file, chunks) or not self._cache.acquire(file):
                     return False
@@ -144,61 +143,22 @@ class DataRequestServer:
             return True
         return False
 
-    def _locate(self, url: str) -> tuple[str, str]:
-        """Return the bucket and key of a URL. The checkpoint store counts as a bucket named RUN_SCHEME."""
+    def _locate(self, url: str) -> tuple[Store, str]:
+        """Return the store and the key of a URL."""
         if url.startswith(RUN_SCHEME):
-            return RUN_SCHEME, f"{self._config.prefix}/{url.removeprefix(RUN_SCHEME)}"
+            return self._get_store(RUN_SCHEME), f"{self._config.prefix}/{url.removeprefix(RUN_SCHEME)}"
         bucket, _, key = url.removeprefix("s3://").partition("/")
-        return bucket, key
+        return self._get_store(bucket), key
 
-    def _run_operation(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
-        """Perform the requested operation and return the content of its result file."""
-        store = self._select_store(bucket)
-        match file.operation:
-            case Operation.DOWNLOAD:
-                return self._read_content(bucket, key, file)
-            case Operation.LIST:
-                prefix = f"{key}/" if key else ""
-                return [f"{entry.key.removeprefix(prefix)}\n".encode() for entry in store.list(prefix)]
-            case Operation.DESCRIBE:
-                summaries = [ObjectSummary(entry.key, entry.size_bytes, entry.etag) for entry in store.list(key)]
-                return [msgspec.json.encode(summaries)]
-            case Operation.UPLOAD:
-                with Path(file.source).open("rb") as stream:
-                    store.upload(key, stream)
-            case Operation.DELETE:
-                store.delete(key)
-        return []
-
-    def _read_content(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
-        if file.pieces:
-            parts = [(f"{key}/{piece.file}", range(piece.start, piece.end)) for piece in file.pieces]
-            return self._select_store(bucket).read_ranges(parts, lambda: True)
-        try:
-            return [self._select_store(bucket).get(key)[0]]
-        except StoreAuthenticationError:
-            raise
-        except (
-            ObjectNotFoundError,
-            StoreRejectedError,
-        ):  # without permission to list the bucket, S3 returns 403 for a missing object
-            if file.optional:
-                return []
-            raise
-
-    def _select_store(self, bucket: str) -> Store:
-        if bucket != RUN_SCHEME:
-            return self._get_store(bucket)
-        if self._run_store is None:
-            self._run_store = open_store(msgspec.structs.replace(self._config, concurrency=CONCURRENCY))
-        return self._run_store
-
-    def _get_store(self, bucket: str) -> S3Store:
+    def _get_store(self, bucket: str) -> Store:
+        """Return the client for a bucket. The checkpoint store counts as a bucket named RUN_SCHEME."""
         if bucket not in self._stores:
-            self._stores[bucket] = S3Store(
-                msgspec.structs.replace(self._config, bucket=bucket, prefix="", concurrency=CONCURRENCY),
-                "path in training",
-            )
+            config = msgspec.structs.replace(self._config, concurrency=CONCURRENCY)
+            if bucket == RUN_SCHEME:
+                self._stores[bucket] = open_store(config)
+            else:
+                config = msgspec.structs.replace(config, bucket=bucket, prefix="")
+                self._stores[bucket] = S3Store(config, "path in training")
         return self._stores[bucket]
 
     def _is_permanent(self, file: DataFile, error: Exception) -> bool:
@@ -220,3 +180,35 @@ class DataRequestServer:
         if (directory, problems) != (self._problems_dir, self._problems) and (problems or self._problems):
             data_requests.write_problems(directory, problems)
         self._problems_dir, self._problems = directory, problems
+
+
+def _run_operation(store: Store, key: str, file: DataFile) -> Iterable[bytes]:
+    """Perform the requested operation and return the content of its result file."""
+    match file.operation:
+        case Operation.DOWNLOAD:
+            return _read_content(store, key, file)
+        case Operation.LIST:
+            prefix = f"{key}/" if key else ""
+            return [f"{entry.key.removeprefix(prefix)}\n".encode() for entry in store.list(prefix)]
+        case Operation.DESCRIBE:
+            summaries = [ObjectSummary(entry.key, entry.size_bytes, entry.etag) for entry in store.list(key)]
+            return [msgspec.json.encode(summaries)]
+        case Operation.UPLOAD:
+            with Path(file.source).open("rb") as stream:
+                store.upload(key, stream)
+        case Operation.DELETE:
+            store.delete(key)
+    return []
+
+
+def _read_content(store: Store, key: str, file: DataFile) -> Iterable[bytes]:
+    if file.pieces:
+        parts = [(f"{key}/{piece.file}", range(piece.start, piece.end)) for piece in file.pieces]
+        return store.read_ranges(parts, lambda: True)
+    try:
+        return [store.get(key)[0]]
+    except (ObjectNotFoundError, StoreRejectedError) as error:
+        # Without permission to list the bucket, S3 returns 403 for a missing object.
+        if file.optional and not isinstance(error, StoreAuthenticationError):
+            return []
+        raise

@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import pytest
 from botocore.stub import Stubber
@@ -15,6 +16,7 @@ from ciuic_agent.data.cache import CacheFullError, ShardCache
 from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_store import data_requests
+from ciuic_store.backends.s3 import S3Store
 from ciuic_store.data_requests import DataFile
 from ciuic_store.manifest import DamagedCheckpointError
 from tests.component.agent.conftest import NewAgent
@@ -59,6 +61,11 @@ class Pod:
 
     def request(self, *numbers: int, requester: str = "0") -> None:
         data_requests.request_files(self.directory, requester, [shard(number) for number in numbers])
+
+    def stub(self, bucket: str) -> Any:
+        store = self.request_server._get_store(bucket)
+        assert isinstance(store, S3Store)
+        return Stubber(store._client)
 
     def has(self, *numbers: int) -> bool:
         return all((self.directory / str(number)).exists() for number in numbers)
@@ -235,7 +242,7 @@ async def test_rank_receives_data_without_credentials(
 
 def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: S3Server, tmp_path: Path) -> None:
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.request_server._get_store("checkpoints")._client) as stubber:
+    with pod.stub("checkpoints") as stubber:
         for _ in range(20):
             stubber.add_client_error("get_object", "ExpiredToken", http_status_code=400)
         pod.request(0)
@@ -251,7 +258,7 @@ def test_missing_optional_file_appears_empty(
 ) -> None:
     """S3 returns 403 for a missing object if the credentials may not list the bucket."""
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.request_server._get_store("models")._client) as stubber:
+    with pod.stub("models") as stubber:
         stubber.add_client_error("get_object", code, http_status_code=status)
         index = DataFile(name="index", url="s3://models/small/model.safetensors.index.json", optional=True)
         data_requests.request_files(pod.directory, "0", [index])
