@@ -1,6 +1,5 @@
 """The JSON manifest that describes a checkpoint's shards, and the order in which checkpoints are tried for a restore."""
 
-import zlib
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -40,10 +39,6 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     def block_range(self, number: int) -> range:
         """Return the byte range of the given block within the shard."""
         return range(number * self.block_size_bytes, min((number + 1) * self.block_size_bytes, self.size_bytes))
-
-
-def compute_checksums(payload: memoryview) -> tuple[int, ...]:
-    return tuple(zlib.crc32(payload[offset : offset + BLOCK_BYTES]) for offset in range(0, payload.nbytes, BLOCK_BYTES))
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):

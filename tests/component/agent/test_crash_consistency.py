@@ -28,7 +28,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import ShardRecord, compute_checksums, merge_attempts
+from ciuic_store.manifest import ShardRecord, merge_attempts
 from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config
 from tests.support.processes.agents import attempt_link, quiesce_directive
@@ -154,7 +154,7 @@ def new_pods(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
                 world_size=len(SLOTS),
                 checkpoint=checkpoint,
                 size_bytes=payload.nbytes,
-                crc32s=compute_checksums(payload),
+                crc32s=(),
             )
             run.put_shard(record, MemoryReader(payload))
         assert run.commit(checkpoint, (FIRST,), len(SLOTS)) == []

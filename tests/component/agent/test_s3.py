@@ -24,7 +24,7 @@ from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_store.backends.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import ShardRecord, compute_checksums
+from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, config, content, put
@@ -303,9 +303,7 @@ def test_commit_retries_throttled_record_reads(
     monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="")
     for rank in range(ranks):
-        record = ShardRecord(
-            rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=compute_checksums(memoryview(b"1"))
-        )
+        record = ShardRecord(rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=())
         run.put_shard(record, MemoryReader(memoryview(b"1"), lambda: True))
     original = URLLib3Session.send
 

@@ -16,7 +16,7 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.transfers import MemoryReader, RangeReader, TransferCanceledError, TransferPool
-from ciuic_store.manifest import compute_checksums
+from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
 from tests.component.agent.test_uploader import (
@@ -61,7 +61,8 @@ def test_corrupt_or_canceled_upload_keeps_the_stored_object(
     data = memoryview(random.Random(0).randbytes(2 * PART_BYTES + 17))
     reader = ChecksumReader(MemoryReader(data, crc32=zlib.crc32(data)))
     store.upload("run/shard", reader)
-    assert (store.parts_uploaded, reader.finish()) == (2, compute_checksums(data))
+    checksums = tuple(zlib.crc32(data[start : start + BLOCK_BYTES]) for start in range(0, len(data), BLOCK_BYTES))
+    assert (store.parts_uploaded, reader.finish()) == (2, checksums)
     with pytest.raises(ShardCorrupt):
         store.upload("run/shard", ChecksumReader(MemoryReader(data[1:], crc32=zlib.crc32(data))))
     answers = iter([True] * 3)

@@ -31,7 +31,7 @@ from ciuic_store.backends.base import (
 )
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import ShardRecord, compute_checksums
+from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 from tests.support.processes.agents import attempt_link
@@ -85,9 +85,7 @@ def make_filled_tier(directory: Path, data: bytes = DATA) -> MemoryTier:
 def upload_other_shard(run: CheckpointRepository, checkpoint: CheckpointId = CHECKPOINT) -> None:
     """Upload the shard of slot 1."""
     payload = memoryview(DATA)
-    record = ShardRecord(
-        rank=1, world_size=WORLD, checkpoint=checkpoint, size_bytes=len(DATA), crc32s=compute_checksums(payload)
-    )
+    record = ShardRecord(rank=1, world_size=WORLD, checkpoint=checkpoint, size_bytes=len(DATA), crc32s=())
     run.put_shard(record, MemoryReader(payload))
 
 

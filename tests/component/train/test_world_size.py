@@ -15,7 +15,7 @@ from ciuic_agent.checkpoints import snapshots
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import ShardRecord, compute_checksums
+from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.processes.s3_server import S3Server
@@ -82,7 +82,7 @@ class Run:
                     world_size=running.world_size,
                     checkpoint=checkpoint,
                     size_bytes=payload.nbytes,
-                    crc32s=compute_checksums(payload),
+                    crc32s=(),
                 )
                 run.put_shard(record, MemoryReader(payload))
         assert run.commit(checkpoint, self.lineage, running.world_size) == []

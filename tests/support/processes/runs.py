@@ -10,7 +10,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Owner, RetentionPolicy, RunState
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import ShardRecord, compute_checksums, read_best_checkpoint
+from ciuic_store.manifest import ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import select_deletions
 from tests.support.builders import agent_config
@@ -45,7 +45,7 @@ def put_data(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, dat
         world_size=WORLD,
         checkpoint=checkpoint,
         size_bytes=len(data),
-        crc32s=compute_checksums(payload),
+        crc32s=(),
         best=read_best_checkpoint(payload),
     )
     run.put_shard(record, MemoryReader(payload))
