@@ -100,26 +100,26 @@ class Restorer:
         elif checkpoint is not None and isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
             self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
         elif isinstance(outcome, InsufficientMemoryError):
-            logger.error("%s", outcome)
-            self.pod_failure = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
+            self._record_pod_failure("MemoryTierFull", str(outcome))
         elif isinstance(outcome, RestoreRefusedError):
-            logger.error("%s", outcome)
-            self.pod_failure = AgentFailure(reason="RestoreBroken", message=str(outcome), fingerprint="RestoreBroken")
+            self._record_pod_failure("RestoreBroken", str(outcome))
         elif isinstance(outcome, OSError) and outcome.errno in (errno.EACCES, errno.EROFS):
             message = (
                 f"the agent cannot write to {outcome.filename}: {outcome.strerror}; mount a writable volume there with"
                 " podTemplate. If the path is in checkpoint.directory, you can also choose another directory"
             )
-            logger.error("%s", message)
-            self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
+            self._record_pod_failure("RestoreBroken", message)
         elif isinstance(outcome, Exception):
-            logger.error("restoring the checkpoint failed with an unexpected error", exc_info=outcome)
             action = f"load checkpoint {checkpoint}" if checkpoint else "prepare checkpoint.directory"
             message = f"the agent could not {action}: {type(outcome).__name__}: {outcome}"
-            self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
+            self._record_pod_failure("RestoreBroken", message, bug=outcome)
         self._on_change()
         if outcome is None and checkpoint is not None:
             await self._verify(checkpoint, verify, is_needed)
+
+    def _record_pod_failure(self, reason: str, message: str, bug: Exception | None = None) -> None:
+        logger.error("%s", message, exc_info=bug)
+        self.pod_failure = AgentFailure(reason=reason, message=message, fingerprint=reason)
 
     async def _verify(
         self, checkpoint: CheckpointId, verify: Callable[[CheckpointId], None], is_needed: Callable[[], bool]
