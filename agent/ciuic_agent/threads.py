@@ -102,12 +102,10 @@ class BackgroundCall(Generic[Result]):
         self._thread = thread or ThreadPoolExecutor(1, "measurement")
         self._future: Future[Result] | None = None
 
-    def start(self, function: Callable[[], Result]) -> bool:
-        """Start a call and return True, unless the result of the last one has not been taken yet."""
-        if self._future is not None:
-            return False
-        self._future = self._thread.submit(function)
-        return True
+    def start(self, function: Callable[[], Result]) -> None:
+        """Start a call, unless the result of the last one has not been taken yet."""
+        if self._future is None:
+            self._future = self._thread.submit(function)
 
     def take_result(self) -> Result | None:
         """Return the result of a finished call once, or raise its exception. Returns None if there is none."""

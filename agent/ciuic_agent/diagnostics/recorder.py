@@ -60,7 +60,7 @@ class DiagnosticsRecorder:
         if self._register_request(attempt, number):
             ranks = list_ranks()
             summary = Diagnostics(attempt=attempt, request_id=number, output=collect.select_output(ranks))
-            self._start_recording(summary, slot, lambda: collect.inspect_ranks(ranks))
+            self._start_task(self._record(summary, slot, lambda: collect.inspect_ranks(ranks)))
 
     def record_failure(self, attempt: int, slot: int, list_ranks: Callable[[], Sequence[RankInfo]]) -> None:
         """Record the state of all ranks after one has failed and before the others are killed, once per attempt."""
@@ -69,7 +69,7 @@ class DiagnosticsRecorder:
             details = collect.summarize_ranks(ranks)
             failed = [rank for rank in ranks if rank.exit_code]
             summary = Diagnostics(attempt=attempt, output=collect.select_output(failed or ranks))
-            self._start_recording(summary, slot, lambda: ((), details))
+            self._start_task(self._record(summary, slot, lambda: ((), details)))
 
     def get_summary(self, running_attempt: int) -> Diagnostics | None:
         """Return the newest diagnostics for a report. `running_attempt` is the last attempt that started ranks."""
@@ -103,9 +103,6 @@ class DiagnosticsRecorder:
         if is_new:
             self._requests.append((attempt, number))
         return is_new
-
-    def _start_recording(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
-        self._start_task(self._record(summary, slot, collector))
 
     def _start_task(self, work: Coroutine[None, None, None]) -> None:
         task = spawn(work, name="diagnostics", critical=False)

@@ -12,7 +12,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from ciuic.ipc import fault_injection, messages, workers
-from ciuic.ipc.progress import Activity, Progress, ProgressReader
+from ciuic.ipc.progress import Activity, ProgressReader
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.ranks import ray_cluster
 from ciuic_agent.ranks.activity import ActivityTracker
@@ -269,7 +269,7 @@ class RankGroup:
             self.rollback = message.rollback
             return
         logger.warning("rank %s: %s: %s", message.rank, message.reason, message.message)
-        progress = self._read_progress(message.rank) if message.rank in self._readers else None
+        progress = self._readers[message.rank].read() if message.rank in self._readers else None
         warning = RankWarning(
             reason=message.reason, message=message.message, step=progress.step if progress is not None else 0
         )
@@ -285,13 +285,10 @@ class RankGroup:
         return tuple(self._observe_script(state, running.get(state.rank), now) for state in states)
 
     def _read_running_workers(self) -> dict[int, workers.Worker]:
-        return {rank: worker for rank, worker in self._read_workers().items() if procfs.is_running(worker.pid)}
-
-    def _read_workers(self) -> dict[int, workers.Worker]:
-        """Return the latest processes that the startup hook has registered, keyed by global rank."""
+        """Return the running processes that the startup hook has registered, keyed by global rank."""
         registered = workers.read_workers(self._launcher.get_attempt_dir(self._attempt))
         first_rank = min(self._readers, default=0)
-        return {first_rank + index: worker for index, worker in registered.items()}
+        return {first_rank + index: worker for index, worker in registered.items() if procfs.is_running(worker.pid)}
 
     def _observe_script(self, state: RankState, worker: workers.Worker | None, now: float) -> RankState:
         rank, reader = self.processes.members[state.rank], self._readers[state.rank]
@@ -367,14 +364,11 @@ class RankGroup:
                 worker_pid=running[rank.rank].pid if rank.rank in running else 0,
                 exit_code=rank.exit_code,
                 collectives_file=self._launcher.get_collectives_file(self._attempt, rank.rank),
-                progress=asdict(progress) if (progress := self._read_progress(rank.rank)) else {},
+                progress=asdict(progress) if (progress := self._readers[rank.rank].read()) else {},
                 lines=tuple(rank.lines),
             )
             for rank in self.processes.members.values()
         ]
-
-    def _read_progress(self, rank: int) -> Progress | None:
-        return self._readers[rank].read()
 
 
 def _uses_rdma_device() -> bool | None:

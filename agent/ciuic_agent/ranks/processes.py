@@ -13,6 +13,7 @@ import subprocess
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -334,16 +335,11 @@ def _reads_pipe(pid: int) -> bool:
 
 
 def signal_group(leader: int, number: int) -> None:
-    _ignore_signal_errors(lambda: os.killpg(leader, number))
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(leader, number)
 
 
 def send_signal(pid: int, number: int) -> None:
-    _ignore_signal_errors(lambda: os.kill(pid, number))
-
-
-def _ignore_signal_errors(kill: Callable[[], None]) -> None:
-    """Send a signal, ignoring processes that have exited or belong to another user. Survivors are reported later."""
-    try:
-        kill()
-    except (ProcessLookupError, PermissionError):
-        return
+    """Signal a process, unless it has exited or belongs to another user. Survivors are reported later."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.kill(pid, number)
