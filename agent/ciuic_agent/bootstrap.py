@@ -26,8 +26,6 @@ class AgentSetup:
 
     config: agent_config.AgentConfig
     environ: Mapping[str, str]
-    memory_dir: Path
-    """The directory of the memory tier, which holds the in-memory checkpoints."""
     launcher: Launcher
     survivors: processes.Survivors
     standby: Standby | None
@@ -64,7 +62,7 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     standby = Standby(launcher, survivors) if config.prefork and not config.command else None
     if standby is not None:
         standby.start()
-    return AgentSetup(config, environ, memory_dir, launcher, survivors, standby)
+    return AgentSetup(config, environ, launcher, survivors, standby)
 
 
 # --- Keeps the startup hook active when a shell script overwrites PYTHONPATH, through a `.pth` file in each installation ---

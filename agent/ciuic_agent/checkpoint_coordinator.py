@@ -10,7 +10,6 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -31,7 +30,6 @@ from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.names import SPARE
-from ciuic_api.wire.agent_config import DISK_PATH
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     DELETION_CONFIRMATION_SECONDS,
@@ -96,7 +94,7 @@ class CheckpointCoordinator:
             self._source.start(lambda: None)
 
     def _create_source(self) -> tuple[CheckpointSource, TierLayout]:
-        pod, memory_dir = self._pod, self._pod.launcher.memory_dir
+        pod = self._pod
         if pod.config.checkpoint_directory is None:
             snapshots = SnapshotSource(
                 pod.get_tiers,
@@ -106,10 +104,8 @@ class CheckpointCoordinator:
             )
             return snapshots, pod.launcher
         # Even without automatic saves, the store may have an extra save from before they were turned off.
-        storage, loop = (
-            ExtraStorage(pod.config, memory_dir, memory_dir.with_name(Path(DISK_PATH).name)),
-            asyncio.get_running_loop(),
-        )
+        storage = ExtraStorage(pod.config, pod.launcher.memory_dir, pod.launcher.disk_dir)
+        loop = asyncio.get_running_loop()
 
         def handle_packed() -> None:
             loop.call_soon_threadsafe(self.handle_checkpoint_written)

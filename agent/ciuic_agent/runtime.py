@@ -68,7 +68,7 @@ class Runtime:
     """Drives the supervisor with directives, signals and rank messages. Create it inside the running event loop."""
 
     def __init__(self, setup: AgentSetup, archiver: Archiver | None = None) -> None:
-        marker = AttemptMarker(setup.memory_dir / "started")
+        marker = AttemptMarker(setup.launcher.memory_dir / "started")
         state = supervisor.boot(marker.read(), time.monotonic())
         threads = ThreadPoolExecutor(max_workers=4, thread_name_prefix="agent")
         self._wakeup = Wakeup()
@@ -80,7 +80,7 @@ class Runtime:
         self._runner = AttemptRunner(
             setup, self._pod, self._checkpoints, marker=marker, threads=threads, wakeup=self._wakeup
         )
-        self._resource_pressure = ResourceMonitor(setup.memory_dir, self._wakeup.set_threadsafe)
+        self._resource_pressure = ResourceMonitor(setup.launcher.memory_dir, self._wakeup.set_threadsafe)
         self.reporter = Reporter(self._pod, self._runner, self._checkpoints, self._resource_pressure)
         self._archiver = archiver
 

@@ -91,7 +91,9 @@ class Launcher:
         self.command = config.command
         """The user's command, which may start workers of its own. It is empty for the built-in trainer."""
         self._environ = environ
-        self._memory_dir = memory_dir
+        self.memory_dir = memory_dir
+        """The directory of the memory tier, which holds the in-memory checkpoints."""
+        self.disk_dir = memory_dir.with_name(Path(DISK_PATH).name)
         self.scratch_dir = scratch_dir
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
@@ -107,14 +109,10 @@ class Launcher:
         self.nodes = int(self._nodes_file.readlink().name) if self._nodes_file.is_symlink() else config.nodes
         """The number of pods for which the snapshots in this pod are written. It changes only in an elastic job."""
         scratch_dir.mkdir(parents=True, exist_ok=True)
-        disk = memory_dir.with_name(Path(DISK_PATH).name)
-        self._snapshot_disk_dir = disk / "snapshots" if config.training is not None and disk.is_dir() else None
+        has_snapshot_disk = config.training is not None and self.disk_dir.is_dir()
+        self._snapshot_disk_dir = self.disk_dir / "snapshots" if has_snapshot_disk else None
         if self._snapshot_disk_dir is not None and not any(memory_dir.rglob("buffer-*")):
             shutil.rmtree(self._snapshot_disk_dir, ignore_errors=True)  # A reboot empties only the memory volume.
-
-    @property
-    def memory_dir(self) -> Path:
-        return self._memory_dir
 
     @property
     def address(self) -> str:
@@ -130,9 +128,9 @@ class Launcher:
 
         This only renames them, since freeing a large tier takes seconds. Call `free_dropped_tiers` afterward.
         """
-        for directory in (*self._memory_dir.glob("rank-*"), *self._memory_dir.glob(REPLICAS)):
+        for directory in (*self.memory_dir.glob("rank-*"), *self.memory_dir.glob(REPLICAS)):
             with suppress(FileNotFoundError):
-                directory.rename(self._memory_dir / f"dropped-{uuid.uuid4().hex}")
+                directory.rename(self.memory_dir / f"dropped-{uuid.uuid4().hex}")
         # The size must survive a container restart, as the snapshots do.
         # The volume may be full, and the target of a short symbolic link needs no page.
         partial = self._nodes_file.with_suffix(".partial")
@@ -143,7 +141,7 @@ class Launcher:
 
     def free_dropped_tiers(self) -> None:
         """Free the memory of the tiers that a resize has dropped, also before a container restart. This blocks."""
-        for directory in self._memory_dir.glob("dropped-*"):
+        for directory in self.memory_dir.glob("dropped-*"):
             with suppress(OSError):
                 delete_tiers(directory)
 
@@ -153,19 +151,19 @@ class Launcher:
 
     def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
-        return {number: self._open_tier(self._memory_dir, number, BUFFERS) for number in self._list_ranks(slot)}
+        return {number: self._open_tier(self.memory_dir, number, BUFFERS) for number in self._list_ranks(slot)}
 
     def delete_other_tiers(self, slot: int) -> None:
         """Free the memory tiers of all ranks that are not in this slot. A spare keeps none."""
         retained = {f"rank-{number:05d}" for number in self._list_ranks(slot)}
-        for directory in self._memory_dir.glob("rank-*"):
+        for directory in self.memory_dir.glob("rank-*"):
             if directory.name not in retained:
                 delete_tiers(directory)
 
     def get_replica_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
         return {
-            number: self._open_tier(self._memory_dir / REPLICAS, number, REPLICA_BUFFERS)
+            number: self._open_tier(self.memory_dir / REPLICAS, number, REPLICA_BUFFERS)
             for number in self._list_ranks(slot)
         }
 
@@ -178,7 +176,7 @@ class Launcher:
     def find_snapshot_disk(self, shard_bytes: int) -> Path | None:
         """Return the directory on disk if the trainer's snapshots are there, or if shards of this size cannot be in memory."""
         config = self._config
-        if any(path.is_symlink() for path in self._memory_dir.glob("rank-*/buffer-0")):
+        if any(path.is_symlink() for path in self.memory_dir.glob("rank-*/buffer-0")):
             return self._snapshot_disk_dir
         layout = choose_snapshot_layout(
             shard_bytes * config.ranks_per_node,
@@ -277,7 +275,7 @@ class Launcher:
                 attempt=directive.attempt,
                 progress_file=progress_file,
                 messages_socket=self.socket_path,
-                memory_tier_dir=self._memory_dir / f"rank-{number:05d}",
+                memory_tier_dir=self.memory_dir / f"rank-{number:05d}",
                 memory_tier_bytes=self._config.memory_tier_bytes,
                 memory_peers=self._config.memory_peers,
                 memory_limit_bytes=self._config.memory_limit_bytes,
