@@ -97,7 +97,7 @@ def sort_for_restore(checkpoints: Iterable[CheckpointId], tip: int, attempts: Se
     """Sort checkpoints for a restore: those on the lineage of attempt `tip`, then the rest, each group newest first."""
     newest_first = sorted(checkpoints, reverse=True)
     current = filter_by_lineage(newest_first, tip, attempts)
-    return [*current, *(checkpoint for checkpoint in newest_first if checkpoint not in set(current))]
+    return list(dict.fromkeys([*current, *newest_first]))
 
 
 def read_best_checkpoint(payload: memoryview) -> CheckpointId | None:

@@ -200,14 +200,13 @@ class CheckpointRepository:
     def copy_code(self, target: "CheckpointRepository") -> None:
         """Copy the code snapshots and the recorded package versions to another run."""
         for key in self._store.list_files(self._key("code/")):
-            target._store.upload(target._key("code", _basename(key)), io.BytesIO(self._store.get(key)[0]))
+            target._upload(target._key("code", _basename(key)), io.BytesIO(self._store.get(key)[0]))
 
     def read_requirements(self, digest: str, image_hash: str) -> str | None:
         """Return the package versions that were resolved for a snapshot in an image, or None if there are none yet."""
+        key = get_code_key(self._prefix, digest, f"{image_hash}.requirements.txt")
         try:
-            return self._store.get(get_code_key(self._prefix, digest, f"{image_hash}.requirements.txt"))[0].decode(
-                errors="replace"
-            )
+            return self._store.get(key)[0].decode(errors="replace")
         except ObjectNotFoundError:
             return None
 
@@ -361,15 +360,11 @@ class CheckpointRepository:
 
         The upload is retried, because all pods upload together after a hang and the data cannot be collected again.
         """
-        key = self._key("diagnostics", name)
-        self._store.upload(key, io.BytesIO(data))
-        return self._store.get_uri(key)
+        return self._upload(self._key("diagnostics", name), io.BytesIO(data))
 
     def put_profile(self, name: str, file: io.IOBase) -> str:
         """Upload a profiler trace to the run's prefix and return its URI."""
-        key = self._key("diagnostics", "profiles", name)
-        self._store.upload(key, file)
-        return self._store.get_uri(key)
+        return self._upload(self._key("diagnostics", "profiles", name), file)
 
     def put_output(self, attempt: int, name: str, file: io.IOBase) -> str:
         """Upload an output of a custom script and return its URI.
@@ -377,7 +372,9 @@ class CheckpointRepository:
         `name` is relative to the working directory, or else to the checkpoint directory. It starts with `pod-<n>/` for every
         pod but the first. An attempt that has failed or was stopped may have outputs too, and they may be incomplete.
         """
-        key = self._key("outputs", self._name(f"a{attempt}"), name)
+        return self._upload(self._key("outputs", self._name(f"a{attempt}"), name), file)
+
+    def _upload(self, key: str, file: io.IOBase) -> str:
         self._store.upload(key, file)
         return self._store.get_uri(key)
 

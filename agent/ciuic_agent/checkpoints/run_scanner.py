@@ -4,7 +4,7 @@ import logging
 import threading
 import time
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -210,15 +210,11 @@ class RunScanner:
             self._checked, self._checked_attempt = {}, attempt
         directive = self.directive
         attempts = merge_attempts(recorded, directive.lineage if directive is not None else ())
-        tip = (
-            directive.parent
-            if directive is not None and directive.parent is not None
-            else _find_highest_attempt(attempts)
-        )
-        checkpoints = store.list_checkpoints()
-        self._checked = {
-            checkpoint: result for checkpoint, result in self._checked.items() if checkpoint in set(checkpoints)
-        }
+        tip = directive.parent if directive is not None else None
+        if tip is None:
+            tip = max((link.attempt for link in attempts), default=0)
+        checkpoints = set(store.list_checkpoints())
+        self._checked = {checkpoint: self._checked[checkpoint] for checkpoint in self._checked.keys() & checkpoints}
         valid: list[CheckpointId] = []
         errors: list[str] = []
         compatibility_key = ""
@@ -250,10 +246,6 @@ class RunScanner:
             result = _ManifestCheck(error=str(error))
         self._checked[checkpoint] = result
         return result
-
-
-def _find_highest_attempt(attempts: Iterable[Attempt]) -> int:
-    return max((link.attempt for link in attempts), default=0)
 
 
 def _truncate_errors(messages: list[str]) -> list[str]:
