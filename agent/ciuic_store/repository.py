@@ -11,6 +11,7 @@ manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written af
 directories/<attempt>.<uid>.json              the checkpoints that slot 0 has found in a script's checkpoint directory
 outputs/a<attempt>.<uid>/                     the other files in that directory, and those written below the working directory
 diagnostics/a<attempt>/                       what the pods collected about a stall or a failure
+logs/                                         the files of experiment trackers
 archive/                                      each job's summary, log and curves; see `run_archive.py`
 
 Lifecycle of a checkpoint. Every pod calls `put_shard` for its shards, without waiting for the others. One pod calls `commit`

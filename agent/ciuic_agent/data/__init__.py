@@ -1,1 +1,1 @@
-"""Prefetching and caching of training data from S3."""
+"""Requests that the agent sends to stores on behalf of its ranks, and the cache of token shards."""

@@ -1,1 +1,1 @@
-"""Preflight checks and monitoring of GPUs, memory and disk."""
+"""Monitoring of GPUs, memory and disk."""

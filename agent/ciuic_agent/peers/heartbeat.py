@@ -25,6 +25,8 @@ from ciuic_agent.peers.transfer import PATH, ShardServer
 from ciuic_agent.threads import keep_running
 from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
+logger = logging.getLogger(__name__)
+
 KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 OPENSSL_COMMAND = ("openssl", "req", "-x509", *KEY_OPTIONS, "-days", "3650", "-subj", "/CN=agent")
 
@@ -48,8 +50,6 @@ def create_identity() -> Identity:
         der = ssl.PEM_cert_to_DER_cert(certificate.read_text())
     return Identity(context, hashlib.sha256(der).hexdigest())
 
-
-logger = logging.getLogger(__name__)
 
 PING_INTERVAL_SECONDS = 1.0
 PING_TIMEOUT_SECONDS = 1.5

@@ -38,6 +38,8 @@ from ciuic_api.wire.preflight import (
     apply_mode,
 )
 
+logger = logging.getLogger(__name__)
+
 MIN_SHM_BYTES = 64 * 1024**2
 
 
@@ -84,8 +86,6 @@ def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
         port_megabits_per_second=tuple(rate for result in results for rate in result.port_megabits_per_second),
     )
 
-
-logger = logging.getLogger(__name__)
 
 RETRY_SECONDS = 10.0
 """Failed checks and probes are repeated at this interval."""

@@ -37,6 +37,8 @@ from ciuic_agent.threads import BackgroundCall
 from ciuic_api.launchers import SHELLS, find_launcher
 from ciuic_api.wire.messages import Launch
 
+logger = logging.getLogger(__name__)
+
 MIN_SCAN_SECONDS, MAX_SCAN_SECONDS = 0.5, 10.0
 """The interval between scans of the pod's processes grows with the age of the attempt, within these limits."""
 
@@ -144,9 +146,6 @@ def _has_python_ancestor(pid: int) -> bool:
     """Return whether a Python program has started this process. It may be a training rank that launches an evaluation."""
     ancestors = takewhile(lambda ancestor: ancestor != os.getpid(), procfs.list_ancestors(pid))
     return any(procfs.read_executable_name(ancestor).startswith("python") for ancestor in ancestors)
-
-
-logger = logging.getLogger(__name__)
 
 
 class LauncherProcesses(RankProcesses):
