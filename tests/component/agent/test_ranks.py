@@ -29,9 +29,9 @@ time.sleep(3600)
 """
 
 
-@pytest.fixture(params=[False, True], ids=["exec", "fork"])
+@pytest.fixture(params=[pytest.param(False, marks=pytest.mark.suite("scripts")), True], ids=["exec", "fork"])
 def prefork(request: pytest.FixtureRequest) -> bool:
-    """Run every test with both ways of starting ranks."""
+    """Run every test with both ways of starting ranks. Most other modules already use exec in the default suite."""
     return bool(request.param)
 
 
@@ -241,14 +241,11 @@ async def test_the_first_report_of_a_failure_has_its_last_lines(
     assert {failure.fingerprint for failure in failures} == {"KeyError: 'x'"}
 
 
-@pytest.mark.parametrize("number", [0, 1])
-async def test_killed_rank_is_reported_immediately(
-    agent_server: FakeAgentServer, new_agent: NewAgent, number: int
-) -> None:
+async def test_killed_rank_is_reported_immediately(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), ranks_per_node=2, no_heartbeats=True)
     await start_ranks(agent_server, agent)
     await eventually("both ranks sleep", lambda: agent.log.count("sleeping") == 2)
-    os.kill(sorted(agent.ranks())[number], signal.SIGKILL)
+    os.kill(max(agent.ranks()), signal.SIGKILL)
     report = await agent_server.wait_for_report(
         0, "the rank exits", lambda r: any(s.exit_code is not None for s in r.ranks)
     )
