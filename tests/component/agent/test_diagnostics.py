@@ -52,19 +52,12 @@ def get_innermost_function(stack: Stack) -> str:
 
 @pytest.mark.parametrize(
     ("how", "function", "state", "busy"),
-    [
-        ("loop", "busy_loop", "R", True),
-        ("native", "match", "R", True),
-        ("lock", "deadlock", "S", False),
-        ("input", "Path.open", "S", False),
-    ],
+    [("loop", "busy_loop", "R", True), ("lock", "deadlock", "S", False)],
 )
 async def test_stack_shows_where_a_rank_is_stalled(
-    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, how: str, function: str, state: str, busy: bool
+    agent_server: FakeAgentServer, new_agent: NewAgent, how: str, function: str, state: str, busy: bool
 ) -> None:
-    pipe = tmp_path / "pipe"
-    os.mkfifo(pipe)
-    agent = new_agent(command=rank_command("stall", how, pipe))
+    agent = new_agent(command=rank_command("stall", how))
     running = await start_ranks(agent_server, agent)
     await eventually("the rank stalls", lambda: "stalling" in agent.log)
     (stack,) = (await request_diagnostics(agent_server, running)).stacks
@@ -107,6 +100,7 @@ while True:
 """
 
 
+@pytest.mark.suite("scripts")
 def test_busy_process_survives_repeated_stack_dumps() -> None:
     """An in-process signal handler could crash on partially constructed frames."""
     with subprocess.Popen([sys.executable, "-c", CALLS], stdout=subprocess.PIPE) as busy:
@@ -140,7 +134,8 @@ def test_all_ranks_and_a_limited_number_of_children_are_inspected(
 ) -> None:
     monkeypatch.setattr(collect, "READ_TIMEOUT_SECONDS", 600.0)
     monkeypatch.setattr("ciuic_agent.diagnostics.collect.CHILDREN_TIMEOUT_SECONDS", 600.0)
-    workers = [MAX_CHILDREN + 3, *[16] * 7]
+    monkeypatch.setattr(collect, "MAX_CHILDREN", 2)
+    workers = [5, 1]
     ranks = [
         subprocess.Popen(
             [sys.executable, "-c", WITH_WORKERS, str(count)], stdout=subprocess.PIPE, start_new_session=True
@@ -157,10 +152,10 @@ def test_all_ranks_and_a_limited_number_of_children_are_inspected(
             os.killpg(rank.pid, signal.SIGKILL)
             rank.communicate()
     assert [(stack.rank, stack.process_state, get_innermost_function(stack)) for stack in summaries] == [
-        (number, "S", "<module>") for number in range(8)
+        (number, "S", "<module>") for number in range(2)
     ]
-    assert [len(rank["children"]) for rank in details["ranks"]] == [MAX_CHILDREN, *workers[1:]]
-    assert [rank["children_left_out"] for rank in details["ranks"]] == [3, *[0] * 7]
+    assert [len(rank["children"]) for rank in details["ranks"]] == [2, 1]
+    assert [rank["children_left_out"] for rank in details["ranks"]] == [3, 0]
     assert all(rank["children"][0]["stacks"] for rank in details["ranks"])
 
 

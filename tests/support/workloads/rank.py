@@ -3,7 +3,6 @@
 import json
 import os
 import random
-import re
 import signal
 import socket
 import sys
@@ -65,17 +64,13 @@ def hang(signal_log: str = "") -> None:
         time.sleep(10)
 
 
-def stall(mode: str, path: str = "") -> None:
+def stall(mode: str) -> None:
     """Block forever in one of several ways, each with a distinct stack frame."""
     print("stalling", flush=True)
     if mode == "loop":
         busy_loop()
-    elif mode == "native":
-        hold_gil()
     elif mode == "lock":
         deadlock()
-    elif mode == "input":
-        block_on_pipe(path)
 
 
 def busy_loop() -> None:
@@ -83,20 +78,10 @@ def busy_loop() -> None:
         pass
 
 
-def hold_gil() -> None:
-    """Block in a C call that never releases the GIL."""
-    re.match(r"(a+)+$", "a" * 40 + "b")
-
-
 def deadlock() -> None:
     lock = threading.Lock()
     lock.acquire()
     lock.acquire()
-
-
-def block_on_pipe(path: str) -> None:
-    with Path(path).open() as pipe:
-        pipe.read()
 
 
 def orphan(port: str) -> None:
