@@ -64,7 +64,7 @@ MORE = pytest.mark.suite("scripts")
         pytest.param("nccl", "input", "open", marks=MORE),
         pytest.param("nccl", "loader", "select", marks=MORE),
         pytest.param("nccl", "stopped", "stopped", marks=MORE),
-        ("nccl", "wrong-collective", "main"),
+        pytest.param("nccl", "wrong-collective", "main", marks=MORE),
         pytest.param("nccl", "wrong-group", "main", marks=MORE),
         pytest.param("nccl", "missing", "barrier", marks=MORE),
         pytest.param("nccl-legacy", "loop", "busy_loop", marks=MORE),
