@@ -50,7 +50,7 @@ SUITES = {
         paths=("tests/component/train",),
     ),
     "scripts": Suite(
-        description="More launchers, frameworks and kinds of hangs; run it after a change in the hook or diagnostics",
+        description="More launchers, frameworks, hangs and pip errors; run it after a change in the hook or the agent",
         needs="the local cluster's binaries",
         paths=("tests/component",),
         is_parallel=True,

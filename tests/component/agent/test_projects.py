@@ -27,6 +27,7 @@ from tests.support.projects import pack_snapshot, publish_wheel, serve_index
 from tests.support.waiting import eventually
 
 PASSWORD = "index-password"
+MORE = pytest.mark.suite("scripts")
 
 
 @dataclass
@@ -225,11 +226,11 @@ def install(image: Image, run: CheckpointRepository, requirements: str, **enviro
     return {path.stem for path in root.glob("venv/site-packages/*.dist-info")}
 
 
+@MORE
 @pytest.mark.parametrize(
     ("requirements", "environ", "cause"),
     [
         ("absent", {}, "The package absent was not found in the index http://user:***@127.0.0.1:"),
-        ("torch==3.0", {}, "requirements.txt needs another torch than the image's 2.0 (it asks for torch==3.0)."),
         ("modern", {}, "requirements.txt needs another torch than the image's 2.0 (modern 1.0 depends on torch>=3)."),
         (
             "helper",
@@ -252,10 +253,17 @@ def test_failed_installation_names_its_cause(
     assert raised.value.is_permanent
 
 
+def test_torch_of_the_image_is_not_replaced(image: Image, run: CheckpointRepository) -> None:
+    with pytest.raises(PreparationError, match=r"another torch than the image's 2\.0 \(it asks for torch==3\.0\)"):
+        install(image, run, "torch==3.0")
+
+
+@MORE
 def test_comment_allows_another_torch(image: Image, run: CheckpointRepository) -> None:
     assert install(image, run, f"{REPLACE_TORCH}\nmodern\n") == {"modern-1.0", "torch-3.0"}
 
 
+@MORE
 def test_pod_that_loses_the_race_installs_the_recorded_versions(
     image: Image, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
