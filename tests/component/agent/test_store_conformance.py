@@ -37,7 +37,10 @@ from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
 from tests.support.waiting import GUARD_SECONDS
 
 EXTERNAL_URL = os.environ.get("CONFORMANCE_URL", "")
-BACKENDS = ["external"] if EXTERNAL_URL else ["versitygw", "minio", "directory", *DIALECTS]
+STORES = ["external"] if EXTERNAL_URL else ["versitygw", "minio", "directory"]
+BACKENDS = STORES if EXTERNAL_URL else [*STORES, *DIALECTS]
+WITHOUT_DIALECTS = pytest.mark.parametrize("backend", STORES, indirect=True)
+"""The dialects differ only in their conditional writes, and the real stores cover both having and lacking them."""
 WITHOUT_CREATE_IF_ABSENT = ("minio", "refuses", "ignores")
 
 
@@ -156,6 +159,7 @@ def test_commit_interrupted_at_each_write_keeps_the_previous_checkpoint(run: Run
     assert writes >= 8 and run.list_restorable() == [committed, newest]
 
 
+@WITHOUT_DIALECTS
 def test_restarted_agent_finishes_an_interrupted_commit(run: Run) -> None:
     for writes in (1, 2, 3, 5):
         with pytest.raises(Killed):
@@ -163,6 +167,7 @@ def test_restarted_agent_finishes_an_interrupted_commit(run: Run) -> None:
     assert [save(run.claim("job", 1), 10, FIRST)] == run.list_restorable()
 
 
+@WITHOUT_DIALECTS
 def test_stale_attempt_cannot_rewind_the_owner_or_delete(run: Run) -> None:
     stale = run.claim("job", 1)
     base = save(stale, 10, FIRST)
@@ -176,6 +181,7 @@ def test_stale_attempt_cannot_rewind_the_owner_or_delete(run: Run) -> None:
     assert run.list_restorable() == [newest, base]
 
 
+@WITHOUT_DIALECTS
 def test_replaced_job_cannot_touch_its_successor_with_the_same_attempt_number(run: Run) -> None:
     old = run.claim("old", 1)
     base = save(old, 10, FIRST)
@@ -216,6 +222,7 @@ def test_at_most_one_concurrent_claim_succeeds(run: Run) -> None:
         assert winners == [run.open("reader").read_owner()]
 
 
+@WITHOUT_DIALECTS
 def test_retention_interrupted_at_each_write_keeps_all_listed_checkpoints_intact(run: Run) -> None:
     repository = run.claim("job", 1)
     _, middle, newest = (save(repository, step, FIRST) for step in (10, 20, 30))
@@ -227,6 +234,7 @@ def test_retention_interrupted_at_each_write_keeps_all_listed_checkpoints_intact
     assert not [key for key in run.list_keys() if "10.a1" in key]
 
 
+@WITHOUT_DIALECTS
 def test_retention_stops_while_the_owner_is_ambiguous(run: Run) -> None:
     repository = run.claim("job", 1)
     oldest, *_ = (save(repository, step, FIRST) for step in (10, 20, 30))
@@ -239,9 +247,8 @@ def test_retention_stops_while_the_owner_is_ambiguous(run: Run) -> None:
     assert run.apply_retention("job", FIRST) == [oldest]
 
 
+@WITHOUT_DIALECTS
 def test_multipart_upload_is_read_back_and_an_interrupted_one_is_aborted(run: Run) -> None:
-    if run.backend in DIALECTS:  # The stand-ins store only small objects.
-        return
     repository, checkpoint, data = run.claim("job", 1), CheckpointId(10, 1), os.urandom(PART_BYTES + 17)
     put_data(repository, checkpoint, 0, data)
     put(repository, checkpoint, 1)
