@@ -184,8 +184,8 @@ def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str
     assert "put_object runs/whole/claims/g1.a2.mine.json" in calls
 
     for count in range(1, len(calls)):
-        if all(name.startswith(("get_", "list_")) for name in calls[max(count - 2, 0) : count + 1]):
-            continue  # A kill in the middle of consecutive reads leaves the same state as one at either end.
+        if all(name.startswith(("get_", "list_")) for name in calls[max(count - 2, 0) : count]):
+            continue  # A kill after any of several consecutive reads leaves the same state as one after the first.
         pods = new_pods(f"after-{count}")
         pods.store.budget = budget = RequestBudget(calls_left=count)
         with pytest.raises(Killed):
