@@ -17,7 +17,7 @@ from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer, Report
+from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer
 from ciuic_operator.planner.checkpoints.selection import Verdict, select_tier
 from ciuic_store.backends.base import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
@@ -120,25 +120,6 @@ async def test_slots_restore_from_memory_s3_and_peer(
     assert sources == [[], ["the store"], ["the peer's memory"]]
 
 
-async def test_shard_request_requires_the_current_token(
-    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
-) -> None:
-    job = ReplicatedJob(agent_server, new_agent, tmp_path, settings={"memory_every_steps": 1, "memory_peers": 1})
-    job.start_pods()
-    await job.wait_for_listeners()
-    await job.quiesce(3)
-    await job.start_attempt(3, None)
-    await job.train_to(1, 1)
-    report: Report = await job.wait_for_report(0, "a replica of step 1", has_replica(1))
-    assert report.listener is not None
-    arguments = (CheckpointId(1, 3), lambda: True, 1)
-    (size_bytes, chunks), _ = read_shard(report.listener, "token of 3", *arguments)
-    assert sum(len(chunk) for chunk in chunks) == size_bytes > 0
-    for token in ("token of 2", ""):
-        with pytest.raises(StoreUnreachableError, match="rejected the token of this attempt"):
-            read_shard(report.listener, token, *arguments)
-
-
 async def offer_snapshot(
     holder: Replicator, listener: Listener, checkpoint: CheckpointId, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -214,6 +195,14 @@ async def test_shards_are_streamed_without_the_event_loop(tmp_path: Path) -> Non
     tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))
     content, _ = await asyncio.to_thread(read_shard, server.listener, "token", checkpoint, lambda: True, 0)
     assert b"".join(content.chunks) == shard
+    await server.stop()
+
+
+async def test_shard_request_requires_the_current_token(tmp_path: Path) -> None:
+    _, _, server = await start_peers(tmp_path)
+    for token in ("an earlier token", ""):
+        with pytest.raises(StoreUnreachableError, match="rejected the token of this attempt"):
+            await asyncio.to_thread(read_shard, server.listener, token, CheckpointId(1, 1), lambda: True, 0)
     await server.stop()
 
 
