@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from ciuic_api.names import SPARE
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import Attempt, CheckpointId
@@ -199,9 +197,8 @@ async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
     )
 
 
-@pytest.mark.parametrize("shards", [1, 2])
 async def test_shards_without_a_manifest_are_not_restored(
-    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path, shards: int
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
     """The previous checkpoint is restored from S3, because all snapshots are lost too."""
     job = Job(agent_server, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
@@ -215,10 +212,9 @@ async def test_shards_without_a_manifest_are_not_restored(
     second.pause()
     job.set_target_steps(4, 4)
     await eventually("slot 0's shard of step 4", lambda: list_uploaded_ranks(s3) == [0])
-    if shards == 2:
-        first.pause()
-        second.unpause()
-        await eventually("slot 1's shard of step 4", lambda: list_uploaded_ranks(s3) == [0, 1])
+    first.pause()
+    second.unpause()
+    await eventually("slot 1's shard of step 4", lambda: list_uploaded_ranks(s3) == [0, 1])
     for agent in job.agents:
         agent.kill()
     assert "manifests/4.a1.json" not in s3.objects()

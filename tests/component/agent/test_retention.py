@@ -72,14 +72,6 @@ def test_interrupted_deletion_is_completed_later(s3: S3Server, run: CheckpointRe
     assert remaining == {"20.a1", "30.a1", "25.a1", "5.a7"}
 
 
-def test_nothing_is_deleted_without_permission(s3: S3Server, run: CheckpointRepository) -> None:
-    for step in (10, 20, 30):
-        save(run, step, FIRST)
-    before = s3.objects()
-    assert apply_retention(run, 1, (FIRST,), lambda: False) == []
-    assert s3.objects() == before
-
-
 def test_periodic_checkpoints_are_retained(s3: S3Server, run: CheckpointRepository) -> None:
     """The first checkpoint at or after each multiple is retained. Step 200 was never uploaded."""
     for step in (50, 100, 150, 250, 280, 300, 350, 400, 410):

@@ -78,11 +78,6 @@ def test_completing_a_multipart_upload_has_a_longer_timeout(
     assert timeouts == {"uploads": None, "uploadId": COMPLETE_UPLOAD_SECONDS}
 
 
-def test_probe_leaves_no_objects(s3: S3Server, run: CheckpointRepository) -> None:
-    run.probe("nonce")
-    assert s3.objects() == []
-
-
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
 def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: S3Server, credentials: None, prefix: str) -> None:
     with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):

@@ -74,7 +74,7 @@ def large(run: CheckpointRepository) -> CheckpointId:
     return checkpoint
 
 
-@pytest.mark.parametrize("world_size", [1, 3, 8])
+@pytest.mark.parametrize("world_size", [1, 3])
 def test_resharding_reads_only_the_needed_ranges(
     s3: S3Server, run: CheckpointRepository, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,7 @@ import shutil
 import threading
 import time
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -42,14 +42,6 @@ from tests.support.waiting import eventually
 WORLD = 2
 CHECKPOINT = CheckpointId(20, 1)
 DATA = b"a shard" * 1000
-
-
-@pytest.fixture
-def run(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRepository]:
-    for name, value in s3.environment().items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    yield CheckpointRepository(S3Store(s3.config()), "runs/team/tiny", compatibility_key="contract")
 
 
 def start_uploader(
