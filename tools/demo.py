@@ -236,16 +236,18 @@ def print_summary(local: bool) -> None:
         print(f"  export KUBECONFIG={shlex.quote(os.environ['KUBECONFIG'])} PATH={bin_directory}:$PATH")
     else:
         print(f"  export PATH=$PATH:{bin_directory}")
-    print(f"  kubectl deepseek dashboard {JOB} -n {NAMESPACE}  # Shows the curves and the recovery in a browser")
-    print(f"  kubectl -n {NAMESPACE} get dsj -o wide")
-    print(f"  kubectl -n {NAMESPACE} describe dsj {JOB}")
-    print(f"  kubectl -n {NAMESPACE} logs -l ciuic.io/job={JOB} --tail=20")
-    print(f"  kubectl deepseek history {JOB} -n {NAMESPACE}")
+    print("  # Then switch to the demo's namespace. It has the default store that `kubectl deepseek run` needs:")
+    print(f"  kubectl config set-context --current --namespace {NAMESPACE}")
+    print(f"  kubectl deepseek dashboard {JOB}  # Shows the curves and the recovery in a browser")
+    print("  kubectl get dsj -o wide")
+    print(f"  kubectl describe dsj {JOB}")
+    print(f"  kubectl logs -l ciuic.io/job={JOB} --tail=20")
+    print(f"  kubectl deepseek history {JOB}")
     if local:
         print("  make demo-down  # Removes the cluster and everything in it")
     else:
         print("  make demo-down CLUSTER=kubeconfig  # Removes the job and the operator")
-    print("\nTo protect a script of your own and diagnose a hang, continue with docs/quick-start.md.")
+    print("\nTo run your own code, protect a script and diagnose a hang, continue with docs/quick-start.md.")
 
 
 def offer_dashboard(plugin: Path) -> None:

@@ -67,6 +67,15 @@ def test_host_is_checked_before_anything_changes(
     assert not (tmp_path / "cache").exists() and not command_log.read_text()
 
 
+def test_next_steps_switch_to_the_namespace_with_the_default_store(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    progress = dict.fromkeys(("step", "totalSteps", "loss", "evalLoss"), 1)
+    monkeypatch.setattr(demo, "get_job_status", lambda: {"state": "Complete", "progress": progress})
+    demo.print_summary(local=False)
+    assert "kubectl config set-context --current --namespace deepseekjob-demo" in capsys.readouterr().out
+
+
 def test_plugin_runs_outside_the_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The plugin uses its real environment, so a dependency that is missing from the lock files fails this test."""
     monkeypatch.setattr(Layout, "bin", tmp_path)
