@@ -263,7 +263,7 @@ def remove_demo(local: bool) -> None:
     """Remove the local cluster, or only the job and the operator from a user's cluster."""
     if local:
         run(*LOCALCLUSTER, "down")
-    else:  # Delete the job first, while the operator can still finalize it.
+    else:
         run("kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found")
         if is_demo_installed():
             run("helm", "uninstall", "deepseekjob", "-n", SYSTEM_NAMESPACE)

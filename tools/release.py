@@ -4,7 +4,6 @@ The command also builds the krew plugin, and with SIGN, it adds SBOMs and signat
 variables. The version comes from pyproject.toml. This module needs no third-party packages.
 """
 
-import hashlib
 import os
 import re
 import shutil
@@ -19,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from localcluster import binaries, builds, conda_forge
+from localcluster.archives import hash_file
 from localcluster.layout import Layout
 from localcluster.output import Failure, print_message, report
 from tools.python_environment import run_uv
@@ -229,10 +229,6 @@ def package_krew_plugin(wheel: Path, version: str, download_url: str) -> Path:
     manifest = wheel.with_name("deepseek.yaml")
     manifest.write_text(KREW_MANIFEST.format(version=version, uri=uri, sha256=hash_file(archive)))
     return manifest
-
-
-def hash_file(path: Path) -> str:
-    return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
 def write_checksums(directory: Path) -> Path:

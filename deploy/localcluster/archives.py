@@ -9,16 +9,11 @@ import tarfile
 from pathlib import Path
 from typing import IO, Any
 
-CHUNK_BYTES = 1 << 20
-
 
 def hash_file(path: Path) -> str:
     """Return the SHA-256 digest of a file without loading it into memory."""
-    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while chunk := file.read(CHUNK_BYTES):
-            digest.update(chunk)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def write(out: IO[bytes], name: str, layer: Path, settings: dict[str, Any], architecture: str = "amd64") -> None:
