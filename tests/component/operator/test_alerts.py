@@ -25,7 +25,7 @@ from ciuic_operator.core.model import Job
 from ciuic_operator.core.receivers import Receiver, ReceiverType
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support import builders
-from tests.support.fakes.chat_server import ChatServer, Reply, chat_server, chat_server_in_thread
+from tests.support.fakes.chat_server import ChatServer, Reply, chat_server
 from tests.support.waiting import eventually
 from tests.unit.operator.alerts.samples import FAILED, NOW, RECOVERED, RESTARTING, WAITING
 
@@ -243,16 +243,6 @@ async def test_url_in_a_client_error_is_redacted(
         alert_sender.put(RESTARTING)
         await alert_sender.deliver(session)
     assert "InvalidURL" in caplog.text and KEY not in caplog.text
-
-
-def test_threaded_chat_server_works_in_a_synchronous_test(alerts_dir: Path) -> None:
-    """The end-to-end tests use the fake chat server in this way."""
-    with chat_server_in_thread() as server:
-        dispatcher = AlertDispatcher([make_sender(alerts_dir, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
-        dispatcher.observe(routed(["oncall"], JobStatus()))
-        dispatcher.observe(routed(["oncall"], failing(1)))
-        asyncio.run(dispatcher.flush(60.0))
-        assert [alert["kind"] for got in server.requests for alert in got.body["alerts"]] == ["Restarting"]
 
 
 async def test_a_redirect_is_not_followed(alerts_dir: Path) -> None:

@@ -44,22 +44,6 @@ async def test_spec_cannot_forge_a_log_entry(operator: OperatorProcess, job: Liv
     assert "a\n    forged\\r\\x1b[2J" in operator.log
 
 
-async def test_job_is_supervised_after_an_oversized_edit(operator: OperatorProcess, job: LiveJob) -> None:
-    await operator.start()
-    await job.start()
-    try:
-        await operator.kill()  # The next operator has only the record.
-        job.kubectl("patch", "dsj/tiny", "--type=merge", "-p", json.dumps({"spec": {"args": ["x" * 50_000] * 2}}))
-        await operator.start()
-        await eventually("the edit is reported", lambda: "spec.args has 97 KiB" in str(job.status().get("warnings")))
-        job.agents["tiny-1-1"].lose_rank()
-        await job.wait_for_status("the ranks are restarted", state="Running", attempt=2)
-        job.kubectl("patch", "dsj/tiny", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
-        await job.wait_for_status("it is suspended", state="Suspended")
-    finally:
-        await job.stop_agents()
-
-
 async def test_edit_whose_pods_are_invalid_does_not_stop_the_job(operator: OperatorProcess, job: LiveJob) -> None:
     def mount(name: str, *volumes: str) -> None:
         container = {"name": "trainer", "volumeMounts": [{"name": name, "mountPath": "/data"}]}

@@ -89,11 +89,6 @@ def test_our_own_write_does_not_hide_a_dead_stream() -> None:
     assert jobs.watch_lag_seconds() == 0.0, "a deleted job does not count as lag"
 
 
-@pytest.fixture
-def bodies() -> dict[str, dict[str, Any]]:
-    return {}
-
-
 class Cluster:
     """This fake serves jobs to the resync and records its callbacks."""
 

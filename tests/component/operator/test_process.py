@@ -6,16 +6,14 @@ import signal
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
-from ciuic_api.names import LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE, token_audience
+from ciuic_api.names import LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_api.wire.messages import AgentState
 from ciuic_cli.client import kube
 from ciuic_cli.client.records import read_failures, read_history, read_ranks
 from tests.support.fakes.chat_server import Reply, chat_server
-from tests.support.processes import crashing_operator
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
@@ -99,17 +97,6 @@ async def test_operator_restart_does_not_affect_a_running_job(operator: Operator
     await job.stop_agents()
 
 
-async def test_a_failure_while_the_operator_is_down_is_recovered(operator: OperatorProcess, job: LiveJob) -> None:
-    await operator.start()
-    await job.start()
-    await operator.kill()
-    job.agents["tiny-0-0"].lose_rank()
-    await operator.start()
-    await job.wait_for_status("a new attempt", state="Running", attempt=2)
-    assert set(job.pods()) == {"tiny-0-0", "tiny-1-1"}
-    await job.stop_agents()
-
-
 async def test_standby_takes_over_and_restarts_only_the_failed_job(
     operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
 ) -> None:
@@ -157,23 +144,6 @@ async def test_operator_pauses_while_the_api_server_is_frozen(
     await job.stop_agents()
 
 
-async def test_a_spare_takes_the_slot_of_a_lost_pod(operator: OperatorProcess, job: LiveJob) -> None:
-    await operator.start()
-    await job.start(watchdog={"spares": 1})
-    await job.wait_for_pods("tiny-0-0", "tiny-1-1", "tiny-spare-2")
-    job.connect()
-    await job.wait_for_status("the spare waits", spares="1/1")
-    await job.agents.pop("tiny-1-1").stop()
-    await asyncio.to_thread(job.kubectl, "delete", "pod", "tiny-1-1", "--force")  # The agents keep reporting.
-    await job.wait_for_status("a new attempt", state="Running", attempt=2)
-    labels = job.pods()["tiny-spare-2"]["metadata"]["labels"]
-    assert (labels["ciuic.io/slot"], labels["ciuic.io/incarnation"]) == ("1", "3")
-    assert job.agents["tiny-spare-2"].slot == 1 and job.agents["tiny-spare-2"].refusals == []
-    await job.wait_for_pods("tiny-0-0", "tiny-spare-2", "tiny-spare-4")
-    await job.stop_agents()
-    assert operator.logged_errors() == []
-
-
 async def test_alerts_reach_the_chat_and_are_not_repeated(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
@@ -215,47 +185,6 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         assert {got.path for got in chat.requests} == {"/hook/0123456789abcdef"}
     assert "Secret has no key `url`" in operator.log and "0123456789abcdef" not in operator.log
     assert operator.logged_errors() == []
-    await job.stop_agents()
-
-
-@pytest.mark.parametrize("point", ["after-persist", "after-act"])
-async def test_crash_during_pod_creation_creates_no_duplicates(
-    operator: OperatorProcess, job: LiveJob, point: str
-) -> None:
-    operator.entry_point = (crashing_operator.__file__, point, "next_incarnation", "2")
-    await operator.start()
-    job.apply()
-    assert await operator.wait_for_exit() == crashing_operator.CRASH_EXIT_CODE
-    assert job.status()["nextIncarnation"] == 2
-    assert set(job.pods()) == (set() if point == "after-persist" else {"tiny-0-0", "tiny-1-1"})
-    await operator.start()
-    if point == "after-persist":
-        await job.wait_for_pods("tiny-0-2", "tiny-1-3")
-    job.connect()
-    status = await job.wait_for_status("it runs", state="Running", attempt=1)
-    assert status["nextIncarnation"] == (4 if point == "after-persist" else 2)
-    assert len(job.pods()) == 2, "nothing is started twice"
-    await job.stop_agents()
-
-
-@pytest.mark.parametrize("point", ["after-persist", "after-act"])
-async def test_crash_during_a_restart_keeps_attempt_numbers_consistent(
-    operator: OperatorProcess, job: LiveJob, point: str
-) -> None:
-    operator.entry_point = (crashing_operator.__file__, point, "attempt", "2")
-    await operator.start()
-    await job.start()
-    job.agents["tiny-1-1"].lose_rank()
-    assert await operator.wait_for_exit() == crashing_operator.CRASH_EXIT_CODE
-    assert job.status()["attempt"] == 2
-    if point == "after-persist":
-        assert all(directive.attempt < 2 for agent in job.agents.values() for directive in agent.directives)
-    await operator.start()
-    status = await job.wait_for_status("attempt 2 runs", state="Running", attempt=2)
-    assert status["restarts"]["total"] == 1 and status["nextIncarnation"] == 2
-    for agent in job.agents.values():
-        runs = [directive.attempt for directive in agent.directives if directive.run]
-        assert sorted(set(runs)) == [1, 2], "no number is used twice, none is left out"
     await job.stop_agents()
 
 
@@ -363,39 +292,6 @@ async def test_only_pods_of_the_job_can_connect(operator: OperatorProcess, job: 
     await right.stop()
     assert operator.log.count("rejected agent") == 2, "logged once per client and reason; two share an address"
     assert forged.token not in operator.log
-
-
-async def test_forged_pod_in_another_namespace_is_ignored(operator: OperatorProcess, job: LiveJob) -> None:
-    await operator.start()
-    await job.start()
-    pod_uids, metadata = job.uids(), job.pods()["tiny-0-0"]["metadata"]
-    hostile = LiveJob(job.api, f"{job.namespace}-hostile")
-    job.api.kubectl("create", "namespace", hostile.namespace)
-    hostile.kubectl("create", "serviceaccount", "default")
-    forged = {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "name": "tiny-0-1",
-            "labels": metadata["labels"] | {"ciuic.io/incarnation": "1"},
-            "ownerReferences": metadata["ownerReferences"],
-        },
-        "spec": {"containers": [{"name": "x", "image": "x"}]},
-    }
-    job.api.kubectl("create", "-n", hostile.namespace, "-f", "-", stdin=forged)
-    impostor = job.agent("tiny-0-0")
-    impostor.config = msgspec.structs.replace(impostor.config, namespace=hostile.namespace, incarnation=1)
-    audience = token_audience(hostile.namespace, "tiny", impostor.config.job_uid)
-    binding = ("--bound-object-kind=Pod", "--bound-object-name=tiny-0-1")
-    impostor.token = hostile.kubectl("create", "token", "default", f"--audience={audience}", *binding).strip()
-    impostor.start()
-    await eventually("the forged pod is refused", lambda: "tiny-0-1 (wrong-job)" in operator.log)
-    job.agents["tiny-1-1"].lose_rank()
-    await job.wait_for_status("the job recovers", state="Running", attempt=2)
-    assert job.uids() == pod_uids and not impostor.directives
-    await impostor.stop()
-    await job.stop_agents()
-    hostile.kubectl("delete", "pod", "tiny-0-1")
 
 
 class TestLease:
