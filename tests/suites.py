@@ -38,6 +38,12 @@ SUITES = {
         is_parallel=True,
         environment={"GUARD_SECONDS": "300"},  # This limits what a broken wait costs.
     ),
+    "operator": Suite(
+        description="Failovers, CA rotation, long pauses and more installations; run it after a change in operator/",
+        needs="the local cluster's binaries",
+        paths=("tests/component/operator",),
+        is_parallel=True,
+    ),
     "trainer": Suite(
         description="More configurations of the built-in trainer; run it after a change in trainer_image/",
         needs="the local cluster's binaries",

@@ -3,6 +3,8 @@
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
+
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
 from ciuic_cli.client import kube
 from ciuic_cli.client.liveness import Liveness, check_operator
@@ -21,6 +23,7 @@ def seconds_off(api: ApiServer) -> float:
     return (datetime.fromisoformat(renewed) - datetime.now(UTC)).total_seconds()
 
 
+@pytest.mark.suite("operator")
 async def test_an_hour_forward_and_back_restarts_nothing(
     operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
 ) -> None:

@@ -4,6 +4,8 @@ import asyncio
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
 from tests.support.waiting import GUARD_SECONDS
@@ -16,6 +18,7 @@ spec: {nodes: 2, accelerator: cpu, command: [python, x.py]}
 """
 
 
+@pytest.mark.suite("operator")
 async def test_helm_waits_until_the_job_trains_and_reports_a_failed_job(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ def read_peak_memory_mib(operator: OperatorProcess) -> int:
     return int(match[1]) // 1024
 
 
+@pytest.mark.suite("operator")
 async def test_large_job_is_listed_watched_and_deleted(operator: OperatorProcess, job: LiveJob) -> None:
     objects.create_object(job.api, job.namespace, objects.build_job_with_many_labels(job.name))
     await operator.start()
