@@ -1,6 +1,6 @@
 """A healthy job with long pauses must not be restarted. The test uses real ranks, agents, operator and S3 server.
 
-The default suite runs two minutes of it in scaled time. The suite `soak` runs the real trainer for two hours.
+The suite `operator` runs two minutes of it in scaled time. The suite `soak` runs the real trainer for two hours.
 """
 
 import asyncio
@@ -24,7 +24,9 @@ from tests.support.waiting import eventually
     ("script", "minutes", "pause_seconds", "step_seconds", "stall_seconds"),
     [
         # The shortest phase timeout is 30 s.
-        pytest.param("paused_rank.py", 2.2, 33, 0.2, 40, marks=pytest.mark.time_scale(3)),
+        pytest.param(
+            "paused_rank.py", 2.2, 33, 0.2, 40, marks=[pytest.mark.suite("operator"), pytest.mark.time_scale(3)]
+        ),
         pytest.param("uneven_rank.py", 120, 60, 2.0, 180, marks=[pytest.mark.suite("soak"), pytest.mark.timeout(9000)]),
     ],
 )
