@@ -90,7 +90,7 @@ SUITES = {
         timeout_seconds=BUILD_TIMEOUT_SECONDS,
     ),
     "pods": Suite(
-        description="Upgrades, outages, lost nodes, the plugin and more faults with real pods; run it before a release",
+        description="Upgrades, outages, lost nodes, tenants, the plugin and more faults with real pods; run it before a release",
         needs="root",
         paths=("tests/e2e",),
         uses_cluster=True,

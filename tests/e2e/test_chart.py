@@ -36,7 +36,6 @@ def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
 
 
-@pytest.mark.suite("default")
 def test_upgrade_keeps_jobs_running_and_adds_receivers(
     job: TrainingJob, helm: Command, kubectl: Command, operator: Operator
 ) -> None:

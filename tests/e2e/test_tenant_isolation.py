@@ -12,6 +12,8 @@ from tests.support.cluster.cleanup import fresh_namespace
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script, wait_until
 
+pytestmark = pytest.mark.suite("pods")
+
 USER = "hostile-tenant"
 FAILING_JOBS = 5
 OVERFLOWING_RULE = {"name": "overflow", "pattern": "a{,99999999999}"}
