@@ -21,7 +21,8 @@ def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def render(*settings: str, release: str = "deepseekjob", capabilities: str = "v1/Pod") -> list[dict[str, Any]]:
-    values = [word for setting in settings for word in ("--set", setting)]
+    """Render the chart. The CRDs are left out unless a setting asks for them, because parsing them takes most of the time."""
+    values = [word for setting in ("crds.install=false", *settings) for word in ("--set", setting)]
     result = helm("template", release, str(CHART), "-n", "here", "--api-versions", capabilities, *values)
     assert result.returncode == 0, result.stderr
     return [document for document in yaml.load_all(result.stdout, yaml.CSafeLoader) if document]
@@ -54,7 +55,7 @@ def test_uninstall_keeps_crd_and_policies() -> None:
     """Jobs outlive the operator, so their definition and its rules do."""
     kept = {
         document["kind"]
-        for document in render()
+        for document in render("crds.install=true")
         if document["metadata"].get("annotations", {}).get("helm.sh/resource-policy") == "keep"
     }
     assert kept == {
@@ -123,7 +124,7 @@ def test_optional_resources_can_be_disabled() -> None:
 
 def test_disabled_webhook_leaves_no_port_or_permission() -> None:
     assert "MutatingWebhookConfiguration" in kinds(render())
-    assert "webhook" not in json.dumps(render("webhook.enabled=false", "crds.install=false")).lower()
+    assert "webhook" not in json.dumps(render("webhook.enabled=false")).lower()
 
 
 def test_values_reach_the_operator() -> None:
@@ -221,7 +222,7 @@ def test_two_releases_share_no_object() -> None:
     """Object names differ even in kube-system. Only one release installs the CRD, policies and webhook."""
 
     def names(release: str) -> set[tuple[str, str, str]]:
-        documents = render("crds.install=false", "policies.install=false", "webhook.enabled=false", release=release)
+        documents = render("policies.install=false", "webhook.enabled=false", release=release)
         return {(d["kind"], d["metadata"].get("namespace", ""), d["metadata"]["name"]) for d in documents}
 
     assert not names("deepseekjob") & names("second")
