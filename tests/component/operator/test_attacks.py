@@ -5,7 +5,6 @@ import re
 import time
 import uuid
 from dataclasses import replace
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -27,12 +26,6 @@ MAX_EXTRA_SECONDS = 2.0
 HOSTILE_JOBS, HOSTILE_PODS = 2, 8
 LARGE_PODS, JOBS_PER_KIND = 12, 1
 KILLS = 3
-
-
-def read_peak_mib(operator: OperatorProcess) -> int:
-    assert operator.process is not None
-    status = Path(f"/proc/{operator.process.pid}/status").read_text()
-    return int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) // 1024
 
 
 async def start_job(job: LiveJob, nodes: int) -> LiveJob:
@@ -100,11 +93,12 @@ async def test_other_tenant_recovers_during_attacks(
             assert (await asyncio.to_thread(operator.fetch, "/healthz"))[0] == 200
         _, metrics = await asyncio.to_thread(operator.fetch, "/metrics")
 
-    print(f"usual restart: {usual_seconds:.2f} s; under attack: {seconds}; peak memory: {read_peak_mib(operator)} MiB")
+    peak_mib = operator.read_peak_memory_mib()
+    print(f"usual restart: {usual_seconds:.2f} s; under attack: {seconds}; peak memory: {peak_mib} MiB")
     print(*re.findall(r"^deepseekjob_(?:connections_dropped|cpu_budget).*", metrics, re.MULTILINE), sep="\n")
     for honest in (usual_job, *victims):
         await honest.stop_agents()
-    assert read_peak_mib(operator) < MEMORY_LIMIT_MIB
+    assert peak_mib < MEMORY_LIMIT_MIB
     assert max(seconds) < usual_seconds + MAX_EXTRA_SECONDS
     assert re.findall(r'cpu_budget_delay_seconds_total\{namespace="(.*)"', metrics) == [namespace]
     assert all(f'connections_dropped_total{{limit="connections",port="{port}"}}' in metrics for port in vars(ports))

@@ -11,7 +11,7 @@ import pytest
 
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from tests.component.operator.test_handoff import get_committed_step, restart_after_lease_loss
+from tests.component.operator.test_handoff import get_committed_step
 from tests.component.operator.test_training_rules import applied
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.kubelet import Pods
@@ -89,7 +89,7 @@ async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
     tasks = [asyncio.create_task(pods.run()), asyncio.create_task(report_unschedulable(job, pods))]
     try:
         await operator.start()
-        tasks.append(asyncio.create_task(restart_after_lease_loss(operator)))
+        tasks.append(asyncio.create_task(operator.supervise()))
         job.apply(
             nodes=NODES,
             elastic={"minNodes": 2, "shrinkAfterSeconds": 2, "growAfterSeconds": 1},

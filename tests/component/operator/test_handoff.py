@@ -38,7 +38,7 @@ async def train_and_stop_store(
     tasks = [asyncio.create_task(pods.run())]
     try:
         await operator.start()
-        tasks.append(asyncio.create_task(restart_after_lease_loss(operator)))
+        tasks.append(asyncio.create_task(operator.supervise()))
         job.apply(
             command=rank_command("train", directory / "until"),
             prefork="Never",
@@ -60,13 +60,6 @@ async def train_and_stop_store(
         pods.stop()
         s3.stop()
         print(pods.log())
-
-
-async def restart_after_lease_loss(operator: OperatorProcess) -> None:
-    while True:
-        if operator.has_ended():
-            operator.launch()
-        await asyncio.sleep(1.0)
 
 
 async def test_replacement_takes_over_the_final_snapshot_and_its_upload(

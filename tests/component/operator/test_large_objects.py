@@ -1,21 +1,11 @@
 """The largest pods and jobs that a tenant can store, sent through a real API server."""
 
-import re
-from pathlib import Path
-
 import pytest
 
 from tests.support.attacks import objects
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
 from tests.support.waiting import eventually
-
-
-def read_peak_memory_mib(operator: OperatorProcess) -> int:
-    assert operator.process is not None
-    match = re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{operator.process.pid}/status").read_text())
-    assert match is not None
-    return int(match[1]) // 1024
 
 
 @pytest.mark.suite("operator")
@@ -35,7 +25,7 @@ async def test_large_job_is_listed_watched_and_deleted(operator: OperatorProcess
 @pytest.mark.suite("soak")
 async def test_memory_does_not_grow_with_the_number_of_large_objects(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
-    idle_mib = read_peak_memory_mib(operator)
+    idle_mib = operator.read_peak_memory_mib()
     await operator.stop()
     for number in range(24):
         objects.create_object(job.api, job.namespace, objects.build_large_pod(f"large-{number}"))
@@ -45,5 +35,5 @@ async def test_memory_does_not_grow_with_the_number_of_large_objects(operator: O
     await operator.start()
     await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     await eventually("every large job is refused", lambda: operator.log.count(": InvalidSpec") >= 10, 240)
-    print(f"idle: {idle_mib} MiB, peak: {read_peak_memory_mib(operator)} MiB")
-    assert read_peak_memory_mib(operator) - idle_mib < 200, "the pods alone have 180 MiB, and the decoded jobs 300 MiB"
+    print(f"idle: {idle_mib} MiB, peak: {operator.read_peak_memory_mib()} MiB")
+    assert operator.read_peak_memory_mib() - idle_mib < 200, "the pods alone have 180 MiB, and the decoded jobs 300 MiB"

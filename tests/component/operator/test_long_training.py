@@ -106,14 +106,6 @@ class Run:
         self.s3.stop()
 
 
-async def supervise_operator(operator: OperatorProcess) -> None:
-    """Restart the operator whenever it exits, as the kubelet would."""
-    while True:
-        if operator.has_ended():
-            operator.launch()
-        await asyncio.sleep(1.0)
-
-
 NewRun = Callable[..., Run]
 
 
@@ -144,7 +136,7 @@ def new_run(api: ApiServer, data: Path, tmp_path: Path) -> Iterator[NewRun]:
 @pytest.mark.timeout(7200)
 async def test_faults_do_not_change_the_training_result(operator: OperatorProcess, new_run: NewRun, data: Path) -> None:
     await operator.start()
-    supervisor = asyncio.create_task(supervise_operator(operator))
+    supervisor = asyncio.create_task(operator.supervise())
     clean: dict[int, tuple[float, dict[int, float]]] = {}
     ordinary: dict[int, set[tuple[int, str]]] = {}
     """These guards triggered in fault-free runs, because some seeds have a loss spike on some CPUs."""

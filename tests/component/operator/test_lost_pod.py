@@ -13,7 +13,7 @@ import pytest
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
-from tests.component.operator.test_long_training import RANK, newest, supervise_operator
+from tests.component.operator.test_long_training import RANK, newest
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
@@ -48,7 +48,7 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         for pid in lost.ranks():
             os.kill(pid, number)
 
-    supervisor = asyncio.create_task(supervise_operator(operator))
+    supervisor = asyncio.create_task(operator.supervise())
     try:
         await operator.start()
         training = {"steps": 1_000_000, "data": {"path": str(tmp_path / "tokens")}, "eval": {"everySteps": 0}}

@@ -1,7 +1,9 @@
 """A real operator process that has exactly the RBAC permissions it declares."""
 
+import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import urllib.error
@@ -128,6 +130,18 @@ class OperatorProcess:
 
     def has_ended(self) -> bool:
         return self.process is not None and self.process.poll() is not None
+
+    async def supervise(self) -> None:
+        """Until canceled, restart the operator whenever it exits, as the kubelet would."""
+        while True:
+            if self.has_ended():
+                self.launch()
+            await asyncio.sleep(1.0)
+
+    def read_peak_memory_mib(self) -> int:
+        assert self.process is not None
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) // 1024
 
     async def wait_for_exit(self) -> int:
         process = self.process
