@@ -18,7 +18,7 @@ import pytest
 from tests.support.cluster.commands import Command, bind_command
 from tests.support.cluster.jobs import wait_until
 from tests.support.processes import api_server
-from tests.support.processes.api_server import ApiServer, free_ports
+from tests.support.processes.api_server import ApiServer, Response, free_ports, get_jobs_path
 from tests.support.processes.installation import run_helm, run_installed_operator, wait_for_admission
 
 Json = dict[str, Any]
@@ -244,14 +244,13 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
         run_helm(started, "install", "--create-namespace", f"--set=webhook.port={free_ports(1)[0]}")
         wait_for_admission(started)
         with run_installed_operator(started, directory, CIUIC_WATCH_NAMESPACES="kube-public"):
+            _wait_for_policies(started)
             yield started
 
 
 @pytest.fixture(scope="module")
 def kubectl(server: ApiServer) -> Command:
-    command = bind_command(server.kubectl_path, server.kubeconfig)
-    _wait_for_policies(command)
-    return command
+    return bind_command(server.kubectl_path, server.kubeconfig)
 
 
 @pytest.fixture
@@ -260,42 +259,35 @@ def deepseek(server: ApiServer) -> Command:
 
 
 @pytest.fixture
-def namespace(kubectl: Command) -> str:
+def namespace(server: ApiServer) -> str:
     name = f"test-{uuid.uuid4().hex[:8]}"
-    kubectl("create", "namespace", name)
+    server.write("POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
     return name
 
 
-def _wait_for_policies(kubectl: Command) -> None:
-    wrong = with_metadata(labeled("s3://ckpt/tests"), namespace="default")
-    refused = with_metadata(job(), namespace="default", labels={"ciuic.io/watchdog": "maybe"})
+def _wait_for_policies(server: ApiServer) -> None:
+    refused = with_metadata(job(), labels={"ciuic.io/watchdog": "maybe"})
 
     def in_force() -> bool:
-        accepted = _dry_run(kubectl, "default", wrong).returncode == 0
-        return accepted and "deepseekjob-metadata" in _dry_run(kubectl, "default", refused).stderr
+        accepted = not server.dry_run_job(labeled("s3://ckpt/tests")).error
+        return accepted and "deepseekjob-metadata" in server.dry_run_job(refused).error
 
     wait_until("the admission policies are in force", in_force)
 
 
-def _dry_run(kubectl: Command, namespace: str, body: Json) -> subprocess.CompletedProcess[str]:
-    return kubectl("-n", namespace, "create", "--dry-run=server", "-f", "-", stdin=body, check=False)
-
-
 @pytest.mark.parametrize("case", REFUSED)
-def test_invalid_job_is_rejected(kubectl: Command, case: str) -> None:
+def test_invalid_job_is_rejected(server: ApiServer, case: str) -> None:
     body, message = REFUSED[case]
-    result = _dry_run(kubectl, "default", body)
-    assert result.returncode != 0, f"accepted: {result.stdout}"
+    error = server.dry_run_job(body).error
     # Kubernetes 1.34 and older report the field's type instead of its value.
     older_wording = message.replace("Invalid value: -1", 'Invalid value: "integer"')
-    assert message in result.stderr or older_wording in result.stderr
+    assert message in error or older_wording in error
 
 
 @pytest.mark.parametrize("case", ACCEPTED)
-def test_valid_job_is_accepted(kubectl: Command, case: str) -> None:
-    result = _dry_run(kubectl, "default", ACCEPTED[case])
-    assert result.returncode == 0, result.stderr
-    assert not result.stderr, "a warning was given"
+def test_valid_job_is_accepted(server: ApiServer, case: str) -> None:
+    response = server.dry_run_job(ACCEPTED[case])
+    assert (response.error, response.warning) == ("", "")
 
 
 def _set(spec: Json, dotted: str, value: Any) -> None:
@@ -329,7 +321,6 @@ IMMUTABLE = {
     "checkpoint.resume": "Never",
     "checkpoint.s3.region": "here",
 }
-REMOVABLE = ("checkpoint.run",)
 REPLACES_PODS = {
     "memory.shm": "2Gi",
     "checkpoint.secretName": "other",
@@ -347,21 +338,22 @@ MUTABLE = {
 }
 
 
-@pytest.fixture(scope="module")
-def existing(kubectl: Command) -> str:
-    """Return a namespace that contains one job."""
-    kubectl("create", "namespace", "existing")
-    kubectl("-n", "existing", "create", "-f", "-", stdin=FULL)
-    return "existing"
+@pytest.fixture
+def existing(server: ApiServer, namespace: str) -> Json:
+    """Create a job and return it as it is stored."""
+    return server.write("POST", get_jobs_path(namespace), FULL)
 
 
-def _edit(kubectl: Command, namespace: str, *changes: tuple[str, Any]) -> subprocess.CompletedProcess[str]:
-    live = json.loads(kubectl("-n", namespace, "get", "dsj", "bad-input", "-o", "json").stdout)
-    body = {**FULL, "spec": copy.deepcopy(FULL["spec"])}
+def _get_path(stored: Json) -> str:
+    return f"{get_jobs_path(stored['metadata']['namespace'])}/{stored['metadata']['name']}"
+
+
+def _edit(server: ApiServer, stored: Json, *changes: tuple[str, Any]) -> Response:
+    """Replace a job with a changed copy of `FULL` in a dry run."""
+    body = with_metadata(copy.deepcopy(FULL), resourceVersion=stored["metadata"]["resourceVersion"])
     for dotted, value in changes:
         _set(body["spec"], dotted, value)
-    body["metadata"] = {"name": "bad-input", "resourceVersion": live["metadata"]["resourceVersion"]}
-    return kubectl("-n", namespace, "replace", "--dry-run=server", "-f", "-", stdin=body, check=False)
+    return server.send("PUT", _get_path(stored), body, dry_run=True)
 
 
 def _group(dotted: str) -> str:
@@ -371,56 +363,39 @@ def _group(dotted: str) -> str:
 
 
 @pytest.mark.parametrize("dotted", IMMUTABLE)
-def test_immutable_field_cannot_be_edited(kubectl: Command, existing: str, dotted: str) -> None:
-    result = _edit(kubectl, existing, (dotted, IMMUTABLE[dotted]))
-    assert result.returncode != 0
-    assert f"{_group(dotted)} cannot be changed; delete the job and apply it again" in result.stderr
+def test_immutable_field_cannot_be_edited(server: ApiServer, existing: Json, dotted: str) -> None:
+    error = _edit(server, existing, (dotted, IMMUTABLE[dotted])).error
+    assert f"{_group(dotted)} cannot be changed; delete the job and apply it again" in error
 
 
-@pytest.mark.parametrize("dotted", REMOVABLE)
-def test_immutable_field_cannot_be_removed(kubectl: Command, existing: str, dotted: str) -> None:
-    result = _edit(kubectl, existing, (dotted, None))
-    assert result.returncode != 0
-    assert f"{_group(dotted)} cannot be changed" in result.stderr
+def test_immutable_field_cannot_be_removed(server: ApiServer, existing: Json) -> None:
+    assert "checkpoint.run cannot be changed" in _edit(server, existing, ("checkpoint.run", None)).error
 
 
-def test_immutable_field_cannot_be_added(kubectl: Command, namespace: str) -> None:
-    """An immutable field that was omitted at creation cannot be set later."""
-    kubectl("-n", namespace, "apply", "-f", "-", stdin=job())
-    for field, value in {"checkpoint.run": "tests/run"}.items():
-        changed = job()
-        _set(changed["spec"], field, value)
-        result = kubectl("-n", namespace, "apply", "-f", "-", stdin=changed, check=False)
-        assert result.returncode != 0
-        assert f"{field} cannot be changed" in result.stderr
+def test_immutable_field_cannot_be_added(server: ApiServer, namespace: str) -> None:
+    stored = server.write("POST", get_jobs_path(namespace), job())
+    response = server.send("PATCH", _get_path(stored), {"spec": {"checkpoint": {"run": "tests/run"}}})
+    assert "checkpoint.run cannot be changed" in response.error
 
 
-def test_training_cannot_be_replaced_by_command(kubectl: Command, existing: str) -> None:
-    result = _edit(kubectl, existing, ("training", None), ("checkpoint", None), ("command", ["python", "x.py"]))
-    assert "training cannot be added or removed; delete the job and apply another" in result.stderr
+def test_training_cannot_be_replaced_by_command(server: ApiServer, existing: Json) -> None:
+    response = _edit(server, existing, ("training", None), ("checkpoint", None), ("command", ["python", "x.py"]))
+    assert "training cannot be added or removed; delete the job and apply another" in response.error
 
 
 @pytest.mark.parametrize("dotted", MUTABLE)
-def test_mutable_field_can_be_edited(kubectl: Command, existing: str, dotted: str) -> None:
-    result = _edit(kubectl, existing, (dotted, MUTABLE[dotted]))
-    assert result.returncode == 0, result.stderr
-
-
-def _set_state(kubectl: Command, namespace: str, state: str) -> None:
-    patch = json.dumps({"status": {"state": state}})
-    kubectl("-n", namespace, "patch", "dsj", "bad-input", "--subresource=status", "--type=merge", "-p", patch)
+def test_mutable_field_can_be_edited(server: ApiServer, existing: Json, dotted: str) -> None:
+    assert not _edit(server, existing, (dotted, MUTABLE[dotted])).error
 
 
 @pytest.mark.parametrize("dotted", REPLACES_PODS)
-def test_field_can_be_edited_until_the_job_completes(kubectl: Command, namespace: str, dotted: str) -> None:
-    kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
-    _set_state(kubectl, namespace, "Complete")
-    refused = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
-    assert refused.returncode != 0
-    assert f"{_group(dotted)} cannot be changed after the job has completed" in refused.stderr
-    _set_state(kubectl, namespace, "Running")
-    allowed = _edit(kubectl, namespace, (dotted, REPLACES_PODS[dotted]))
-    assert allowed.returncode == 0, allowed.stderr
+def test_field_can_be_edited_until_the_job_completes(server: ApiServer, existing: Json, dotted: str) -> None:
+    def edit_in_state(state: str) -> str:
+        stored = server.write("PATCH", f"{_get_path(existing)}/status", {"status": {"state": state}})
+        return _edit(server, stored, (dotted, REPLACES_PODS[dotted])).error
+
+    assert f"{_group(dotted)} cannot be changed after the job has completed" in edit_in_state("Complete")
+    assert not edit_in_state("Running")
 
 
 def test_annotation_cannot_change_checkpoint_path(kubectl: Command, namespace: str) -> None:
@@ -455,16 +430,15 @@ def test_a_job_from_before_the_policies_can_be_deleted(kubectl: Command, namespa
 
 
 @pytest.fixture
-def without_webhook(kubectl: Command) -> Iterator[None]:
+def without_webhook(server: ApiServer, kubectl: Command) -> Iterator[None]:
     """Delete the webhook configuration, and restore it after the test."""
     webhook = "mutatingwebhookconfiguration/deepseekjob-checkpoint-label"
     saved = json.loads(kubectl("get", webhook, "-o", "json").stdout)
     kubectl("delete", webhook)
-    body = with_metadata(labeled("s3://ckpt/tests"), namespace="default")
-    wait_until("the label is refused", lambda: _dry_run(kubectl, "default", body).returncode != 0)
+    wait_until("the label is refused", lambda: server.dry_run_job(labeled("s3://ckpt/tests")).error)
     yield
     kubectl("create", "-f", "-", stdin=saved | {"metadata": {"name": saved["metadata"]["name"]}})
-    _wait_for_policies(kubectl)
+    _wait_for_policies(server)
 
 
 def test_submit_explains_a_refused_label(

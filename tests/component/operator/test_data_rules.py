@@ -45,15 +45,13 @@ def job(training: Json, **spec: Any) -> Json:
     ],
 )
 def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
-    result = api.run("create", "--dry-run=server", "-f", "-", stdin=job(training))
-    assert result.returncode != 0 and message in result.stderr, result.stderr
+    assert message in api.dry_run_job(job(training)).error
 
 
 def test_ids_on_both_hubs_are_accepted(api: ApiServer) -> None:
     sources = [{"path": "org/a", "subset": "b", "split": "c"}, {"path": "modelscope://org/a", "revision": "v1"}]
     training = {"data": {"sources": sources, "tokenizer": "modelscope://org/b", "onInvalid": "Skip"}}
-    result = api.run("create", "--dry-run=server", "-f", "-", stdin=job(training))
-    assert result.returncode == 0, result.stderr
+    assert not api.dry_run_job(job(training)).error
 
 
 def test_only_weights_can_change(api: ApiServer) -> None:

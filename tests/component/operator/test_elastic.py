@@ -39,7 +39,7 @@ Record = dict[str, Any]
 def test_unsupported_combination_is_rejected(
     api: ApiServer, training: Record | None, fields: Record, message: str
 ) -> None:
-    assert message in applied(api, training, **{"nodes": 4, "elastic": {"minNodes": 2}, **fields}).stderr
+    assert message in applied(api, training, **{"nodes": 4, "elastic": {"minNodes": 2}, **fields}).error
 
 
 def read_records(directory: Path, kind: str) -> list[Record]:

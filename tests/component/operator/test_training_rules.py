@@ -1,14 +1,12 @@
 """Tests for the API server's validation and defaulting of `spec.training`."""
 
-import json
-import subprocess
 from typing import Any
 
 import pytest
 
 from ciuic_api.training.spec import Training
 from tests.support.deepspeed_configs import AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK
-from tests.support.processes.api_server import ApiServer
+from tests.support.processes.api_server import ApiServer, Response
 
 Json = dict[str, Any]
 LLAMA = {
@@ -20,7 +18,7 @@ LLAMA = {
 }
 
 
-def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.CompletedProcess[str]:
+def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
     spec = {
         "nodes": 1,
         "accelerator": "cpu",
@@ -29,7 +27,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         **fields,
     }
     job = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "rules"}, "spec": spec}
-    return api.run("create", "--dry-run=server", "-o", "json", "-f", "-", stdin=job)
+    return api.dry_run_job(job)
 
 
 @pytest.mark.parametrize(
@@ -162,15 +160,13 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
     ],
 )
 def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
-    result = applied(api, training)
-    assert result.returncode != 0 and message in result.stderr, result.stderr
+    assert message in applied(api, training).error
 
 
 def test_pretrained_model_needs_no_sizes(api: ApiServer) -> None:
     model = {"pretrained": "deepseek-ai/DeepSeek-V3", "revision": "main", "config": {"rope_theta": 50000}}
     fields = {"model": model, "data": {"path": "/data"}, "expertParallel": 16, "auxLossCoefficient": 0.001}
-    result = applied(api, fields, nodes=16)
-    assert result.returncode == 0, result.stderr
+    assert not applied(api, fields, nodes=16).error
 
 
 @pytest.mark.parametrize(
@@ -195,7 +191,7 @@ def test_pretrained_model_needs_no_sizes(api: ApiServer) -> None:
 )
 def test_custom_script_command_is_validated(api: ApiServer, fields: Json, message: str) -> None:
     result = applied(api, None, **({"nodes": 2, "checkpoint": None} | fields))
-    assert (result.returncode != 0) == bool(message) and message in result.stderr, result.stderr
+    assert bool(result.error) == bool(message) and message in result.error, result.error
 
 
 CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
@@ -218,7 +214,7 @@ CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
 )
 def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: Json, message: str) -> None:
     result = applied(api, {}, **fields)
-    assert (result.returncode != 0) == bool(message) and message in result.stderr, result.stderr
+    assert bool(result.error) == bool(message) and message in result.error, result.error
 
 
 @pytest.mark.parametrize(
@@ -255,9 +251,9 @@ def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: 
 )
 def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Json) -> None:
     result = applied(api, training)
-    assert result.returncode == 0, result.stderr
+    assert not result.error
     assert (
-        json.loads(result.stdout)["spec"]["training"]
+        result.body["spec"]["training"]
         == Training.model_validate({"steps": 100, "sequenceLength": 64, **training}).to_json()
     )
 
@@ -277,4 +273,4 @@ def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Js
 )
 def test_script_uses_either_a_directory_or_the_memory_tier(api: ApiServer, checkpoint: Json, message: str) -> None:
     result = applied(api, None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/x", **checkpoint})
-    assert bool(result.returncode) == bool(message) and message in result.stderr, result.stderr
+    assert bool(result.error) == bool(message) and message in result.error, result.error

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 import pytest
 
@@ -30,13 +30,23 @@ from ciuic_api.codegen.crd import (
 )
 from localcluster.binaries import install_api_server
 from localcluster.layout import Layout
-from tests.support.waiting import until
+from tests.support.waiting import GUARD_SECONDS, until
 from tools.python_environment import cache_directory
 
 CACHE = cache_directory()
 TOKEN = "the-admin-of-this-test"
 ESTABLISHED = ("get", "crd/deepseekjobs.ciuic.io", "-o", "jsonpath={.status.conditions[?(@.status=='True')].type}")
 """These kubectl arguments list the CRD's true conditions. `kubectl wait` fails if there are none yet."""
+_OPENER = urllib.request.build_opener(
+    urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=ssl._create_unverified_context())
+)
+
+
+class Response(NamedTuple):
+    body: dict[str, Any]
+    error: str
+    """Why the request was refused, or an empty string."""
+    warning: str
 
 
 @dataclass(frozen=True)
@@ -69,6 +79,31 @@ class ApiServer:
     def get(self, *args: str) -> dict[str, Any]:
         result: dict[str, Any] = json.loads(self.kubectl("get", *args, "-o", "json"))
         return result
+
+    def send(self, method: str, path: str, body: dict[str, Any], *, dry_run: bool = False) -> Response:
+        """Write an object without the cost of starting kubectl. As with kubectl, unknown fields are refused."""
+        kind = "merge-patch+json" if method == "PATCH" else "json"
+        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": f"application/{kind}"}
+        url = f"{self.url}{path}?fieldValidation=Strict{'&dryRun=All' if dry_run else ''}"
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers, method=method)
+        try:
+            with _OPENER.open(request, timeout=GUARD_SECONDS) as response:
+                return Response(json.load(response), "", response.headers.get("Warning", ""))
+        except urllib.error.HTTPError as refusal:
+            return Response({}, json.loads(refusal.read())["message"], "")
+
+    def write(self, method: str, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        """Send a request that must succeed, and return the resulting object."""
+        response = self.send(method, path, body)
+        assert not response.error, f"{method} {path}: {response.error}"
+        return response.body
+
+    def dry_run_job(self, job: dict[str, Any]) -> Response:
+        return self.send("POST", get_jobs_path("default"), job, dry_run=True)
+
+
+def get_jobs_path(namespace: str) -> str:
+    return f"/apis/ciuic.io/v1alpha1/namespaces/{namespace}/deepseekjobs"
 
 
 def run_command(command: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
@@ -174,12 +209,10 @@ def free_ports(count: int) -> list[int]:
 
 def wait_ready(url: str, processes: list[subprocess.Popen[bytes]], log: Path) -> None:
     """Wait until the API server is ready. Fail if one of the processes exits."""
-    context = ssl._create_unverified_context()
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     request = urllib.request.Request(f"{url}/readyz", headers={"Authorization": f"Bearer {TOKEN}"})
     while True:
         try:
-            with opener.open(request, timeout=5):
+            with _OPENER.open(request, timeout=5):
                 return
         except (urllib.error.URLError, ConnectionError, TimeoutError) as error:
             if any(process.poll() is not None for process in processes):
