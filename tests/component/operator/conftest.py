@@ -35,7 +35,6 @@ def operator(account: Path, tmp_path: Path) -> Iterator[OperatorProcess]:
 def job(api: ApiServer) -> Iterator[LiveJob]:
     """Prepare a two-pod custom script job in a new namespace, without applying it."""
     instance = LiveJob(api, f"test-{uuid.uuid4().hex[:8]}")
-    api.kubectl("create", "namespace", instance.namespace)
-    api.kubectl("create", "serviceaccount", "default", "-n", instance.namespace)
+    api.create_namespace(instance.namespace)
     yield instance
     api.kubectl("delete", "dsj,pods", "--all", "-n", instance.namespace, "--grace-period=0", "--force")

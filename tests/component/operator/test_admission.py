@@ -261,7 +261,7 @@ def deepseek(server: ApiServer) -> Command:
 @pytest.fixture
 def namespace(server: ApiServer) -> str:
     name = f"test-{uuid.uuid4().hex[:8]}"
-    server.write("POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
+    server.create_namespace(name)
     return name
 
 

@@ -61,8 +61,7 @@ async def test_other_tenant_recovers_during_attacks(
     usual_seconds = await measure_restart_seconds(usual_job)
 
     namespace = f"hostile-{uuid.uuid4().hex[:8]}"
-    api.kubectl("create", "namespace", namespace)
-    api.kubectl("create", "serviceaccount", "default", "-n", namespace)
+    api.create_namespace(namespace)
     # Without the watchdog, the stall of these jobs is assessed again in every pass.
     hostile_jobs = [LiveJob(api, namespace, f"flood{number}", labels={}) for number in range(HOSTILE_JOBS)]
     for hostile in hostile_jobs:

@@ -71,7 +71,7 @@ async def test_verdict_reaches_later_jobs_and_follows_the_administrator(
     await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     for pod, node in (("tiny-0-0", GOOD), ("tiny-1-1", BAD)):
         job.bind(pod, node)
-        job.kubectl("patch", "pod", pod, "--subresource=status", "-p", json.dumps({"status": {"phase": "Running"}}))
+        job.set_phase(pod, "Running")
     job.agents = {name: job.agent(name) for name in job.pods()}
     job.agents["tiny-1-1"].gpu_faults = (GpuFault(gpu=0, xid=79),)
     try:

@@ -107,8 +107,7 @@ def assert_documented_jobs_are_accepted(server: ApiServer) -> None:
 @pytest.mark.parametrize("server", VERSIONS[-1:], indirect=True)
 async def test_operator_works_with_access_to_watched_namespaces_only(server: ApiServer, tmp_path: Path) -> None:
     for namespace in ("team", "removed"):
-        server.kubectl("create", "namespace", namespace)
-        server.kubectl("create", "serviceaccount", "default", "-n", namespace)
+        server.create_namespace(namespace)
     server.kubectl("label", "namespace", "team", "pod-security.kubernetes.io/enforce=restricted")
     values = f"webhook.port={free_ports(1)[0]},networkPolicy.jobs.enabled=true,trainerImage=trainer:2"
     run_helm(server, "install", "--create-namespace", f"--set={values},watchNamespaces={{default,removed,team}}")

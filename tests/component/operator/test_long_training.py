@@ -123,8 +123,7 @@ def new_run(api: ApiServer, data: Path, tmp_path: Path) -> Iterator[NewRun]:
 
         def make(name: str, seed: int, **environment: str) -> Run:
             namespace = f"long-{name}-{os.getpid()}"
-            api.kubectl("create", "namespace", namespace)
-            api.kubectl("create", "serviceaccount", "default", "-n", namespace)
+            api.create_namespace(namespace)
             run = Run(LiveJob(api, namespace), data, tmp_path / name, seed, environment)
             ends.callback(run.stop)
             return run

@@ -108,8 +108,7 @@ async def test_standby_takes_over_and_restarts_only_the_failed_job(
     for name in ("first", "second"):
         api.kubectl("run", name, "--image=operator", "-n", RELEASE_NAMESPACE)
     healthy = LiveJob(api, f"{job.namespace}-healthy")
-    api.kubectl("create", "namespace", healthy.namespace)
-    healthy.kubectl("create", "serviceaccount", "default")
+    api.create_namespace(healthy.namespace)
     with operator_process(operator.kubeconfig, tmp_path / "standby") as standby:
         standby.agent_server_port = operator.agent_server_port  # Only the leader listens, as behind the Service.
         await operator.start(CIUIC_POD_NAME="first")

@@ -97,8 +97,7 @@ class RunningJob:
 
     def __init__(self, api: ApiServer, directory: Path, environment: dict[str, str]) -> None:
         directory.mkdir()
-        api.kubectl("create", "namespace", directory.name)
-        api.kubectl("create", "serviceaccount", "default", "-n", directory.name)
+        api.create_namespace(directory.name)
         self.job = LiveJob(api, directory.name)
         self.log = directory / "log"
         self._environment = environment

@@ -117,8 +117,7 @@ class Team:
 @pytest.fixture
 async def team(api: ApiServer, operator: OperatorProcess, tmp_path: Path) -> AsyncIterator[Team]:
     team = Team(api, tmp_path, S3Server(tmp_path / "s3"))
-    api.kubectl("create", "namespace", team.namespace)
-    api.kubectl("create", "serviceaccount", "default", "-n", team.namespace)
+    api.create_namespace(team.namespace)
     # Kueue sends every pod without a managed owner to a queue with this name, which would admit it a second time.
     queue = build_object("LocalQueue", "default", spec={"clusterQueue": "shared"})
     api.kubectl("create", "-n", team.namespace, "-f", "-", stdin=queue)

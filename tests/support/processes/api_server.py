@@ -98,6 +98,12 @@ class ApiServer:
         assert not response.error, f"{method} {path}: {response.error}"
         return response.body
 
+    def create_namespace(self, name: str) -> None:
+        """Create a namespace with the default service account, which pods need and no controller creates here."""
+        self.write("POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
+        account = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}}
+        self.write("POST", f"/api/v1/namespaces/{name}/serviceaccounts", account)
+
     def dry_run_job(self, job: dict[str, Any]) -> Response:
         return self.send("POST", get_jobs_path("default"), job, dry_run=True)
 

@@ -96,19 +96,16 @@ class Pods:
                     if process is None and self.has_capacity and (not self.has_scheduler or "nodeName" in pod["spec"]):
                         if not self.has_scheduler:
                             self._job.bind(name, name)
-                        self._set_phase(name, "Running")
+                        self._job.set_phase(name, "Running")
                         self._start_agent(name, pod)
                     elif process is not None and process.poll() == 0 and pod["status"]["phase"] == "Running":
-                        self._set_phase(name, "Succeeded")
+                        self._job.set_phase(name, "Succeeded")
                 elif process is not None and name not in terminated:
                     terminated.add(name)
                     process.terminate()
                 elif process is not None and process.poll() is not None:
                     self.lose(name)
             await asyncio.sleep(0.1)
-
-    def _set_phase(self, name: str, phase: str) -> None:
-        self._job.kubectl("patch", "pod", name, "--subresource=status", "-p", f'{{"status": {{"phase": "{phase}"}}}}')
 
     def lose(self, name: str) -> None:
         """Force-delete a pod and its memory tier."""

@@ -81,7 +81,11 @@ class LiveJob:
         target = {"apiVersion": "v1", "kind": "Node", "name": node}
         binding = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": pod_name}, "target": target}
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/binding"
-        self.api.kubectl("create", "--raw", path, "-f", "-", stdin=binding)
+        self.api.write("POST", path, binding)
+
+    def set_phase(self, pod_name: str, phase: str) -> None:
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/status"
+        self.api.write("PATCH", path, {"status": {"phase": phase}})
 
     def mark_unschedulable(self, pod_name: str) -> None:
         """Report that no node fits a pod, as the scheduler would. A pod that was just deleted is ignored."""
@@ -108,9 +112,11 @@ class LiveJob:
         pod = self.pods()[pod_name]
         config = read_agent_config(pod)
         audience = audience or token_audience(config.namespace, config.job, config.job_uid)
-        bound = ["--bound-object-kind=Pod", f"--bound-object-name={pod_name}"]
-        bound.append(f"--bound-object-uid={pod['metadata']['uid']}")
-        return self.kubectl("create", "token", "default", f"--audience={audience}", *bound).strip()
+        bound = {"apiVersion": "v1", "kind": "Pod", "name": pod_name, "uid": pod["metadata"]["uid"]}
+        spec = {"audiences": [audience], "boundObjectRef": bound}
+        request = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec}
+        path = f"/api/v1/namespaces/{self.namespace}/serviceaccounts/default/token"
+        return str(self.api.write("POST", path, request)["status"]["token"])
 
     def connect(self) -> None:
         """Start a fake agent for each pod that has none."""
