@@ -13,7 +13,7 @@ import yaml
 from ciuic_api.spec.job import JobSpec
 from ciuic_cli.__main__ import app
 from tests.support import ROOT
-from tests.support.documentation import SAMPLES, TEXTS, complete_spec
+from tests.support.documentation import SAMPLES, TEXTS, complete_spec, extract_script
 
 GUIDES = sorted({Path(page).name for page in TEXTS if page.startswith(("docs/guides/", "docs/zh/guides/"))})
 SAMPLE_IDS = [
@@ -53,6 +53,12 @@ def parse_outline(page: str) -> list[str]:
 @pytest.mark.parametrize("guide", GUIDES)
 def test_chinese_guide_has_the_same_headings_and_code(guide: str) -> None:
     assert parse_outline(f"docs/zh/guides/{guide}") == parse_outline(f"docs/guides/{guide}")
+
+
+def test_chinese_pages_have_the_commands_that_are_run_from_the_english_ones() -> None:
+    assert extract_script("docs/quick-start.md")
+    for page in ("quick-start.md", *(f"guides/{guide}" for guide in GUIDES)):
+        assert extract_script(f"docs/zh/{page}") == extract_script(f"docs/{page}"), page
 
 
 def test_documented_cli_options_exist() -> None:

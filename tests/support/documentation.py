@@ -28,6 +28,13 @@ SAMPLES = [
 """Each distinct job sample, with the first page that has it. Translations repeat the samples of the English pages."""
 
 
+def extract_script(page: str) -> str:
+    """Return the commands of a page that the suite `guides` runs, without their comments."""
+    pattern = r"^<!-- run -->\n+```sh\n(.*?)^```|^<!-- run\n(.*?)^-->"
+    blocks = re.findall(pattern, TEXTS[page], re.MULTILINE | re.DOTALL)
+    return re.sub(r" +# .*", "", "".join(shown or hidden for shown, hidden in blocks))
+
+
 def complete_spec(sample: dict[str, Any]) -> dict[str, Any]:
     """Expand a partial YAML sample into a complete job spec, by adding only the fields that it omits."""
     spec = sample.get("spec", sample)
