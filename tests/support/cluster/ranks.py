@@ -52,7 +52,7 @@ class Ranks:
     def send(self, signal: str) -> None:
         send([self], signal)
 
-    def reach(self, step: int, signal: str | None = None, attempt: int = 1, poll_seconds: float = TICK_SECONDS) -> int:
+    def reach(self, step: int, signal: str | None = None, attempt: int = 1) -> int:
         """Wait until a rank completes `step` in `attempt` or later, optionally signal it, and return its step."""
         deadline = time.monotonic() + GUARD_SECONDS
         while time.monotonic() < deadline:
@@ -63,7 +63,7 @@ class Ranks:
                     if signal is not None:
                         os.kill(pid, Signals[signal])
                     return progress.step
-            time.sleep(poll_seconds if is_near else SLOW_TICK_SECONDS)
+            time.sleep(TICK_SECONDS if is_near else SLOW_TICK_SECONDS)
         raise AssertionError(
             f"step {step} of attempt {attempt} was not reached: {[*self._progress()]}\n{self.describe()}"
         )
