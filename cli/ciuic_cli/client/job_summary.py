@@ -163,12 +163,6 @@ def describe_excluded_nodes(status: PublicStatus) -> dict[str, str]:
     return descriptions
 
 
-def get_terminal_state(job: Json) -> str:
-    """Return the state of a finished job, or an empty string if the job has not finished."""
-    state = str((job.get("status") or {}).get("state", ""))
-    return state if state in TERMINAL else ""
-
-
 def get_manual_exclusions(job: Json) -> list[str]:
     """Return the nodes that the user has excluded through the job's annotation."""
     return list(parse_node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))

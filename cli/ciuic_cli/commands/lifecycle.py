@@ -19,7 +19,6 @@ from ciuic_cli.client.job_summary import (
     JobSummary,
     describe_excluded_nodes,
     get_manual_exclusions,
-    get_terminal_state,
     read_status,
     summarize_job,
 )
@@ -275,7 +274,7 @@ def _is_suspended(job: Json) -> bool:
 def _set_suspended(cluster: Cluster, name: str, suspended: bool) -> bool:
     """Set `runPolicy.suspend`, and return whether that has changed it."""
     job = cluster.get_job(name)
-    state = get_terminal_state(job)
+    state = read_status(job).state
     if state == State.FAILED and not _is_suspended(job):
         raise CliError(f"{name} has failed; `kubectl deepseek restart {name}{format_options(cluster)}` retries it")
     if state == State.COMPLETE:

@@ -33,17 +33,13 @@ from ciuic_api.spec.validation import (
     find_size_error,
     limit_metadata,
 )
-from ciuic_api.status.job import State
+from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.memory_estimate import Estimate, MemoryBudget, estimate_memory, find_model_size_error
 from ciuic_api.training.snapshot_layout import choose_snapshot_layout
 from ciuic_api.training.spec import Training
 from ciuic_cli.client import kube
-from ciuic_cli.client.job_summary import (
-    get_terminal_state,
-    has_watchdog,
-    read_status,
-)
+from ciuic_cli.client.job_summary import has_watchdog, read_status
 from ciuic_cli.client.kube import PATHS, Cluster
 from ciuic_cli.client.liveness import warn_unless_operator_runs
 from ciuic_cli.common.console import out, print_hint, print_warning
@@ -152,12 +148,12 @@ def _find_job(cluster: Cluster, document: Json) -> Json | None:
 def _apply(cluster: Cluster, document: Json, force: bool) -> None:
     name = document["metadata"]["name"]
     existing = _find_job(cluster, document)
+    state = read_status(existing).state if existing is not None else None
     if document["kind"] == KIND:
         document = _complete_job(cluster, document, existing)
     try:
         created, warnings = cluster.apply(document, force)
     except ApiRejectedError as error:
-        state = get_terminal_state(existing) if existing else None
         if state == State.COMPLETE and error.causes:
             raise CliError(
                 f"{name} has finished ({state}) and cannot be changed; delete it and submit it again to resume from"
@@ -170,7 +166,7 @@ def _apply(cluster: Cluster, document: Json, force: bool) -> None:
         print_warning(warning)
     action = "created" if created else "applied"
     out.print(f"{document['kind'].lower()} {name} {action} in namespace {cluster.namespace}")
-    if existing is not None and get_terminal_state(existing) is not None:
+    if existing is not None and state in TERMINAL:
         _retry_finished_job(cluster, existing)
 
 

@@ -527,6 +527,20 @@ def test_finished_job_cannot_be_changed(monkeypatch: pytest.MonkeyPatch, tmp_pat
         assert expected in str(run(monkeypatch, api, "submit", str(file)).exception)
 
 
+@pytest.mark.parametrize(("state", "is_retried"), [("Running", False), ("Complete", False), ("Failed", True)])
+def test_submitting_an_unchanged_job_restarts_only_a_failed_one(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, state: str, is_retried: bool
+) -> None:
+    file = tmp_path / "tiny.yaml"
+    file.write_text(
+        "apiVersion: ciuic.io/v1alpha1\nkind: DeepSeekJob\nmetadata: {name: tiny}\nspec: {nodes: 1, command: [a]}\n"
+    )
+    job = {"metadata": {"name": "tiny", "uid": "u", "generation": 1}, "spec": {}, "status": {"state": state}}
+    api = FakeApi({f"GET {TINY}": (200, job), f"PATCH {TINY}": (200, {})})
+    assert run(monkeypatch, api, "submit", str(file)).exit_code == 0
+    assert ("ciuic.io/restarted-at" in str(api.requests)) == is_retried
+
+
 def test_each_document_goes_to_its_own_namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "two.yaml"
     file.write_text(
