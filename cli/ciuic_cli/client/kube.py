@@ -269,26 +269,11 @@ class Cluster:
 
     def execute(self, pod: str, command: Sequence[str], seconds: float) -> tuple[int, str]:
         """Run a command in the trainer container and return its exit code and output. Raises ApiUnreachableError on timeout."""
-        api = client.CoreV1Api(client.ApiClient(self._api.configuration))  # stream() modifies the client it uses
-        try:
-            channel = stream.stream(
-                api.connect_get_namespaced_pod_exec,
-                pod,
-                self.namespace,
-                container=CONTAINER,
-                command=list(command),
-                stdout=True,
-                stderr=True,
-                _preload_content=False,
-            )
-            channel.run_forever(timeout=seconds)
-            if channel.returncode is None:
-                raise ApiUnreachableError(f"pod {pod} did not respond within {seconds:.0f} s")
-            return channel.returncode, channel.read_all().strip()
-        except client.ApiException as error:
-            raise ApiRejectedError(
-                f"the API server refused to run a command in pod {pod}: {_extract_exec_error(error)}"
-            ) from error
+        channel = self._start_command(pod, command)
+        channel.run_forever(timeout=seconds)
+        if channel.returncode is None:
+            raise ApiUnreachableError(f"pod {pod} did not respond within {seconds:.0f} s")
+        return channel.returncode, channel.read_all().strip()
 
     def execute_in_pods(
         self, pods: Sequence[str], command: Sequence[str], extra_seconds: float = 0
@@ -312,25 +297,30 @@ class Cluster:
         self, pod: str, command: Sequence[str], timeout_seconds: float, create_error: Callable[[str], Exception]
     ) -> ExecStream:
         """Start a command in the trainer container, and connect to its standard input and output."""
-        api = client.CoreV1Api(client.ApiClient(self._api.configuration))
-        options = {"stdin": True, "stdout": True, "stderr": True, "binary": True, "_preload_content": False}
+        channel = self._start_command(pod, command, stdin=True, binary=True)
+        return ExecStream(channel, pod, timeout_seconds, create_error)
+
+    def _start_command(self, pod: str, command: Sequence[str], **options: bool) -> Any:
+        api = client.CoreV1Api(client.ApiClient(self._api.configuration))  # stream() modifies the client that it uses.
         try:
-            channel = stream.stream(
+            return stream.stream(
                 api.connect_get_namespaced_pod_exec,
                 pod,
                 self.namespace,
                 container=CONTAINER,
                 command=list(command),
+                stdout=True,
+                stderr=True,
+                _preload_content=False,
                 **options,
             )
         except client.ApiException as error:
             raise ApiRejectedError(
                 f"the API server refused to run a command in pod {pod}: {_extract_exec_error(error)}"
             ) from error
-        return ExecStream(channel, pod, timeout_seconds, create_error)
 
     def create_pod(self, manifest: Json) -> Json:
-        return dict(json.loads(self._call("POST", f"/api/v1/namespaces/{self.namespace}/pods", {}, manifest).data))
+        return self._decode(self._call("POST", f"/api/v1/namespaces/{self.namespace}/pods", {}, manifest))
 
     def get_pod(self, pod: str) -> Json:
         return self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods/{pod}")
