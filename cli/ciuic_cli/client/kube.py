@@ -8,7 +8,7 @@ import urllib.parse
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any
@@ -249,14 +249,17 @@ class Cluster:
         """Set the job's `spec.runPolicy.suspend` field."""
         self._patch_job(job, {"spec": {"runPolicy": {"suspend": suspended}}})
 
-    def restart(self, job: Json, now: datetime) -> None:
-        """Request a restart of the job by setting its restart annotation to `now`."""
-        self._patch_job(job, {"metadata": {"annotations": {ANNOTATION_RESTART: f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"}}})
+    def restart(self, job: Json) -> None:
+        self._send_request(job, ANNOTATION_RESTART)
 
-    def request_save(self, job: Json, now: datetime) -> str:
-        """Request a checkpoint through the job's annotation, and return the ID that the status will show."""
-        request_id = f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"
-        self._patch_job(job, {"metadata": {"annotations": {ANNOTATION_SAVE: request_id}}})
+    def request_save(self, job: Json) -> str:
+        """Request a checkpoint, and return the ID that the status will show."""
+        return self._send_request(job, ANNOTATION_SAVE)
+
+    def _send_request(self, job: Json, annotation: str) -> str:
+        """Set an annotation of the job to the current time, and return that value. The operator acts on each new one."""
+        request_id = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        self._patch_job(job, {"metadata": {"annotations": {annotation: request_id}}})
         return request_id
 
     def set_run(self, job: Json, run: str) -> None:

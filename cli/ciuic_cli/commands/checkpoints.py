@@ -6,7 +6,6 @@ import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Annotated
 
 import typer
@@ -55,7 +54,7 @@ def save_checkpoint(
 ) -> None:
     """Save a checkpoint now, and wait until it is stored. Training continues."""
     cluster = kube.connect(kubeconfig, context, namespace)
-    request_id = cluster.request_save(cluster.get_job(name), datetime.now(UTC))
+    request_id = cluster.request_save(cluster.get_job(name))
     print_hint(f"Requested a checkpoint of {name}.")
     if not timeout_seconds:
         return

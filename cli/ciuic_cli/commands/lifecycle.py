@@ -156,7 +156,7 @@ def restart_job(
         _choose_run(cluster, job, new_run=new_run, same_run=same_run)
         return
     if summary.state == State.FAILED and not _is_suspended(job):
-        cluster.restart(job, datetime.now(UTC))
+        cluster.restart(job)
         out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
         print_watch_hint(cluster, name)
         return
@@ -172,7 +172,7 @@ def restart_job(
         raise CliError(
             f"the ranks of {name} have not started yet ({summary.state}: {summary.reason}); there is nothing to restart"
         )
-    cluster.restart(job, datetime.now(UTC))
+    cluster.restart(job)
     out.print(f"Restarting the ranks of {name}.")
     print_watch_hint(cluster, name)
 

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, get_args
 
@@ -195,7 +194,7 @@ def _retry_finished_job(cluster: Cluster, before: Json) -> None:
     elif (job["spec"].get("runPolicy") or {}).get("suspend"):
         print_hint(f"Job {name} is not retried, because runPolicy.suspend is true.")
     else:
-        cluster.restart(job, datetime.now(UTC))
+        cluster.restart(job)
         out.print(f"Retrying the failed job {name} in new pods. Its history and checkpoints are kept.")
 
 
