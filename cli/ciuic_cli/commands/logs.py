@@ -75,21 +75,20 @@ def show_logs(
     selection = _select_failed(job) if rank == "failed" else parse_rank(rank, name, job.nodes, job.ranks_per_node)
     log = _open_log(cluster, body, replace(selection, attempt=attempt, records=json))
     count = printer.print_lines(log.follow(tail) if follow else log.read(tail))
-    if not count and not follow and log.job is not None and not any(pod.ready_to_log for pod in log.job.pods):
+    if log.job is None:
+        printer.print_message(f"Job {name} was deleted.")
+    elif follow:
+        printer.print_message(f"Job {name} is {log.job.state} ({log.job.reason}): {log.job.message}")
+    elif not count and not any(pod.ready_to_log for pod in log.job.pods):
         state = f"{job.state}, {job.reason}" if job.reason else job.state
         raise CliError(f"job {name} has no log for --rank {rank}; it is {state}: {job.message}")
 
 
-def follow_job(
-    cluster: Cluster,
-    name: str,
-    selection: Selection | None = None,
-    on_poll: Callable[[JobSummary], str | None] = lambda job: None,
-) -> JobSummary | None:
-    """Print a job's log until the job has finished or was stopped. Returns the job, or None if it was deleted.
+def follow_job(cluster: Cluster, name: str, on_poll: Callable[[JobSummary], str | None]) -> JobSummary | None:
+    """Print the log of rank 0 until the job has finished or was stopped. Returns the job, or None if it was deleted.
 
-    The default selection is rank 0. `on_poll` receives the job several times per second until its pods have started, and
-    every few seconds afterward. A text that it returns is printed between the lines. Raises CliError.
+    `on_poll` receives the job several times per second until its pods have started, and every few seconds afterward. A
+    text that it returns is printed between the lines. Raises CliError.
     """
     printer = LinePrinter()
 
@@ -97,7 +96,7 @@ def follow_job(
         if text := on_poll(job):
             printer.print_message(text)
 
-    log = _open_log(cluster, cluster.get_job(name), selection or Selection.of_rank(0, 1))
+    log = _open_log(cluster, cluster.get_job(name), Selection.of_rank(0, 1))
     printer.print_lines(log.follow(on_poll=report))
     return log.job
 

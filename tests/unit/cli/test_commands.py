@@ -207,6 +207,14 @@ def test_logs_shows_rank_zero_by_default(monkeypatch: pytest.MonkeyPatch) -> Non
     assert result.stdout == "[rank 0] step 1\n[rank 0] end without a newline\n"
 
 
+def test_followed_log_ends_with_the_result_of_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    failed = responses("running", state="Failed", reason="CrashLoop", message="ValueError: bad")
+    api = FakeApi(failed | {f"GET {PODS}/tiny-0-0/log": (200, b"[agent] slot 0 of 2\n[rank 0] step 1\n")})
+    result = run(monkeypatch, api, "logs", "tiny", "--follow")
+    assert (result.exit_code, result.stdout) == (0, "[rank 0] step 1\n")
+    assert "Job tiny is Failed (CrashLoop): ValueError: bad" in result.stderr
+
+
 def test_suspend_and_resume(monkeypatch: pytest.MonkeyPatch) -> None:
     api = FakeApi(responses("running") | {f"PATCH {TINY}": (200, {})})
     result = run(monkeypatch, api, "suspend", "tiny", "--timeout=0")
