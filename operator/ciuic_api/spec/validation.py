@@ -1,7 +1,7 @@
 """Checks of a job spec that the CRD schema cannot express. The operator and the CLI apply the same checks."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any
 
@@ -17,7 +17,7 @@ from ciuic_api.spec.pod.validation import (
     find_workspace_errors,
 )
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
-from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED, SEQUENCE_LENGTH_REQUIRED
+from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED, SEQUENCE_LENGTH_REQUIRED, Training
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 
 from .checkpoint import PVC_SCHEME
@@ -144,26 +144,36 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
         errors.append(error)
     if spec.nodes > 1 and (launcher := find_launcher(spec.full_command)) in MPI_LAUNCHERS:
         errors.append(f"spec.command runs {launcher}, which {MPI_CAUSE}. {MPI_REMEDY.removesuffix('.')}")
-    if spec.training is not None and spec.training.lacks_data():
-        errors.append(DATA_REQUIRED)
-    if spec.training is not None and spec.training.lacks_sequence_length():
-        errors.append(SEQUENCE_LENGTH_REQUIRED)
-    if spec.training is not None and (spec.training.steps is None) == (spec.training.epochs is None):
-        errors.append(LENGTH_REQUIRED)
+    if spec.training is not None:
+        errors += _find_training_errors(spec, spec.training)
+    return errors
+
+
+def _find_training_errors(spec: JobSpec, training: Training) -> Iterator[str]:
+    if training.lacks_data():
+        yield DATA_REQUIRED
+    if training.lacks_sequence_length():
+        yield SEQUENCE_LENGTH_REQUIRED
+    if (training.steps is None) == (training.epochs is None):
+        yield LENGTH_REQUIRED
     checkpoint = spec.checkpoint
     uploads = checkpoint is not None and checkpoint.path is not None and checkpoint.every_steps > 0
-    if spec.training is not None and (error := spec.training.find_checkpoint_error(uploads=uploads)):
-        errors.append(error)
-    if spec.training is not None and spec.training.export and not outlives_pod(spec, spec.training.export.path):
-        errors.append(
-            f"training.export.path is {spec.training.export.path}, which is not on a persistent volume, so the model would be"
+    if error := training.find_checkpoint_error(uploads=uploads):
+        yield error
+    elif training.exports_best() and training.data.held_out_every == 0 and training.eval.path is None:
+        yield (
+            "training.export.checkpoint is Best, but data.heldOutEvery 0 leaves no records for evaluation; set"
+            " training.eval.path, or remove one of the two"
+        )
+    if training.export and not outlives_pod(spec, training.export.path):
+        yield (
+            f"training.export.path is {training.export.path}, which is not on a persistent volume, so the model would be"
             " lost with the pod; mount a volume there with podTemplate, or use an S3 URI"
         )
-    if spec.elastic and spec.training and (error := find_partition_error(spec.training, spec.ranks_per_node)):
-        errors.append(error)
-    if spec.training is not None and (problems := find_deepspeed_error(spec.training, spec.world_size)):
-        errors.append(f"training.deepspeed: {problems}")
-    return errors
+    if spec.elastic and (error := find_partition_error(training, spec.ranks_per_node)):
+        yield error
+    if problems := find_deepspeed_error(training, spec.world_size):
+        yield f"training.deepspeed: {problems}"
 
 
 def find_missing_store_error(spec: JobSpec) -> str | None:

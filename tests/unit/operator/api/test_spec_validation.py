@@ -43,6 +43,11 @@ def export_to(path: str, **volume: Json) -> Json:
     return template | {"training": {"steps": 1, "export": {"path": path}}}
 
 
+def export_best(**fields: Any) -> Json:
+    export = {"path": "s3://models/best", "checkpoint": "Best"}
+    return {"training": {"steps": 1, "data": {"path": "/data", "heldOutEvery": 0}, "export": export, **fields}}
+
+
 def node_selector_terms(count: int) -> Json:
     required: Json = {"nodeSelectorTerms": [{}] * count}
     return pod_spec(affinity={"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}})
@@ -74,6 +79,7 @@ def node_selector_terms(count: int) -> Json:
             "training.export.path is /models/new, which is not on a persistent volume",
         ),
         (export_to("/models-new", nfs={"server": "a", "path": "/"}), "which is not on a persistent volume"),
+        (export_best(), "heldOutEvery 0 leaves no records for evaluation"),
         (
             {"training": {"steps": 1, "model": {"pretrained": "/m"}, "data": {"path": "/d"}}},
             "sequenceLength is required",
@@ -99,6 +105,7 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
         trainer(readinessProbe={"httpGet": {"port": 80}}, livenessProbe={"exec": {"command": ["true"]}}),
         pod_spec(volumes=[{"name": "scratch", "emptyDir": {"sizeLimit": 1000}}]),
         model(numHiddenLayers=6),
+        export_best(eval={"path": "/validation"}),
         export_to("/models/new", persistentVolumeClaim={"claimName": "models"}),
         {
             "training": {
