@@ -1,6 +1,6 @@
 """The API types and formulas shared by the operator, the agent, the trainer and the CLI.
 
-This package performs no I/O, does not read the clock and imports none of the other packages.
+Except for `runtime`, this package performs no I/O and does not read the clock. Of the other packages, it imports only `ciuic`.
 """
 
 GROUP = "ciuic.io"

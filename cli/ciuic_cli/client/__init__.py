@@ -1,1 +1,1 @@
-"""Clients that read jobs from Kubernetes and diagnostics from their store."""
+"""Clients that access jobs through the Kubernetes API, and their runs in the store."""

@@ -413,9 +413,8 @@ def _join_sources(stored: Iterable[LogLine], live: Sequence[LogLine]) -> Iterato
     for line in live:
         position = line.position or position
         keyed.append((position or Position(0, 0), line))
-    if (
-        position is None
-    ):  # The kubelet has only a few lines after a rotation, so only the time can tell which are stored.
+    if position is None:
+        # The kubelet has only a few lines after a rotation, so only the time can tell which are stored.
         end = -math.inf
         for line in stored:
             end = line.time

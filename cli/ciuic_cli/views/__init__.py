@@ -1,1 +1,1 @@
-"""Rendering of job status, history and learning-rate plots."""
+"""The tables, plots and help pages that the subcommands print."""

@@ -1,4 +1,4 @@
-"""Renders the tables of `kubectl deepseek doctor`."""
+"""Renders tables with a title, such as the preflight results of a job."""
 
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -55,7 +55,7 @@ class LogRule(Schema):
     Each named group, such as `(?P<accuracy>[0-9.]+)`, records the number that it matches in the first pod as a metric."""
     action: LogAction = LogAction.RESTART
     """The action to take when the rule triggers. `Restart` restarts the ranks. `Fail` fails the job; use it for errors
-    that a restart cannot fix. `Notify` only sets a condition and records an event. `Record` only records the
+    that a restart cannot fix. `Notify` only raises the warning LogRuleTriggered. `Record` only records the
     metrics of the pattern's named groups."""
     expect_within_seconds: Annotated[int | None, _seconds_field("expectWithinSeconds")] = None
     """At least one rank must print a matching line within this many seconds after the ranks start."""

@@ -47,8 +47,8 @@ def _timeout_field(name: str) -> Any:
 class Timeouts(Schema):
     """The time that all ranks can spend in one training phase without progress before the job counts as stalled. By
     default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10 minutes for the data phase and
-    for a custom `command`). Until a rank has completed a phase 20 times, the default is 10 minutes for init and step, and
-    30 minutes for the other phases. For a custom `command`, collectives, forward passes and I/O count as progress.
+    for a custom `command`). Until a rank has completed a phase 20 times, the default is 10 minutes for init, step and
+    exit, and 30 minutes for the other phases. For a custom `command`, collectives, forward passes and I/O count as progress.
     If log output is its only signal, the longest timeout that is set applies."""
 
     init_seconds: Annotated[int | None, _timeout_field("initSeconds")] = None

@@ -111,9 +111,8 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     total_steps: Int64 = 0
     """The step at which the built-in trainer ends, or 0 if it is not known yet."""
     later_world_size: Int64 = 0
-    """The world size with which a later stage of the command trains, if that is not the size of the job."""
     needs_rank: bool = False
-    """Whether a program has crashed for lack of the variables that only workers get."""
+    """These two fields are never set. `Launch` has the ones that are used."""
     first_step: Int64 | None = None
     """The step from which a custom script resumed, if it is known."""
     relative_step: bool = False
@@ -276,7 +275,7 @@ class RestoreWait(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class WarningReason(enum.StrEnum):
-    """The warnings from ranks that the operator turns into conditions. Warnings with other reasons are only logged."""
+    """The warnings from ranks that appear in `status.warnings`. Warnings with other reasons are only logged."""
 
     STEP_SKIPPED = "StepSkipped"
     LEARNING_RATE_LOWERED = "LearningRateLowered"
