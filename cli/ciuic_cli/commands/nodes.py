@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from ciuic.protocol.units import format_duration
 from ciuic_api.verdicts import (
     NODE_RECORD_NAME,
     NODE_RECORDS,
@@ -23,7 +24,6 @@ from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError, NotFoundError
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.preflight import render_section
-from ciuic_cli.views.status import format_duration
 
 from .options import Context, Kubeconfig, Namespace, Output
 
@@ -121,7 +121,7 @@ def _print_verdicts(verdicts: Sequence[Verdict], policy: VerdictPolicy, output: 
             verdict.namespace,
             "all namespaces" if policy.affects_all_namespaces(verdict) else "its namespace",
             "no" if verdict.confirmed_at is None else "yes",
-            format_duration(max(0, (now - verdict.at).total_seconds())),
+            format_duration((now - verdict.at).total_seconds()),
             format_duration((policy.get_expiry(verdict) - now).total_seconds()),
         )
         for verdict in sorted(verdicts, key=lambda verdict: (verdict.node, verdict.namespace))

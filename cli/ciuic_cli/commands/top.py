@@ -13,6 +13,7 @@ from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from ciuic.protocol.units import format_duration
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import summarize_job
@@ -23,7 +24,6 @@ from ciuic_cli.client.usage import JobUsage, RankUsage, list_rank_usage, summari
 from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import ApiUnreachableError, CliError
 from ciuic_cli.common.output import OutputFormat, print_data
-from ciuic_cli.views.status import format_duration
 from ciuic_cli.views.usage import render_job_usage, render_rank_usage
 
 from .options import AllNamespaces, Context, Kubeconfig, Namespace, Output, describe_scope

@@ -9,7 +9,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from ciuic.protocol.units import format_bytes
+from ciuic.protocol.units import format_bytes, format_duration
 from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
@@ -86,7 +86,7 @@ def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: b
             str(job.restarts.total),
             _format_step(job),
             job.loss or "",
-            _format_age(job.created, now).split()[0] if job.created else "",
+            " ".join(_format_age(job.created, now).split()[:2]) if job.created else "",  # Only the larger unit.
         )
     causes = Table.grid(padding=(0, 2))
     causes.add_column(no_wrap=True)
@@ -329,13 +329,3 @@ def _render_command(label: str, command: str) -> Text:
 
 def _render_title(label: str, title: Text) -> Text:
     return Text.assemble((label.ljust(LABEL_WIDTH + 2), "dim"), title)
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration with at most two units, such as 42s, 3m 05s, 2h 10m or 3d 4h."""
-    total = max(int(seconds), 0)
-    for size, unit, small, small_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "m"), (60, "m", 1, "s")):
-        if total >= size:
-            rest = total % size // small
-            return f"{total // size}{unit} {rest:02d}{small_unit}" if unit != "d" else f"{total // size}d {rest}h"
-    return f"{total}s"

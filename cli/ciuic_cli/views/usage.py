@@ -5,9 +5,8 @@ from collections.abc import Mapping, Sequence
 from rich.table import Table
 from rich.text import Text
 
+from ciuic.protocol.units import format_duration
 from ciuic_cli.client.usage import JobUsage, RankUsage
-
-from .status import format_duration
 
 GIB = 2**30
 LATE_HEARTBEAT_SECONDS = 5

@@ -6,6 +6,7 @@ The cause of an occurrence is never translated, because it quotes program output
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from ciuic.protocol.units import format_duration
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, Text, suggest_command
 from ciuic_api.signatures import find_signature
@@ -169,12 +170,3 @@ def _render_remedy(alert: Alert, language: str) -> str | None:
     if alert.remedy in (None, general.en):
         return general.translate(language)
     return alert.remedy if language == "en" else f"{general.translate(language)} {alert.remedy}"
-
-
-def format_duration(seconds: int) -> str:
-    """Format a duration with at most two units, for example 42 s, 3 min 5 s or 3 d 4 h."""
-    for size, unit, small, small_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "min"), (60, "min", 1, "s")):
-        if seconds >= size:
-            rest = seconds % size // small
-            return f"{seconds // size} {unit} {rest} {small_unit}" if rest else f"{seconds // size} {unit}"
-    return f"{seconds} s"

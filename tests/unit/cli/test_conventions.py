@@ -97,7 +97,7 @@ def test_top_shows_the_worst_rank_first(monkeypatch: pytest.MonkeyPatch, api: Fa
     output = run(monkeypatch, api, "top", "tiny", "--sort-by", "idle").stdout
     _, note, _, worst, _ = (" ".join(line.split()) for line in output.splitlines())
     assert note == "No ranks are reported by: tiny-2-2"
-    assert worst == "1 gpu-02 data 39 1m 15s 0.500s 2% 70.0/80 GiB 91 C throttled: thermal"
+    assert worst == "1 gpu-02 data 39 1 min 15 s 0.500s 2% 70.0/80 GiB 91 C throttled: thermal"
     assert "has no running ranks" in run(monkeypatch, FakeApi(responses("complete")), "top", "tiny").stdout
 
 

@@ -4,9 +4,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from ciuic.protocol.units import format_duration
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.common.console import create_console
-from ciuic_cli.views.status import MAX_PODS, format_duration, format_job_line, render_job, render_job_list
+from ciuic_cli.views.status import MAX_PODS, format_job_line, render_job, render_job_list
 from tests.unit.cli.recordings import NAMES, NOW, load_recording, load_summary
 
 
@@ -24,7 +25,7 @@ def test_running_job_shows_progress() -> None:
     lines = text.splitlines()
     assert lines[0].startswith("tiny  Running  Training  for ")
     assert lines[1] == "All 2 ranks are training (attempt 1)."
-    assert "43 of 120  ━" in text and "35 %  1m 14s remaining" in text
+    assert "43 of 120  ━" in text and "35 %  1 min 14 s remaining" in text
     assert "loss 4.8121  ·  eval loss 4.9003  ·  2,153 tokens/s" in text
     assert "attempt      1, from step 0" in text
     assert "next" not in text and "failure" not in text
@@ -43,12 +44,12 @@ def test_cropped_view_shows_advice_before_pods() -> None:
 
 def test_completed_job_shows_its_recovery() -> None:
     text = render(load_summary("complete"), width=140)
-    assert "Complete  Completed  took 1m 07s" in text
+    assert "Complete  Completed  took 1 min 7 s" in text
     assert "120 of 120" in text and "100 %" in text and "remaining" not in text
     assert "attempt      2, checkpoint 55 restored" in text
     assert "restarts     1 (1 after failures, 0 after disruptions)" in text
     assert "checkpoints  120 (store), " in text
-    assert "failure      RankKilled, 30s ago, recovered in 11s" in text
+    assert "failure      RankKilled, 30 s ago, recovered in 11 s" in text
     assert "Rank 1 was killed by SIGKILL" in text and "location     rank 1, pod tiny-1-1, node node1" in text
     assert "next" not in text, "nothing is left to do for a complete job"
 
@@ -61,12 +62,12 @@ def test_restarting_job_suggests_diagnostics() -> None:
 
 def test_waiting_job_says_for_what_and_how_long() -> None:
     wait = {"kind": "Queue", "since": (NOW - timedelta(seconds=90)).isoformat()}
-    assert "waiting      1m 30s for its turn in a queue" in render(load_summary("restarting", wait=wait))
+    assert "waiting      1 min 30 s for its turn in a queue" in render(load_summary("restarting", wait=wait))
 
 
 def test_failed_job_suggests_logs() -> None:
     text = render(load_summary("crash-loop"))
-    assert "crashing  Failed  CrashLoop  took 20s" in text
+    assert "crashing  Failed  CrashLoop  took 20 s" in text
     assert "failure      RankFailed, " in text
     assert text.splitlines()[-1] == "next         kubectl deepseek logs crashing -n cli-rec --rank failed --tail 40"
 
@@ -107,10 +108,10 @@ def test_overhead_of_automatic_saves_is_shown_as_a_share_of_the_attempt() -> Non
     automatic = {"intervalSeconds": 21, "costMilliseconds": 410, "overheadPercent": "8.1"}
     body["status"].setdefault("checkpoints", {})["saves"] = {"onRequest": True, "automatic": automatic}
     text = render(summarize_job(body, []))
-    assert "automatic    saves every 21s; the last took 0.41 s; 8.1 % of this attempt so far" in text
+    assert "automatic    saves every 21 s; the last took 0.41 s; 8.1 % of this attempt so far" in text
 
 
-@pytest.mark.parametrize(("saved_in", "duration"), [(2, " (52s)"), (1, ""), (None, "")])
+@pytest.mark.parametrize(("saved_in", "duration"), [(2, " (52 s)"), (1, ""), (None, "")])
 def test_time_at_risk_never_includes_a_restart(saved_in: int | None, duration: str) -> None:
     body = load_recording("running")["job"]
     saved = {"at": (NOW - timedelta(seconds=52)).isoformat(), "attempt": saved_in, "step": 20, "tier": "automatic"}
@@ -148,7 +149,7 @@ def test_start_step_is_hidden_until_ranks_start() -> None:
 def test_suspended_job_shows_time_since_suspension() -> None:
     since = (NOW - timedelta(minutes=3)).isoformat().replace("+00:00", "Z")
     text = render(load_summary("running", state="Suspended", reason="Suspended", stateSince=since))
-    assert text.splitlines()[0] == "tiny  Suspended  Suspended  for 3m 00s"
+    assert text.splitlines()[0] == "tiny  Suspended  Suspended  for 3 min"
 
 
 def test_custom_script_without_progress_hides_steps() -> None:
@@ -168,7 +169,7 @@ def test_warnings_are_shown() -> None:
     at = "2026-11-30T23:34:12Z"
     warning = {"reason": "OperatorMismatch", "cause": message, "since": at}
     text = render(load_summary("running", warnings=[warning]))
-    assert "warning      OperatorMismatch, for 1m 00s" in text and f"cause        {message}" in text
+    assert "warning      OperatorMismatch, for 1 min" in text and f"cause        {message}" in text
     assert "next         kubectl deepseek stop tiny -n cli-rec" in text
 
 
@@ -274,13 +275,13 @@ def test_job_list_has_one_row_per_job() -> None:
         screen.print(render_job_list([load_summary("complete"), load_summary("crash-loop")], NOW))
     heading, first, second, _, cause, *_ = (line.split() for line in capture.get().splitlines())
     assert heading == ["JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS", "AGE"]
-    assert first[:3] == ["tiny", "Complete", "Completed"] and first[-2:] == ["4.6201", "1m"]
+    assert first[:3] == ["tiny", "Complete", "Completed"] and first[-3:] == ["4.6201", "1", "min"]
     assert second[:3] == ["crashing", "Failed", "CrashLoop"] and cause[:3] == ["crashing", "I", "am"]
 
 
 @pytest.mark.parametrize(
     ("seconds", "text"),
-    [(0, "0s"), (59.9, "59s"), (60, "1m 00s"), (185, "3m 05s"), (7800, "2h 10m"), (273600, "3d 4h"), (-3, "0s")],
+    [(59.9, "59 s"), (60, "1 min"), (185, "3 min 5 s"), (7800, "2 h 10 min"), (273600, "3 d 4 h"), (-3, "0 s")],
 )
 def test_durations_use_at_most_two_units(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text

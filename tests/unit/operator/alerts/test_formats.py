@@ -26,7 +26,7 @@ from ciuic_operator.alerts.formats.http import Outcome, Request, Response
 from ciuic_operator.alerts.formats.truncation import escape_markdown, truncate_utf8
 from ciuic_operator.alerts.model import Message
 from ciuic_operator.alerts.redaction import Secrets, redact, validate_secrets
-from ciuic_operator.alerts.render import format_duration, render_alert
+from ciuic_operator.alerts.render import render_alert
 from ciuic_operator.core.receivers import ReceiverType
 from tests.unit.operator.alerts.samples import (
     COMPLETE,
@@ -284,13 +284,6 @@ class TestLocales:
         assert render_alert(alert, "en").remedy == ("Remedy", "Add a GPU.")
         assert render_alert(alert, "zh").remedy == ("处理建议", f"{general.zh} Add a GPU.")
         assert render_alert(replace(alert, remedy=general.en), "zh").remedy == ("处理建议", general.zh)
-
-    @pytest.mark.parametrize(
-        ("seconds", "text"),
-        [(0, "0 s"), (59, "59 s"), (60, "1 min"), (185, "3 min 5 s"), (7800, "2 h 10 min"), (90000, "1 d 1 h")],
-    )
-    def test_duration_uses_at_most_two_units(self, seconds: int, text: str) -> None:
-        assert format_duration(seconds) == text
 
 
 class TestRedaction:
