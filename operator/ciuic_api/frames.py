@@ -1,10 +1,7 @@
 """Selects the frames of a stack trace that are worth showing to a user."""
 
 import re
-from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
+from collections.abc import Sequence
 
 # Reports keep only the last three components of a path, so the hook's subpackages appear without `ciuic/`.
 _OWN_FILE = re.compile(r"(^|/)(ciuic/(hook|ipc|system)/|ciuic_agent/)|^hook/(adapters|site)/")
@@ -12,18 +9,17 @@ _WRAPPER_FILE = re.compile(r"ciuic/hook/(fork_point|step_timing)\.py")
 _MODULE_RUNNER_FILE = re.compile(r"^<frozen runpy>|(^|/)python3\.\d+/runpy\.py")
 
 
-def hide_own_frames(frames: Sequence[T], describe: Callable[[T], str] = str) -> tuple[T, ...]:
+def hide_own_frames(frames: Sequence[str]) -> tuple[str, ...]:
     """Remove the frames of the startup hook, the agent and `python -m` from a stack whose innermost frame is first.
 
-    `describe` returns a frame as `file:line function`, with a complete or a shortened path. The innermost frame is kept
+    A frame is written as `file:line function`, with a complete or a shortened path. The innermost frame is kept
     unless it only wraps a call, because a rank that is blocked in our code must not appear to be blocked in its caller.
     The built-in trainer and the public API stay visible. The result is empty only if the stack is.
     """
     kept = []
     for depth, frame in enumerate(frames):
-        text = describe(frame)
-        is_own = _OWN_FILE.search(text) or _MODULE_RUNNER_FILE.search(text)
-        if not is_own or (depth == 0 and not is_wrapper(text)):
+        is_own = _OWN_FILE.search(frame) or _MODULE_RUNNER_FILE.search(frame)
+        if not is_own or (depth == 0 and not is_wrapper(frame)):
             kept.append(frame)
     return tuple(kept or frames[:1])
 

@@ -144,7 +144,7 @@ class StackGroup(msgspec.Struct, frozen=True):
     cpu_share: float = 0.0
     """The CPU usage of the busiest rank, where 1.0 is one core."""
     collective: str = ""
-    """The last collective that the first of the ranks called, if it was recorded."""
+    """The last collective that the ranks called, if it was recorded. If they differ, the first few are listed."""
     process: str = ""
     """Names the first of the processes in a Ray job, where `ranks` only tell their pods."""
 

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -13,13 +12,14 @@ from rich.padding import Padding
 from rich.text import Text
 
 from ciuic.protocol.units import format_bytes
-from ciuic_api.frames import hide_own_frames
 from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.records import Evidence
+from ciuic_api.records import Evidence, StackGroup
+from ciuic_api.stacks import group_stacks
 from ciuic_api.wire.agent_config import SCRATCH_PATH
+from ciuic_api.wire.messages import Collective, Stack
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import read_status
 from ciuic_cli.client.kube import Cluster
@@ -35,7 +35,6 @@ Json = dict[str, Any]
 
 RANK_FAILURE_REQUEST = 0
 """Diagnostics collected because a rank failed have this request number. Requests for stalls are numbered from 1."""
-MAX_FRAMES = 12
 MAX_LINES = 20
 TRACEBACK_HEADER = "Traceback (most recent call last):"
 MAX_PORTS = 32
@@ -50,21 +49,6 @@ STATES = {
 }
 """Describes each process state letter in /proc/PID/stat."""
 GIB = 2**30
-
-
-@dataclass(frozen=True)
-class StackGroup:
-    """A group of processes that have the same process state and stack trace."""
-
-    state: str
-    frames: tuple[str, ...]
-    """The stack frames, innermost first, or the reason why they could not be read."""
-    ranks: tuple[int, ...]
-    """The rank of each process in the group. A rank appears once per process."""
-    cpu_share: float
-    """The CPU usage of the busiest process in the group, where 1.0 is one core."""
-    calls: tuple[str, ...]
-    """The last collectives that the group's ranks called, according to the PyTorch flight recorder."""
 
 
 def show_diagnostics(
@@ -133,11 +117,19 @@ def _render_evidence(failure: Json, evidence: Evidence) -> Group:
         _render_headline(failure),
         Text("No diagnostics files were found for this failure. The operator has kept this summary.", "dim"),
     ]
-    sections = [(f"stack of rank {format_ranges(sorted(group.ranks))}", group.frames) for group in evidence.stacks]
-    sections += [(f"last lines of rank {entry.rank}", entry.lines) for entry in evidence.output]
-    for title, lines in sections:
-        parts += [Text(f"\n{title}", "bold"), Padding(Text("\n".join(lines)), (0, 0, 0, 4), expand=False)]
+    for group in evidence.stacks:
+        parts += _render_stack_group(group, suspect=_find_suspect(failure))
+    for entry in evidence.output:
+        parts += [Text(f"\nlast lines of rank {entry.rank}", "bold"), _render_indented(entry.lines)]
     return Group(*parts)
+
+
+def _render_indented(lines: Iterable[str]) -> Padding:
+    return Padding(Text("\n".join(lines)), (0, 0, 0, 4), expand=False)
+
+
+def _find_suspect(failure: Json) -> int | None:
+    return failure.get("rank") if failure["reason"] == Reason.HANG else None
 
 
 def _render_headline(failure: Json) -> Text:
@@ -225,28 +217,19 @@ def parse_diagnostics(files: Mapping[str, bytes]) -> list[Json]:
     return [last[slot] for slot in sorted(last)]
 
 
-def group_stacks(ranks: Iterable[Json]) -> list[StackGroup]:
-    """Group ranks by stack trace, smallest group first, because a rank that differs from the rest is the likely cause."""
-    by_stack: dict[tuple[str, tuple[str, ...]], list[Json]] = {}
-    for rank in ranks:
-        if "stacks" in rank:
-            by_stack.setdefault((str(rank.get("process_state", "")), _get_main_stack(rank)), []).append(rank)
-    grouped = [
-        StackGroup(
-            state=STATES.get(state, state or "exited"),
-            frames=frames,
-            ranks=tuple(sorted(int(entry["rank"]) for entry in members)),
-            cpu_share=max(float(entry.get("cpu_share", 0.0)) for entry in members),
-            calls=tuple(
-                sorted({_format_collective(entry["collectives"][-1]) for entry in members if entry.get("collectives")})
-            ),
-        )
-        for (state, frames), members in by_stack.items()
-    ]
-    return sorted(grouped, key=lambda group: (len(group.ranks), group.ranks))
+def _read_stack(process: Json) -> Stack:
+    """Return the most recently sampled stack of a process's main thread, and its last collective."""
+    frames = next((threads[0]["frames"] for threads in reversed(process["stacks"]) if threads), None)
+    return Stack(
+        rank=int(process["rank"]),
+        process_state=str(process.get("process_state", "")),
+        cpu_share=float(process.get("cpu_share", 0.0)),
+        frames=(f"its stack could not be read: {process['unread']}",) if frames is None else tuple(frames),
+        collectives=tuple(msgspec.convert(call, Collective) for call in process.get("collectives", ())[-1:]),
+    )
 
 
-def list_children(ranks: Iterable[Json]) -> list[Json]:
+def _list_children(ranks: Iterable[Json]) -> list[Json]:
     """Return the child processes of ranks, such as data loader workers, in the same format as rank entries."""
     return [
         {
@@ -258,18 +241,6 @@ def list_children(ranks: Iterable[Json]) -> list[Json]:
         for rank in ranks
         for child in rank.get("children", ())
     ]
-
-
-def _get_main_stack(rank: Json) -> tuple[str, ...]:
-    """Return the most recently sampled stack of a rank's main thread."""
-    frames = next((threads[0]["frames"] for threads in reversed(rank["stacks"]) if threads), None)
-    if frames is None:
-        return (f"its stack could not be read: {rank['unread']}",)
-    return hide_own_frames(frames)[:MAX_FRAMES]
-
-
-def _format_collective(collective: Json) -> str:
-    return f"{collective['operation']} {collective['number']}{' (completed)' if collective['completed'] else ''}"
 
 
 def format_ranges(ranks: Sequence[int]) -> str:
@@ -305,11 +276,11 @@ def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, node
         parts.append(
             Text(f"No diagnostics from {noun} {format_ranges(missing_slots)}: collection or upload failed.", "yellow")
         )
-    suspect = failure.get("rank") if failure["reason"] == Reason.HANG else None
-    parts += [part for group in group_stacks(ranks) for part in _render_stack_group(group, suspect=suspect)]
-    parts += [
-        part for group in group_stacks(list_children(ranks)) for part in _render_stack_group(group, of_children=True)
-    ]
+    suspect = _find_suspect(failure)
+    for group in group_stacks((_read_stack(rank) for rank in ranks if "stacks" in rank), suspect):
+        parts += _render_stack_group(group, suspect=suspect)
+    for group in group_stacks(map(_read_stack, _list_children(ranks))):
+        parts += _render_stack_group(group, of_children=True)
     if left_out := sum(rank.get("children_left_out", 0) for rank in ranks):
         parts.append(Text(f"\n{left_out} more child processes were not inspected.", "yellow"))
     parts += [part for rank in ranks if rank.get("exit_code") not in (None, 0) for part in _render_last_output(rank)]
@@ -324,7 +295,7 @@ def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, node
 
 
 def _render_stack_group(group: StackGroup, *, suspect: int | None = None, of_children: bool = False) -> list[Any]:
-    ranks, state = sorted({*group.ranks}), group.state
+    ranks, state = sorted({*group.ranks}), STATES.get(group.process_state, group.process_state or "exited")
     subject = f"rank {format_ranges(ranks)}" if len(ranks) == 1 else f"ranks {format_ranges(ranks)}"
     if of_children:
         subject = f"{len(group.ranks)} {'process' if len(group.ranks) == 1 else 'processes'} of {subject}"
@@ -333,9 +304,9 @@ def _render_stack_group(group: StackGroup, *, suspect: int | None = None, of_chi
     head = Text.assemble("\n", (subject, "bold"), f"  {state}")
     if suspect in ranks:
         head.append("; suspect" if len(ranks) == 1 else f"; rank {suspect} is the suspect", "bold red")
-    if group.calls:
-        head.append(f"; last collective: {' or '.join(group.calls)}", "dim")
-    return [head, Padding(Text("\n".join(group.frames)), (0, 0, 0, 4), expand=False)]
+    if group.collective:
+        head.append(f"; last collective: {group.collective}", "dim")
+    return [head, _render_indented(group.frames)]
 
 
 def _render_last_output(rank: Json) -> list[Any]:
@@ -344,8 +315,8 @@ def _render_last_output(rank: Json) -> list[Any]:
     progress = rank.get("progress") or {}
     position = f" after step {progress['step']}, in phase {progress.get('phase', '?')}" if "step" in progress else ""
     head = Text.assemble("\n", (f"rank {rank['rank']}", "bold"), f"  {outcome}{position}; its last lines:")
-    lines = "\n".join(_select_last_lines([str(line) for line in rank.get("last_lines", ())])) or "(none)"
-    return [head, Padding(Text(lines), (0, 0, 0, 4), expand=False)]
+    lines = _select_last_lines([str(line) for line in rank.get("last_lines", ())])
+    return [head, _render_indented(lines or ["(none)"])]
 
 
 def _select_last_lines(lines: list[str]) -> list[str]:

@@ -7,15 +7,11 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from ciuic_api.frames import hide_own_frames
 from ciuic_api.reasons import Reason
-from ciuic_api.records import Evidence, Failures, Incident, RankLines, StackGroup
+from ciuic_api.records import Evidence, Failures, Incident, RankLines
+from ciuic_api.stacks import group_stacks
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.messages import (
-    MAX_INSPECTED_PROCESSES,
-    Diagnostics,
-    Stack,
-)
+from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, Diagnostics
 from ciuic_operator.core.model import Agent
 from ciuic_operator.core.status import find_warning, parse_time
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
@@ -25,9 +21,6 @@ DETAILED_INCIDENTS = 8
 """Older incidents lose their evidence, and their cause is shortened."""
 SHORT_CAUSE_CHARACTERS = 200
 MAX_STACK_GROUPS = 8
-MAX_FRAMES = 12
-MAX_FRAME_CHARACTERS = 160
-MAX_NAME_CHARACTERS = 64
 MAX_OUTPUT_RANKS = 3
 
 
@@ -60,7 +53,7 @@ def select_diagnostics(incident: Incident, request_id: int, agents: Iterable[Age
 def build_evidence(bundles: Sequence[Diagnostics], suspect: int | None, ranks_per_node: int) -> Evidence:
     """Group the stack traces, and select the output of the suspect rank and of one rank of each other group."""
     limit = max(ranks_per_node, MAX_INSPECTED_PROCESSES)
-    groups = _group_stacks((stack for bundle in bundles for stack in bundle.stacks[:limit]), suspect)
+    groups = group_stacks((stack for bundle in bundles for stack in bundle.stacks[:limit]), suspect)
     output = {entry.rank: entry.lines for bundle in bundles for entry in bundle.output[:ranks_per_node]}
     candidates = (suspect, *(group.ranks[0] for group in groups if suspect not in group.ranks), *sorted(output))
     shown = [rank for rank in dict.fromkeys(candidates) if rank is not None and rank in output][:MAX_OUTPUT_RANKS]
@@ -72,30 +65,6 @@ def build_evidence(bundles: Sequence[Diagnostics], suspect: int | None, ranks_pe
         omitted_ranks=sum(len(group.ranks) for group in groups) - sum(len(group.ranks) for group in kept),
         output=tuple(RankLines(rank, output[rank]) for rank in shown),
     )
-
-
-def _group_stacks(stacks: Iterable[Stack], suspect: int | None) -> list[StackGroup]:
-    """Group equal stacks. The suspect's group is first, then the smallest, because a rank that differs is a likely cause."""
-    by_stack: dict[tuple[str, tuple[str, ...]], list[Stack]] = {}
-    for stack in sorted(stacks, key=lambda stack: stack.rank):
-        by_stack.setdefault((stack.process_state[:1], hide_own_frames(stack.frames)[:MAX_FRAMES]), []).append(stack)
-    groups = [
-        StackGroup(
-            ranks=tuple(stack.rank for stack in members),
-            process_state=state,
-            frames=tuple(frame[:MAX_FRAME_CHARACTERS] for frame in frames),
-            cpu_share=max(stack.cpu_share for stack in members),
-            collective=_describe_last_collective(members[0]),
-            process=members[0].process[:MAX_FRAME_CHARACTERS],
-        )
-        for (state, frames), members in by_stack.items()
-    ]
-    return sorted(groups, key=lambda group: (suspect not in group.ranks, len(group.ranks)))
-
-
-def _describe_last_collective(stack: Stack) -> str:
-    call = max(stack.collectives, key=lambda call: call.number, default=None)
-    return "" if call is None else f"{call.operation[:MAX_NAME_CHARACTERS]} #{call.number}"
 
 
 def update_incident(old: Incident | None, new: Incident) -> Incident:

@@ -9,7 +9,6 @@ import pytest
 from ciuic_cli.commands.diagnostics import (
     explain_missing,
     format_ranges,
-    group_stacks,
     list_failures,
     parse_diagnostics,
     render_diagnostics,
@@ -72,15 +71,12 @@ def render(entries: list[dict[str, Any]], nodes: int = 2, **failure: object) -> 
 
 
 def test_identical_stacks_are_grouped_with_outliers_first() -> None:
-    entries = group_stacks([entry for slot in HUNG for entry in slot["ranks"]])
-    assert [group.ranks for group in entries] == [(5,), (7,), (0, 1, 2, 3, 4, 6)]
-    assert entries[0].frames == ("data/[b]/reader.py:7 read",)
-    assert entries[2].frames[0] == "torch/distributed/distributed_c10d.py:2501 all_reduce"
     text = render(HUNG)
+    assert text.index("\nrank 5 ") < text.index("\nrank 7 ") < text.index("\nranks 0-4, 6 ")
     assert "Diagnostics of 8 ranks from 2 pods: s3://b/runs/tiny/diagnostics/a2" in text
     assert "rank 5  in uninterruptible sleep, 5% CPU\n    data/[b]/reader.py:7 read" in text
     assert "rank 7  stopped by a signal, 7% CPU\n    its stack could not be read: no Python" in text
-    assert "ranks 0-4, 6  sleeping, 6% CPU; last collective: all_reduce 26\n" in text
+    assert "ranks 0-4, 6  sleeping, 6% CPU; last collective: all_reduce #26\n    torch/distributed/" in text
     assert text.endswith("\n\npod 0: node load average 3.50\npod 1: memory 1.5 GiB of 4 GiB")
     faulty = {"slot": 3, "gpus": [{"gpu": 1, "xid": 95, "recovery": 1}, {"gpu": 2, "xid": 0, "recovery": 2}]}
     assert "pod 3: GPU 1: XID 95, GPU 2: the driver's recommended action is to reboot the node" in render([faulty])
