@@ -14,7 +14,7 @@ from ciuic_store.errors import ExportError
 from ciuic_store.manifest import Manifest
 from ciuic_store.pins import PinRefusedError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.selection import BEST, Selection, select_checkpoint
+from ciuic_store.selection import BEST, LATEST, Selection, select_checkpoint
 
 READER_PIN_DURATION = timedelta(hours=24)
 """The pin of a fork or an export expires after this time, in case its process is killed."""
@@ -60,12 +60,12 @@ def add_export_options(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_checkpoint(text: str) -> Selection:
-    if text == BEST:
-        return BEST
+    if text in (BEST, LATEST):
+        return text
     checkpoint = int(text) if text.isdecimal() else CheckpointId.parse(text)
     if checkpoint is None:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is not a checkpoint ID; use STEP or STEP.aATTEMPT, for example 1000.a1"
+            f"{text!r} is not a checkpoint; use {LATEST}, {BEST}, a step such as 1000, or a name such as 1000.a2"
         )
     return checkpoint
 

@@ -9,6 +9,7 @@ from ciuic_store.retention import Traits, find_best
 
 BEST = "best"
 """Selects the checkpoint with the lowest evaluation loss."""
+LATEST = "latest"
 Selection = CheckpointId | int | str | None
 
 
@@ -43,6 +44,8 @@ def select_checkpoint(run: CheckpointRepository, requested: Selection) -> Manife
             raise ExportError(
                 "the run has no checkpoint that the built-in trainer has evaluated; choose a step instead"
             )
+    elif requested == LATEST:
+        requested = None
     committed = sorted(run.list_checkpoints(), reverse=True)
     if isinstance(requested, CheckpointId):
         matches = [checkpoint for checkpoint in committed if checkpoint == requested]

@@ -19,7 +19,6 @@ from pathlib import Path, PurePath
 import msgspec
 from rich import progress
 
-from ciuic.protocol.records import CheckpointId
 from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
 from ciuic_cli.client.store import RunLocation
@@ -31,6 +30,7 @@ from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import hold_checkpoint
+from ciuic_store.selection import Selection
 from ciuic_store.shards import ShardReader
 
 CONCURRENT_FILES = 4
@@ -71,9 +71,9 @@ def _read(store: Store, entry: ObjectInfo) -> Iterator[bytes]:
 
 
 def download_checkpoint(
-    store: Store, location: RunLocation, requested: CheckpointId | int | None, destination: Path, *, force: bool
+    store: Store, location: RunLocation, requested: Selection, destination: Path, *, force: bool
 ) -> None:
-    """Download and verify a checkpoint, by default the newest one. Raises CliError, OSError or StoreError."""
+    """Download and verify a checkpoint. Raises CliError, OSError or StoreError."""
     repository = CheckpointRepository(store, location.prefix, compatibility_key="")
     if not repository.list_checkpoints():
         raise CliError(f"{location.uri} has no checkpoint; without --checkpoint, the outputs are downloaded")

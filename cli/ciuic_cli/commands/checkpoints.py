@@ -23,7 +23,7 @@ from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
 
-from .options import Context, JobName, Kubeconfig, Namespace, Output
+from .options import Context, JobName, Kubeconfig, Namespace, Output, parse_checkpoint
 
 EXPORT_MOUNT_PATH = "/ciuic-export"
 POLL_SECONDS = 0.5
@@ -33,7 +33,7 @@ app = typer.Typer(help="Save, list, verify, export, fork, pin and prune a job's 
 Run = Annotated[str | None, typer.Option(help="Use another run under the job's checkpoint.path, such as team/old-job.")]
 Step = Annotated[
     str | None,
-    typer.Option("--step", "--checkpoint", help="A step, a checkpoint such as 1000.a2, or best (default: newest)."),
+    typer.Option("--step", "--checkpoint", help="A step, a checkpoint such as 1000.a2, best or latest (the default)."),
 ]
 
 
@@ -262,11 +262,7 @@ def prune_run(
 
 
 def _build_selection(step: str | None) -> list[str]:
-    if step is None:
-        return []
-    if step != "best" and not step.isdecimal() and CheckpointId.parse(step) is None:
-        raise CliError(f"--step is {step!r}; use a step such as 1000, or a checkpoint such as 1000.a2")
-    return [f"--checkpoint={step}"]
+    return [] if step is None else [f"--checkpoint={parse_checkpoint(step)}"]
 
 
 def _is_relative_path(path: str) -> bool:

@@ -5,7 +5,6 @@ from typing import Annotated
 
 import typer
 
-from ciuic.protocol.records import CheckpointId
 from ciuic_cli.client import kube
 from ciuic_cli.client.store import locate_run, open_run_store
 from ciuic_cli.common.errors import CliError
@@ -20,9 +19,8 @@ from .options import (
     StorePath,
     StoreSecret,
     build_store_settings,
+    parse_checkpoint,
 )
-
-LATEST = "latest"
 
 
 def download_results(
@@ -31,7 +29,7 @@ def download_results(
         Path | None, typer.Argument(file_okay=False, help="The directory to write to (default: ./NAME).")
     ] = None,
     checkpoint: Annotated[
-        str | None, typer.Option(help="Download a checkpoint instead: latest, a step, or a name such as 1000.a2.")
+        str | None, typer.Option(help="Download a checkpoint instead: latest, best, a step, or a name such as 1000.a2.")
     ] = None,
     attempt: Annotated[
         int | None, typer.Option(min=1, help="The attempt whose outputs to download (default: the last with outputs).")
@@ -52,7 +50,7 @@ def download_results(
     """
     if checkpoint is not None and attempt is not None:
         raise CliError("--attempt selects outputs, so it cannot be combined with --checkpoint; remove one of them")
-    requested = None if checkpoint is None else _parse_checkpoint(checkpoint)
+    requested = None if checkpoint is None else parse_checkpoint(checkpoint)
     cluster = kube.connect(kubeconfig, context, namespace)
     location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
     destination = destination or Path(name)
@@ -63,11 +61,3 @@ def download_results(
             results.download_outputs(store, location, attempt, destination, force=force)
         else:
             results.download_checkpoint(store, location, requested, destination, force=force)
-
-
-def _parse_checkpoint(text: str) -> CheckpointId | int | None:
-    """Return a checkpoint or a step, or None for the newest checkpoint."""
-    requested = int(text) if text.isdecimal() else CheckpointId.parse(text)
-    if requested is None and text != LATEST:
-        raise CliError(f"--checkpoint is {text!r}; use {LATEST}, a step such as 1000, or a name such as 1000.a2")
-    return requested

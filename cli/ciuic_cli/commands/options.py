@@ -1,5 +1,6 @@
 """The arguments and options that several subcommands share."""
 
+import argparse
 import re
 import sys
 from pathlib import Path
@@ -7,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.common.console import print_hint
@@ -42,6 +44,16 @@ def build_store_settings(path: str | None, secret: str | None, endpoint: str | N
         raise CliError(f"--store is {path!r}; use s3://BUCKET/PREFIX or pvc://CLAIM/PREFIX")
     settings = {"path": path, "run": run, "secretName": secret, "s3": {"endpoint": endpoint} if endpoint else None}
     return {name: value for name, value in settings.items() if value}
+
+
+def parse_checkpoint(text: str) -> CheckpointId | int | str | None:
+    """Parse the value of --checkpoint as the store command does. Raises CliError."""
+    from ciuic_store import run_options  # The store's modules are slow to import.
+
+    try:
+        return run_options.parse_checkpoint(text)
+    except argparse.ArgumentTypeError as error:
+        raise CliError(str(error)) from error
 
 
 def describe_scope(cluster: Cluster, all_namespaces: bool) -> str:
