@@ -29,7 +29,7 @@ from ciuic_api.status.job import State
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 from ciuic_store.run_archive import RunArchive, Segment
 
-from .job_summary import JobSummary, Pod, summarize_job
+from .job_summary import JobSummary, Pod, is_suspended, summarize_job
 from .kube import Cluster, Json
 from .store import RunLocation, open_run_store
 
@@ -307,8 +307,7 @@ class JobLog:
     def _has_ended(self) -> bool:
         if self.job is None:
             return True
-        is_stopped = self.job.state == State.SUSPENDED and (self._body["spec"].get("runPolicy") or {}).get("suspend")
-        return self.job.is_finished or bool(is_stopped)
+        return self.job.is_finished or (self.job.state == State.SUSPENDED and is_suspended(self._body))
 
     def _wait_for_pod_status(self) -> None:
         """Wait a bounded time until the status of the pods has caught up with the job.

@@ -30,7 +30,6 @@ Json = Mapping[str, Any]
 @dataclass(frozen=True, kw_only=True)
 class Pod:
     name: str
-    uid: str
     slot: int
     incarnation: int
     node: str
@@ -136,7 +135,7 @@ def _is_active(pod: Json) -> bool:
 
 
 def _is_retry_pending(job: Json, status: PublicStatus) -> bool:
-    if status.state is not State.FAILED or (job.get("spec", {}).get("runPolicy") or {}).get("suspend"):
+    if status.state is not State.FAILED or is_suspended(job):
         return False
     metadata = job["metadata"]
     generation = metadata.get("generation", 0)
@@ -168,6 +167,11 @@ def get_manual_exclusions(job: Json) -> list[str]:
     return list(parse_node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))
 
 
+def is_suspended(job: Json) -> bool:
+    """Return whether the spec asks for a suspension. The job may not have stopped yet."""
+    return bool((job.get("spec", {}).get("runPolicy") or {}).get("suspend"))
+
+
 def has_watchdog(job: Json) -> bool:
     """Return whether the watchdog is enabled, so that the job is restarted after failures."""
     labels = job["metadata"].get("labels") or {}
@@ -182,7 +186,6 @@ def _parse_pod(body: Json) -> Pod:
     state, restarts = container.get("state") or {}, container.get("restartCount", 0)
     return Pod(
         name=metadata["name"],
-        uid=metadata["uid"],
         slot=parse_slot_label(labels.get(LABEL_SLOT)),
         incarnation=int(labels.get(LABEL_INCARNATION, -1)),
         node=(body.get("spec") or {}).get("nodeName", ""),

@@ -1,6 +1,5 @@
 """The `checkpoints` subcommands, which save, list, verify, export, fork, pin and prune the checkpoints of a job's run."""
 
-import enum
 import getpass
 import re
 import time
@@ -14,10 +13,12 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_api import names
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, RetentionPolicy
 from ciuic_api.status.saves import SaveOutcome, SaveRequest
+from ciuic_api.training.spec import ExportDtype
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import read_status
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.liveness import OperatorMonitor
+from ciuic_cli.client.store import RunLocation
 from ciuic_cli.client.store_pod import query_store, run_store_command
 from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import CliError
@@ -35,13 +36,6 @@ Step = Annotated[
     str | None,
     typer.Option("--step", "--checkpoint", help="A step, a checkpoint such as 1000.a2, best or latest (the default)."),
 ]
-
-
-class Dtype(enum.StrEnum):
-    BF16 = "bf16"
-    FP16 = "fp16"
-    FP32 = "fp32"
-    FP8 = "fp8"
 
 
 @app.command("save")
@@ -127,7 +121,7 @@ def export_checkpoint(
     ],
     step: Step = None,
     dtype: Annotated[
-        Dtype | None, typer.Option(help="Data type of the weights (default: as pretrained, or bf16).")
+        ExportDtype | None, typer.Option(help="Data type of the weights (default: as pretrained, or bf16).")
     ] = None,
     data: Annotated[
         str | None,
@@ -271,16 +265,13 @@ def _is_relative_path(path: str) -> bool:
 
 def _locate_run(job: Json, run: str | None) -> str:
     """Return the URI of a run under the job's checkpoint path, by default that of the job's own run."""
-    metadata, checkpoint = job["metadata"], job["spec"].get("checkpoint") or {}
-    path = checkpoint.get("path") or metadata.get("annotations", {}).get(names.ANNOTATION_CHECKPOINT_PATH)
-    if not path:
-        raise CliError(
-            f"job {metadata['name']} has no checkpoint.path, so the operator does not manage its checkpoints"
-        )
+    location = RunLocation.from_job(job)
+    if location is None:
+        name = job["metadata"]["name"]
+        raise CliError(f"job {name} has no checkpoint.path, so the operator does not manage its checkpoints")
     if run is not None and not (re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,255}", run) and _is_relative_path(run)):
         raise CliError(f"{run!r} is not the name of a run; use a name such as team-a/moe-16b")
-    run = run or checkpoint.get("run") or names.default_run(metadata["namespace"], metadata["name"])
-    return f"{path.rstrip('/')}/{run}"
+    return f"{location.path}/{run or location.run}"
 
 
 def _run_action(

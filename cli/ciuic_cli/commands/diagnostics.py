@@ -13,7 +13,7 @@ from rich.text import Text
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
-from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHECKPOINT_PATH
+from ciuic_api.names import AGENT_PYTHON
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.records import Evidence, StackGroup
@@ -193,8 +193,7 @@ def explain_missing(job: Json, failure: Json) -> str:
     """Explain why neither the store nor the pods have diagnostics for a failure."""
     if failure["reason"] == Reason.NO_PROGRESS:
         return "the pods have not collected diagnostics for the stall yet; try again in a few seconds"
-    path = (job["spec"].get("checkpoint") or {}).get("path")
-    stored = path or ANNOTATION_CHECKPOINT_PATH in (job["metadata"].get("annotations") or {})
+    stored = RunLocation.from_job(job) is not None
     cause = "the upload to the store failed" if stored else "nothing was uploaded because checkpoint.path is not set"
     return (
         f"no diagnostics exist for the failure at {failure['at']}: either {failure['reason']} produces none, or the"

@@ -19,6 +19,7 @@ from ciuic_cli.client.job_summary import (
     JobSummary,
     describe_excluded_nodes,
     get_manual_exclusions,
+    is_suspended,
     read_status,
     summarize_job,
 )
@@ -69,7 +70,7 @@ def _wait_until_stopped(cluster: Cluster, name: str, timeout_seconds: int) -> Jo
         operator.print_change()
         body = cluster.get_job(name)
         job = summarize_job(body, [])
-        if not _is_suspended(body):
+        if not is_suspended(body):
             raise CliError(f"{name} was resumed before it had stopped")
         if job.state == State.SUSPENDED or job.state in TERMINAL:
             return job
@@ -155,7 +156,7 @@ def restart_job(
     if new_run or same_run or summary.reason == Reason.RUN_HAS_OTHER_SETTINGS:
         _choose_run(cluster, job, new_run=new_run, same_run=same_run)
         return
-    if summary.state == State.FAILED and not _is_suspended(job):
+    if summary.state == State.FAILED and not is_suspended(job):
         cluster.restart(job)
         out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
         print_watch_hint(cluster, name)
@@ -267,19 +268,15 @@ def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
         out.print(Text(f"--undo does not remove the operator's automatic exclusion: {automatic}"), soft_wrap=True)
 
 
-def _is_suspended(job: Json) -> bool:
-    return bool((job["spec"].get("runPolicy") or {}).get("suspend"))
-
-
 def _set_suspended(cluster: Cluster, name: str, suspended: bool) -> bool:
     """Set `runPolicy.suspend`, and return whether that has changed it."""
     job = cluster.get_job(name)
     state = read_status(job).state
-    if state == State.FAILED and not _is_suspended(job):
+    if state == State.FAILED and not is_suspended(job):
         raise CliError(f"{name} has failed; `kubectl deepseek restart {name}{format_options(cluster)}` retries it")
     if state == State.COMPLETE:
         raise CliError(f"{name} has finished ({state}); there is nothing to {'stop' if suspended else 'resume'}")
-    if _is_suspended(job) is suspended:
+    if is_suspended(job) is suspended:
         return False
     try:
         cluster.suspend(job, suspended)

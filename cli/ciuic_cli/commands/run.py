@@ -37,7 +37,7 @@ from ciuic_api.wire.agent_config import get_code_key
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Cluster, Json
-from ciuic_cli.client.liveness import OperatorMonitor
+from ciuic_cli.client.liveness import OperatorMonitor, warn_unless_operator_runs
 from ciuic_cli.client.store import RunLocation, open_run_store
 from ciuic_cli.common.console import err, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
@@ -153,7 +153,7 @@ def run_project(
     print_hint(f"Created job {name} in namespace {cluster.namespace}: {_describe_job(job, selection)}.")
     if detach:
         print(name)
-        OperatorMonitor(cluster).print_change()
+        warn_unless_operator_runs(cluster)
         _print_commands(cluster, name, {"follow": "logs --follow", "stop": "stop"})
         return
     raise typer.Exit(_follow(cluster, name))
@@ -284,7 +284,7 @@ class ProgressReporter:
     def describe_changes(self, job: JobSummary) -> str | None:
         texts: dict[str, str] = {}
         # The state's message may name a failure so briefly that no poll sees it.
-        failure = job.failure_history[-1] if job.failure_history else None
+        failure = job.last_failure
         if failure is not None and not job.is_finished:
             texts[f"failure {failure.attempt}"] = f"Attempt {failure.attempt} ended: {_describe_problem(failure)}"
         is_explained = failure is not None and job.state == State.RESTARTING and job.reason == failure.reason

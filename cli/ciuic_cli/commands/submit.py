@@ -24,7 +24,7 @@ from ciuic_api.schema import QUANTITY, Quantity, find_range_errors, without_null
 from ciuic_api.spec.defaults import add_defaults, has_store_in_metadata, read_recorded_defaults
 from ciuic_api.spec.host_memory import read_limit_per_rank, read_snapshot_space
 from ciuic_api.spec.job import Accelerator, JobSpec
-from ciuic_api.spec.loader import load_documents as documents_of
+from ciuic_api.spec.loader import load_documents
 from ciuic_api.spec.validation import (
     find_missing_store_error,
     find_pod_errors,
@@ -38,7 +38,7 @@ from ciuic_api.training.memory_estimate import Estimate, MemoryBudget, estimate_
 from ciuic_api.training.snapshot_layout import choose_snapshot_layout
 from ciuic_api.training.spec import Training
 from ciuic_cli.client import kube
-from ciuic_cli.client.job_summary import has_watchdog, read_status
+from ciuic_cli.client.job_summary import has_watchdog, is_suspended, read_status
 from ciuic_cli.client.kube import PATHS, Cluster
 from ciuic_cli.client.liveness import warn_unless_operator_runs
 from ciuic_cli.common.console import out, print_hint, print_warning
@@ -191,7 +191,7 @@ def _retry_finished_job(cluster: Cluster, before: Json) -> None:
         return
     elif status.reason == Reason.RUN_HAS_OTHER_SETTINGS:
         print_hint(f"Job {name} is not retried. {status.message}")
-    elif (job["spec"].get("runPolicy") or {}).get("suspend"):
+    elif is_suspended(job):
         print_hint(f"Job {name} is not retried, because runPolicy.suspend is true.")
     else:
         cluster.restart(job)
@@ -204,7 +204,7 @@ def parse_submission(text: str, file: str) -> Submission:
         command = f"kubectl deepseek run -- {interpreter} {shlex.quote(file)}"
         raise CliError(f"{file} is a script, not a YAML manifest; to run it as a job, use `{command}`")
     try:
-        documents = [_validate_document(document, file) for document in documents_of(text)]
+        documents = [_validate_document(document, file) for document in load_documents(text)]
     except ValueError as error:
         raise CliError(f"{file} {error}") from error
     warnings: list[str] = []
