@@ -79,7 +79,7 @@ def _list_names(parameter: Any, values: dict[str, str]) -> list[str]:
     try:
         if parameter.name == "context":
             return kube.list_contexts(kubeconfig)
-        if parameter.name not in ("name", "namespace", "node", "nodes"):
+        if parameter.name not in ("name", "namespace", "node"):
             return []
         cluster = kube.connect(kubeconfig, values.get("context"), values.get("namespace"))
         if parameter.name == "name":

@@ -24,7 +24,7 @@ from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
 
-from .options import Context, JobName, Kubeconfig, Namespace, Output, parse_checkpoint
+from .options import Context, JobName, Kubeconfig, Namespace, Output, format_options, parse_checkpoint
 
 EXPORT_MOUNT_PATH = "/ciuic-export"
 POLL_SECONDS = 0.5
@@ -71,7 +71,7 @@ def _wait_for_save(cluster: Cluster, name: str, request_id: str, timeout_seconds
         time.sleep(POLL_SECONDS)
     raise CliError(
         f"the checkpoint of {name} was not stored within {timeout_seconds} s; the request remains, and"
-        f" `kubectl deepseek status {name}{cluster.options}` shows the newest checkpoint"
+        f" `kubectl deepseek status {name}{format_options(cluster)}` shows the newest checkpoint"
     )
 
 

@@ -37,6 +37,7 @@ def api() -> FakeApi:
     )
     record = build_record("x", "tiny", job["metadata"]["uid"], Part.RANKS, RankTable(time.time(), 1, pods))
     answers[f"GET {JOBS}/namespaces/x/{RECORD_PLURAL}/tiny.ranks"] = (200, record)
+    answers["GET /api/v1/nodes"] = (200, {"items": [{"metadata": {"name": "gpu-01"}, "status": {}}]})
     answers[f"GET {JOBS}/deepseekjobs"] = (200, {"items": [job]})
     return FakeApi(answers)
 
@@ -140,6 +141,7 @@ def test_version_works_with_and_without_access_to_the_operator(monkeypatch: pyte
         ("list -o ", "table json yaml :4"),
         ("list --output=y", "yaml :4"),
         ("submit ", ":0"),
+        ("run --nodes ", ":4"),
     ],
 )
 def test_completion(monkeypatch: pytest.MonkeyPatch, api: FakeApi, line: str, expected: str) -> None:
