@@ -1,7 +1,7 @@
 """The base class and the validation helpers for API models."""
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Any, Self
@@ -112,6 +112,22 @@ def find_range_errors(value: Schema) -> Iterator[str]:
             isinstance(field, int | float) and "minimum" in extra and not extra["minimum"] <= field <= extra["maximum"]
         ):
             yield extra["x-kubernetes-validations"][0]["message"]
+
+
+def format_field_path(parts: Iterable[int | str]) -> str:
+    """Join field names and list indexes to a path such as `spec.alerts[0].receiver`."""
+    return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in parts).removeprefix(".")
+
+
+def describe_invalid_field(problem: Mapping[str, Any], *parents: str) -> str:
+    """Describe an entry of `ValidationError.errors()` with its field and value. `parents` is the path of the model."""
+    field, detail = format_field_path((*parents, *problem["loc"])), str(problem["msg"]).removeprefix("Value error, ")
+    if not field:
+        return detail
+    if problem["type"] == "missing":
+        return f"{field} is missing"
+    value = repr(problem["input"])
+    return f"{field} is {value if len(value) <= 80 else f'{value[:77]}...'}: {detail[:1].lower()}{detail[1:]}"
 
 
 def without_nulls(value: Any) -> Any:

@@ -22,7 +22,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import pydantic
 
@@ -32,6 +32,7 @@ from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, r
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
 from ciuic.ipc.rank_env import RankEnv, RankEnvError
 from ciuic.system import ptrace
+from ciuic_api.schema import describe_invalid_field
 from ciuic_api.spec.elastic import find_partition_error
 from ciuic_api.training import deepspeed_config
 from ciuic_api.training.deepspeed_config import DeepSpeed
@@ -121,7 +122,7 @@ def read_training(
         except (OSError, pydantic.ValidationError) as error:
             detail = str(error)
             if isinstance(error, pydantic.ValidationError):
-                detail = "; ".join(map(_format_validation_error, error.errors()))
+                detail = "; ".join(map(describe_invalid_field, error.errors()))
             raise ConfigurationError(
                 f"{config_map.key} of ConfigMap {config_map.name} is not a valid DeepSpeed configuration: {detail}"
             ) from error
@@ -132,11 +133,6 @@ def read_training(
     if env.elastic_world_sizes is not None and (problem := find_partition_error(training, env.local_world_size)):
         raise ConfigurationError(problem)
     return training.with_deepspeed_overrides(env.full_world_size)
-
-
-def _format_validation_error(error: Mapping[str, Any]) -> str:
-    location = ".".join(map(str, error["loc"]))
-    return f"{location}: {error['msg']}" if location else str(error["msg"])
 
 
 def stand_by(directory: Path, modules: Sequence[str]) -> None:

@@ -20,7 +20,14 @@ from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG, MAX_JOB_NAME
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers import find_scheduling_errors
-from ciuic_api.schema import QUANTITY, Quantity, find_range_errors, without_nulls
+from ciuic_api.schema import (
+    QUANTITY,
+    Quantity,
+    describe_invalid_field,
+    find_range_errors,
+    format_field_path,
+    without_nulls,
+)
 from ciuic_api.spec.defaults import add_defaults, has_store_in_metadata, read_recorded_defaults
 from ciuic_api.spec.host_memory import read_limit_per_rank, read_snapshot_space
 from ciuic_api.spec.job import Accelerator, JobSpec
@@ -373,8 +380,7 @@ def _format_error(problem: Mapping[str, Any]) -> str:
         return f"{prefix}: write a quantity, for example 500G or 500Gi"
     if problem["input"] == "auto":  # This is common in configs for the Hugging Face Trainer, which fills it in.
         return f"{prefix}: auto is not supported for this field; write a number, or remove it"
-    detail = problem["msg"].removeprefix("Value error, ")
-    return f"{prefix}: {detail[0].lower()}{detail[1:]}"
+    return describe_invalid_field(problem, "spec")
 
 
 def _split_arguments(text: object) -> list[str]:
@@ -432,7 +438,7 @@ def _model_of(annotation: Any) -> type[BaseModel] | None:
 
 
 def _format_path(location: Iterable[int | str]) -> str:
-    return "spec" + "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
+    return format_field_path(("spec", *location))
 
 
 def suggest_spec_path(document: Json) -> str:

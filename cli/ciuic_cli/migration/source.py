@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic.alias_generators import to_camel
 
-from ciuic_api.schema import without_nulls
+from ciuic_api.schema import describe_invalid_field, without_nulls
 from ciuic_cli.common.errors import CliError
 
 Json = dict[str, Any]
@@ -75,8 +75,4 @@ def parse_pytorch_job(document: Json) -> PyTorchJob:
     try:
         return PyTorchJob.model_validate(without_nulls(document))
     except ValidationError as error:
-        problem = error.errors()[0]
-        path = ".".join(map(str, problem["loc"]))
-        if problem["type"] == "missing":
-            raise CliError(f"{path} of the PyTorchJob is missing; add it") from error
-        raise CliError(f"{path} of the PyTorchJob is {problem['input']!r:.80}: {problem['msg']}") from error
+        raise CliError(f"the PyTorchJob is invalid: {describe_invalid_field(error.errors()[0])}; correct it") from error

@@ -23,6 +23,7 @@ from ciuic_api import names
 from ciuic_api.reasons import Reason
 from ciuic_api.records import AcceptedSpec
 from ciuic_api.schedulers import ANNOTATION_PREFIXES, find_scheduling_errors
+from ciuic_api.schema import describe_invalid_field
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3, Checkpoint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.validation import find_trainer_container
@@ -241,15 +242,9 @@ def _parse_spec(raw_spec: Any) -> tuple[JobSpec | None, tuple[str, ...], str]:
 def _format_validation_error(error: ValidationError) -> str:
     """Format the first validation error as a message with the field, its value, the problem and the remedy."""
     first = error.errors(include_url=False)[0]
-    field = ".".join(["spec", *(str(part) for part in first["loc"])])
     more = f" (and {error.error_count() - 1} more)" if error.error_count() > 1 else ""
-    detail = first["msg"].removeprefix("Value error, ")
-    detail = detail[:1].lower() + detail[1:]
-    if first["type"] == "missing":
-        return f"{field} is missing{more}; add it and apply the job again"
-    value = repr(first["input"])
-    value = value if len(value) <= 80 else f"{value[:77]}..."
-    return f"{field} is {value}: {detail}{more}; change it and apply the job again"
+    action = "add" if first["type"] == "missing" else "change"
+    return f"{describe_invalid_field(first, 'spec')}{more}; {action} it and apply the job again"
 
 
 def _resolve_checkpoint(

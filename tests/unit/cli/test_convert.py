@@ -124,7 +124,7 @@ def test_pod_settings_with_other_defaults_keep_their_effect() -> None:
         (manifest(replica(command="python a.py")), r"Master.template.spec.containers\[0\].command .* write a list"),
         (manifest(replica(image=None)), "with an image"),
         (manifest(replica(0)), "has no replicas"),
-        (manifest({}), "Master.template of the PyTorchJob is missing"),
+        (manifest({}), "Master.template is missing"),
     ],
 )
 def test_invalid_manifest_is_explained(source: Json, message: str) -> None:

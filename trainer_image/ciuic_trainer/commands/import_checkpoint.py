@@ -24,7 +24,7 @@ from ciuic.snapshots.resharding import PARTITIONED, Layout, iter_partitions
 from ciuic.snapshots.shard_format import ShardIdentity, build_layout
 from ciuic.snapshots.snapshot import Snapshot
 from ciuic_api import KIND
-from ciuic_api.schema import without_nulls
+from ciuic_api.schema import describe_invalid_field, without_nulls
 from ciuic_api.spec.loader import load_documents
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
@@ -135,11 +135,7 @@ def _read_training(job: Path) -> Training:
         )
         return Training.model_validate(without_nulls(document["spec"]["training"]))
     except pydantic.ValidationError as error:
-        first = error.errors()[0]
-        field = ".".join(str(part) for part in ("spec.training", *first["loc"]))
-        raise ExportError(
-            f"{job}: {field} is {first['input']!r}: {first['msg'].removeprefix('Value error, ')}"
-        ) from error
+        raise ExportError(f"{job}: {describe_invalid_field(error.errors()[0], 'spec', 'training')}") from error
     except OSError as error:
         raise ExportError(f"{job} cannot be read: {error.strerror}") from error
     except (ValueError, LookupError, TypeError, AttributeError, StopIteration) as error:
