@@ -3,10 +3,7 @@
 Kubernetes requires a structural schema, so references are inlined, and titles and nullable `anyOf` wrappers are removed.
 """
 
-import json
 from typing import Any
-
-from pydantic.json_schema import GenerateJsonSchema
 
 from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import MAX_JOB_NAME
@@ -77,7 +74,7 @@ def to_structural_schema(node: dict[str, Any], definitions: dict[str, Any]) -> d
 
 
 def model_schema(model: type[Schema]) -> dict[str, Any]:
-    raw = model.model_json_schema(by_alias=True, mode="validation", schema_generator=GenerateJsonSchema)
+    raw = model.model_json_schema(by_alias=True, mode="validation")
     return to_structural_schema(raw, raw.get("$defs", {}))
 
 
@@ -189,11 +186,3 @@ def _define_resource(kind: str, plural: str, scope: str, schema: dict[str, Any])
             "versions": [{"name": VERSION, "served": True, "storage": True, "schema": {"openAPIV3Schema": schema}}],
         },
     }
-
-
-def main() -> None:
-    print(json.dumps(custom_resource_definition(), indent=1, ensure_ascii=False))
-
-
-if __name__ == "__main__":
-    main()
