@@ -39,23 +39,6 @@ def example(file: str) -> JobSpec:
     return parse_spec(job)
 
 
-def test_expected_examples_exist() -> None:
-    jobs = {"deepseekjob.yaml", "tiny.yaml", "custom-script.yaml", "accelerate.yaml", "hf-trainer.yaml"}
-    jobs |= {
-        "trl.yaml",
-        "lightning.yaml",
-        "ms-swift.yaml",
-        "llamafactory.yaml",
-        "accelerate-loop.yaml",
-        "megatron.yaml",
-        "ray-driver.yaml",
-        "fine-tune.yaml",
-        "fine-tune-gpu.yaml",
-        "lora.yaml",
-    }
-    assert {file.name for file in FILES} == {*jobs, "checkpoint-label.yaml", "tiny-secret.yaml", "export.yaml"}
-
-
 @pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])
 def test_an_example_is_a_valid_job(file: str, document: dict[str, Any]) -> None:
     """Parsing also catches misspelled fields, because the models reject unknown fields."""

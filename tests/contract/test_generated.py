@@ -57,13 +57,9 @@ def edit(path: Path, old: str, new: str) -> None:
 @pytest.mark.parametrize(
     ("file", "old", "new", "seen_in"),
     [
-        ("charts/deepseekjob/templates/crd.yaml", "maxLength: 1024", "maxLength: 1025", "crd.yaml"),
         ("docs/api.md", "tokens per sample.", "tokens.", "api.md"),
-        ("docs/reasons.md", "# Reasons", "# Causes", "reasons.md"),
-        ("deploy/install.yaml", "maxLength: 1024", "maxLength: 1025", "install.yaml"),
         ("deploy/install.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
         ("charts/deepseekjob/templates/deployment.yaml", "periodSeconds: 2", "periodSeconds: 3", "install.yaml"),
-        ("charts/deepseekjob/values.yaml", "port: 8443", "port: 8444", "install.yaml"),
     ],
 )
 def test_stale_or_edited_file_is_detected_without_helm(

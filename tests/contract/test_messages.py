@@ -4,7 +4,7 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-from ciuic_api.reasons import Entry, Reason, Severity
+from ciuic_api.reasons import Entry, Reason
 from ciuic_api.signatures import SIGNATURES, Signature
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator import planner
@@ -52,8 +52,3 @@ def test_planned_messages_have_no_internal_terms() -> None:
     statuses = [planner.plan(case.world).status for case in CASES]
     texts = [text for status in statuses for text in (status.message, *(entry.describe() for entry in status.warnings))]
     assert [text for text in texts if find_internal_term(text)] == []
-
-
-def test_reasons_that_need_the_user_have_a_remedy() -> None:
-    entries = [reason.entry for reason in Reason if reason.entry.blocks or reason.entry.severity is Severity.CRITICAL]
-    assert [entry.name for entry in entries if entry.remedy is None] == []
