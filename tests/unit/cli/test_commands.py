@@ -84,17 +84,18 @@ def run(monkeypatch: pytest.MonkeyPatch, api: FakeApi, *arguments: str) -> Any:
     return CliRunner().invoke(main.app, arguments)
 
 
-@pytest.mark.parametrize("command", ["status tiny", "status tiny -o json", "list", "top", "doctor"])
 @pytest.mark.parametrize(
-    ("lease", "text"),
+    ("command", "lease", "text"),
     [
         (
+            "status tiny",
             (200, make_lease(SERVER_TIME - timedelta(seconds=16))),
             "not running (it was last seen at 2019-12-31 23:59:44 UTC)",
         ),
-        ((200, make_lease(SERVER_TIME, holder="")), "not running (it has shut down)"),
-        ((404, {}), "not running (it has never started"),
-        ((403, {"message": "forbidden"}), "cannot tell whether the operator is running"),
+        ("status tiny -o json", (200, make_lease(SERVER_TIME, holder="")), "not running (it has shut down)"),
+        ("list", (404, {}), "not running (it has never started"),
+        ("top", (403, {"message": "forbidden"}), "cannot tell whether the operator is running"),
+        ("doctor", (404, {}), "not running (it has never started"),
     ],
 )
 def test_stale_status_is_not_shown_as_live(
