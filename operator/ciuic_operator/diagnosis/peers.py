@@ -48,6 +48,9 @@ def _map_addresses(world: World) -> dict[str, int]:
     return {address: slot for address, slot in owners if counts[address] == 1}
 
 
+def get_pod_ip(report: Report) -> str:
+    return (report.rendezvous or "").rpartition(":")[0].strip("[]")
+
+
 def _list_addresses(report: Report) -> set[str]:
-    pod_ip = (report.rendezvous or "").rpartition(":")[0].strip("[]")
-    return {pod_ip, *(report.preflight.addresses if report.preflight is not None else ())} - {""}
+    return {get_pod_ip(report), *(report.preflight.addresses if report.preflight is not None else ())} - {""}

@@ -19,6 +19,7 @@ from ciuic_operator.core.model import World
 
 from .faults import Fault, signal_name
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
+from .peers import get_pod_ip
 
 CAUSE_WINDOW_SECONDS = 60.0
 """An actor that died longer than this before the driver failed is not taken for the cause."""
@@ -69,15 +70,11 @@ def _find_failed_actor(world: World, report: Report, fault: Fault) -> tuple[int 
             return slot, actor
     if named is None:
         return None
-    slots = [slot for slot, other in world.reports.items() if _get_address(other) == named.address]
+    slots = [slot for slot, other in world.reports.items() if get_pod_ip(other) == named.address]
     for _, slot, actor in deaths:
         if named.has_died and actor.pid == named.pid and (slot in slots or not slots):
             return slot, actor
     return (slots[0] if len(slots) == 1 else None), named
-
-
-def _get_address(report: Report) -> str:
-    return (report.rendezvous or "").rpartition(":")[0]
 
 
 def find_suspect_actor(stacks: Sequence[Stack]) -> Suspect | None:
