@@ -62,7 +62,7 @@ def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | 
         return wait_for_checkpoint(world, assessment, summary, state=State.SUSPENDING, reason=reason)
     message = join_sentences(summary, assessment.message, "Deleting the pods.")
     actions: tuple[Action, ...] = tuple(
-        DeletePod(name=pod.name, uid=pod.uid, message="the job is suspended") for pod in remaining
+        DeletePod(name=pod.name, uid=pod.uid, message=f"the job releases its pods ({cause})") for pod in remaining
     )
     if remaining and assessment.outcome is Outcome.IMPOSSIBLE:
         actions += (EmitEvent(reason=reason, message=message, is_problem=True),)
