@@ -91,8 +91,10 @@ def build(layout: Layout, target: Target, destination: Path) -> None:
 def download_source(module: tuple[str, str], directory: Path) -> Path:
     """Download a Go module into a temporary module cache and return its source directory."""
     environment = os.environ | {"GOMODCACHE": str(directory / "mod"), "GOFLAGS": "-modcacherw"}
-    command = ["go", "mod", "download", "-json", f"{module[0]}@v{module[1]}"]
-    done = subprocess.run(command, check=True, capture_output=True, text=True, cwd=directory, env=environment)
+    layout = Layout.from_environment()
+    with locking.exclusive(layout, "go-lock"):
+        command = [str(_ensure_toolchain(layout)), "mod", "download", "-json", f"{module[0]}@v{module[1]}"]
+        done = subprocess.run(command, check=True, capture_output=True, text=True, cwd=directory, env=environment)
     return Path(json.loads(done.stdout)["Dir"])
 
 
