@@ -1086,7 +1086,7 @@ spec:
                     type: string
                     description: The precision of the forward and backward passes. `auto` selects bf16 on accelerators and
                       fp32 on CPUs. `fp16` uses dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere,
-                      on NVIDIA Ada, Hopper or later; other devices fall back to bf16 and set the PrecisionUnavailable condition.
+                      on NVIDIA Ada, Hopper or later; other devices fall back to bf16 and raise the warning PrecisionUnavailable.
                       Master weights and optimizer state are always fp32.
                     default: auto
                     enum:
@@ -1923,9 +1923,9 @@ spec:
                     description: The time that all ranks can spend in one training phase without progress before the job counts
                       as stalled. By default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10
                       minutes for the data phase and for a custom `command`). Until a rank has completed a phase 20 times,
-                      the default is 10 minutes for init and step, and 30 minutes for the other phases. For a custom `command`,
-                      collectives, forward passes and I/O count as progress. If log output is its only signal, the longest
-                      timeout that is set applies.
+                      the default is 10 minutes for init, step and exit, and 30 minutes for the other phases. For a custom
+                      `command`, collectives, forward passes and I/O count as progress. If log output is its only signal,
+                      the longest timeout that is set applies.
                     default: {}
                     properties:
                       initSeconds:
@@ -2012,8 +2012,8 @@ spec:
                         action:
                           type: string
                           description: The action to take when the rule triggers. `Restart` restarts the ranks. `Fail` fails
-                            the job; use it for errors that a restart cannot fix. `Notify` only sets a condition and records
-                            an event. `Record` only records the metrics of the pattern's named groups.
+                            the job; use it for errors that a restart cannot fix. `Notify` only raises the warning LogRuleTriggered.
+                            `Record` only records the metrics of the pattern's named groups.
                           default: Restart
                           enum:
                           - Restart
@@ -3946,6 +3946,10 @@ spec:
                   savedGeneration:
                     type: integer
                     description: The metadata.generation of the spec in the job's DeepSeekJobRecord.
+                  defaultsError:
+                    type: string
+                    description: Why the namespace's defaults could not be written into the new job. Such a job never starts.
+                    maxLength: 1024
                   knownScript:
                     type: object
                     description: The entry script with which the current revision of a job first ran, if its code is not pinned.
