@@ -70,6 +70,7 @@ complete_help_pages(app)
 
 
 @app.callback()
+@checkpoints.app.callback()
 def apply_global_options(
     invocation: typer.Context, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
 ) -> None:
