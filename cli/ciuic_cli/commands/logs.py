@@ -53,7 +53,10 @@ def show_logs(
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
-    """Print the log of one rank, all ranks or the rank that failed last, also after the job was deleted."""
+    """Print the log of one rank, all ranks or the rank that failed last, also after the job was deleted.
+
+    `--rank failed` shows only the attempt that failed, unless you add `--attempt` or `--follow`.
+    """
     store = build_store_settings(store_path, store_secret, store_endpoint, run)
     cluster = kube.connect(kubeconfig, context, namespace)
     printer = LinePrinter(timestamps=timestamps, records=json)
@@ -73,8 +76,13 @@ def show_logs(
     if attempt is not None and attempt > job.attempt and not follow:
         raise CliError(f"--attempt is {attempt} but the last attempt of job {name} is {job.attempt}")
     selection = _select_failed(job) if rank == "failed" else parse_rank(rank, name, job.nodes, job.ranks_per_node)
-    log = _open_log(cluster, body, replace(selection, attempt=attempt, records=json))
-    count = printer.print_lines(log.follow(tail) if follow else log.read(tail))
+    attempts = [attempt]
+    if rank == "failed" and attempt is None and not follow and job.last_failure and job.last_failure.attempt:
+        attempts.insert(0, job.last_failure.attempt)  # A pod that failed before its ranks started has no such lines.
+    for shown in attempts:
+        log = _open_log(cluster, body, replace(selection, attempt=shown, records=json))
+        if count := printer.print_lines(log.follow(tail) if follow else log.read(tail)):
+            break
     if log.job is None:
         printer.print_message(f"Job {name} was deleted.")
     elif follow:
