@@ -74,12 +74,19 @@ def _classify_failure(entry: Failure) -> str:
     return "hardware" if entry.reason in HARDWARE_REASONS else "software"
 
 
+def has_nothing_to_resume(entry: Failure) -> bool:
+    """Return whether a failure came before any progress, so that a cold start without a checkpoint is no news."""
+    return not (entry.step or entry.made_progress or entry.restored)
+
+
 def _render_causes(history: Sequence[Failure]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     table.add_column("#", justify="right")
     table.add_column("CAUSE", overflow="fold")
     for number, entry in enumerate(history, 1):
         table.add_row(str(number), Text(entry.cause))
+        if has_nothing_to_resume(entry):
+            continue
         if entry.start is not None:
             cause = f": {entry.start.cause}" if entry.start.cause else ""
             table.add_row("", Text(f"{entry.start.kind} restart{cause}", "dim"))

@@ -20,7 +20,7 @@ from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStat
 from ciuic_api.wire.messages import Tier
 from ciuic_cli.client.job_summary import JobSummary, describe_excluded_nodes
 
-from .history import format_ettr, format_restarts
+from .history import format_ettr, format_restarts, has_nothing_to_resume
 
 STATE_COLORS = {
     "Pending": "yellow",
@@ -174,9 +174,11 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         elif job.ranks_started and job.capabilities.resumes_exactly:
             start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
-    if job.start is not None and job.start.attempt == job.attempt:
+    failure = job.last_failure
+    is_fresh = failure is not None and failure.attempt >= job.attempt - 1 and has_nothing_to_resume(failure)
+    if job.start is not None and job.start.attempt == job.attempt and not is_fresh:
         table.add_row("restart", Text(f"{job.start.kind}: {job.start.cause}" if job.start.cause else job.start.kind))
-    if job.resume is not None and job.resume.attempt == job.attempt:
+    if job.resume is not None and job.resume.attempt == job.attempt and not is_fresh:
         table.add_row("resume", _render_resume(job.resume))
     if job.launch_mode:
         table.add_row("launch mode", job.launch_mode)

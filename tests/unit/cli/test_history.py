@@ -145,3 +145,15 @@ def test_status_shows_ettr() -> None:
 
 def test_ettr_is_formatted_as_a_percentage() -> None:
     assert (format_ettr(None, None), format_ettr("0.5", None)) == ("", "50.0 %")
+
+
+@pytest.mark.parametrize("step", [0, 5])
+def test_restart_is_described_only_if_there_was_something_to_resume(step: int) -> None:
+    restart = {
+        "start": {"attempt": 3, "kind": "Cold", "cause": "No parent."},
+        "resume": {"attempt": 3, "outcome": "Unverified", "cause": "No checkpoint."},
+    }
+    history = [IN_PROGRESS | restart | {"step": step}]
+    status = render(load_summary("running", None, attempt=3, failureHistory=history, **restart))
+    for text in (status, "\n".join(render_lines(failureHistory=history))):
+        assert ("No parent." in text, "No checkpoint." in text) == (bool(step), bool(step))
