@@ -13,6 +13,7 @@ from ciuic.protocol.units import format_bytes, format_duration
 from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
+from ciuic_api.launchers import LaunchMode
 from ciuic_api.status.job import ObservedCheckpoint, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
@@ -43,6 +44,11 @@ RESUME_COLORS = {
     ResumeOutcome.VERIFIED: "green",
     ResumeOutcome.UNVERIFIED: "yellow",
     ResumeOutcome.FAILED: "red",
+}
+LAUNCH_MODES = {
+    LaunchMode.PER_RANK: "runs once for each rank (launch mode PerRank)",
+    LaunchMode.PER_NODE: "runs once in each pod (launch mode PerNode)",
+    LaunchMode.RAY: "runs once, on a Ray cluster of all pods (launch mode Ray)",
 }
 HEALTHY_STATES = ("Running", "Complete")
 SEVERITY_STYLES = {Severity.CRITICAL: "bold red", Severity.WARNING: "bold yellow", Severity.INFO: "bold"}
@@ -181,7 +187,7 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
     if job.resume is not None and job.resume.attempt == job.attempt and not is_fresh:
         table.add_row("resume", _render_resume(job.resume))
     if job.launch_mode:
-        table.add_row("launch mode", job.launch_mode)
+        table.add_row("command", LAUNCH_MODES.get(job.launch_mode, job.launch_mode))
     if not job.watchdog and not job.is_finished:
         table.add_row(
             "watchdog", Text(f"off: the first failure fails the job; add the label {LABEL_WATCHDOG}=true", "yellow")
@@ -190,8 +196,8 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         table.add_row("restarts", format_restarts(job.restarts))
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
         lost = f", {format_count(job.lost_steps, 'step')} lost" if job.lost_steps else ""
-        table.add_row("ETTR", f"{ratio}{lost}")
-    for node in (*(f"{name}, on request" for name in job.avoided_nodes), *describe_excluded_nodes(job).values()):
+        table.add_row("ETTR", f"{ratio} of the time was useful training{lost}")
+    for node in (*(f"{name}, requested with avoid-node" for name in job.avoided_nodes), *describe_excluded_nodes(job).values()):
         table.add_row("excluded", Text(f"node {node}"))
     checkpoints = []
     if job.last_committed:
@@ -211,7 +217,7 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         age = f" ({_format_age(since, now)})" if since and job.unsaved_steps and is_same_attempt else ""
         table.add_row("at risk", f"a crash now would lose {format_count(job.unsaved_steps, 'step')}{age}")
     if job.saves is not None and not job.is_finished and job.state != "Suspended":
-        table.add_row("on request", _render_requested_saves(job.saves))
+        table.add_row("if stopped", _render_requested_saves(job.saves))
         if job.saves.automatic is not None:
             table.add_row("automatic", _render_automatic_saves(job.saves.automatic))
     return table

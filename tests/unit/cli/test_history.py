@@ -139,7 +139,7 @@ def test_entries_without_stages_can_be_rendered(name: str) -> None:
 
 def test_status_shows_ettr() -> None:
     text = render(load_summary("complete", ettr="0.973", ettrLastHour="1.000", lostSteps=7))
-    assert "ETTR         97.3 % (last hour 100.0 %), 7 steps lost" in text
+    assert "ETTR         97.3 % (last hour 100.0 %) of the time was useful training, 7 steps lost" in text
     assert "ETTR" not in render(load_summary("complete"))
 
 

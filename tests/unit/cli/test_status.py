@@ -129,7 +129,7 @@ def test_excluded_nodes_are_shown_with_the_reason() -> None:
     }
     body["status"]["excludedNodes"] = [failed | {"node": "node8"}, failed | {"node": "node9", "required": False}]
     text = render(summarize_job(body, []), width=200)
-    assert "excluded     node node7, on request" in text
+    assert "excluded     node node7, requested with avoid-node" in text
     assert (
         "excluded     node node8 until 2026-12-02 12:34:56 UTC: 2 consecutive failures, most recently RankKilled in attempt 2"
         in text
@@ -304,3 +304,7 @@ def test_pod_phase_uses_the_most_specific_reason() -> None:
 
 def test_unknown_reason_is_shown_as_it_is() -> None:
     assert "NewName" in render(load_summary("crash-loop", reason="NewName"))
+
+
+def test_launch_mode_is_explained() -> None:
+    assert "command      runs once in each pod" in render(load_summary("running", launchMode="PerNode"))
