@@ -61,6 +61,8 @@ class JobSummary(PublicStatus):
     pods: tuple[Pod, ...]
     retry_pending: bool
     """True if the job has failed, and the operator has yet to act on an edit or a restart request that retries it."""
+    idle_seconds: int | None = None
+    """The time for which no rank has made progress, if it was read and is unusually long."""
 
     @property
     def is_finished(self) -> bool:

@@ -9,6 +9,9 @@ from ciuic_api.records import RankTable
 
 from .job_summary import JobSummary
 
+MIN_IDLE_SECONDS = 10
+MIN_IDLE_STEPS = 3
+
 
 class RankUsage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     rank: int
@@ -77,6 +80,21 @@ def summarize_usage(job: JobSummary, table: RankTable | None) -> JobUsage:
         max_gpu_used_bytes=max(_omit_unknown(rank.gpu_used_bytes for rank in ranks), default=None),
         max_gpu_temperature_celsius=max(_omit_unknown(rank.gpu_temperature_celsius for rank in ranks), default=None),
     )
+
+
+def find_unusual_idle_seconds(job: JobSummary, table: RankTable | None) -> int | None:
+    """Return the time for which no rank has made progress, or None if it is ordinary or unknown.
+
+    The agents measure this time, so a status that is written late cannot make a healthy job look idle.
+    """
+    if table is None or table.attempt != job.attempt or not all(pod.ranks for pod in table.pods):
+        return None
+    ranks = [rank for pod in table.pods for rank in pod.ranks if rank.exit_code is None]
+    if not ranks or job.step > max(rank.step for rank in ranks):  # The table is older than the status.
+        return None
+    step_seconds = (job.eta_seconds or 0) / max((job.total_steps or 0) - job.step, 1)
+    idle_seconds = min(rank.stalled_seconds for rank in ranks)
+    return idle_seconds if idle_seconds >= max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * step_seconds) else None
 
 
 def _omit_unknown(values: Iterable[int | None]) -> list[int]:

@@ -1,6 +1,7 @@
 """The `list`, `status` and `history` subcommands."""
 
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Annotated
 
@@ -17,6 +18,8 @@ from ciuic_cli.client.job_summary import (
 )
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import OperatorMonitor, warn_unless_operator_runs
+from ciuic_cli.client.records import read_ranks
+from ciuic_cli.client.usage import find_unusual_idle_seconds
 from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import ApiUnreachableError, CliError
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
@@ -78,7 +81,7 @@ def show_status(
         print_data(omit_managed_fields(cluster.get_job(name)), output)
         warn_unless_operator_runs(cluster)
         return
-    job = cluster.get_summary(name)
+    job = _read_job(cluster, name)
     if watch:
         job = _watch_live(cluster, name, job) if out.is_terminal else _watch_lines(cluster, name, job)
         raise typer.Exit(int(job.state == State.FAILED))
@@ -103,6 +106,16 @@ def show_history(
     print_data({"restarts": status.get("restarts", {}), "failureHistory": status.get("failureHistory", [])}, output)
 
 
+def _read_job(cluster: Cluster, name: str) -> JobSummary:
+    """Read a job's summary, with the idle time of its ranks if their record can be read."""
+    body = cluster.get_job(name)
+    job = summarize_job(body, cluster.list_pods(body))
+    if job.state == State.RUNNING and job.step:
+        with suppress(CliError):
+            return job.model_copy(update={"idle_seconds": find_unusual_idle_seconds(job, read_ranks(cluster, body))})
+    return job
+
+
 def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
     """Redraw the job's status until it finishes, and return its final summary. API server outages are retried."""
     operator = OperatorMonitor(cluster)
@@ -117,7 +130,7 @@ def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
             while not job.is_finished:
                 time.sleep(POLL_SECONDS)
                 try:
-                    job = cluster.get_summary(name)
+                    job = _read_job(cluster, name)
                 except ApiUnreachableError as error:
                     live.console.print(Text(f"{error}; retrying", style="dim"), soft_wrap=True)
                     continue

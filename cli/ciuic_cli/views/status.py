@@ -166,6 +166,8 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         table.add_row("step", _render_progress(job, job.total_steps))
     elif job.step:
         table.add_row("step", _format_step(job))
+    if job.idle_seconds is not None:
+        table.add_row("idle", Text(f"no rank has made progress for {format_duration(job.idle_seconds)}", "yellow"))
     numbers = [f"loss {job.loss}"] if job.loss else []
     numbers += [f"eval loss {job.eval_loss}"] if job.eval_loss else []
     numbers += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
@@ -258,9 +260,9 @@ def _render_progress(job: JobSummary, total: int) -> Table:
         complete_style="red" if job.state == "Failed" else "green",
         finished_style="green",
     )
-    remaining = (
-        f"{format_duration(job.eta_seconds)} remaining" if job.eta_seconds is not None and not job.is_finished else ""
-    )
+    remaining = ""
+    if job.eta_seconds is not None and not job.is_finished and job.idle_seconds is None:
+        remaining = f"{format_duration(job.eta_seconds)} remaining"
     row = Table.grid(padding=(0, 2))
     row.add_row(_format_step(job), bar, f"{100 * job.step // total} %", Text(remaining, "dim"))
     return row

@@ -5,7 +5,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from ciuic.protocol.units import format_duration
+from ciuic_api.records import PodRow, RankRow, RankTable
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
+from ciuic_cli.client.usage import find_unusual_idle_seconds
 from ciuic_cli.common.console import create_console
 from ciuic_cli.views.status import MAX_PODS, format_job_line, render_job, render_job_list
 from tests.unit.cli.recordings import NAMES, NOW, load_recording, load_summary
@@ -308,3 +310,24 @@ def test_unknown_reason_is_shown_as_it_is() -> None:
 
 def test_launch_mode_is_explained() -> None:
     assert "command      runs once in each pod" in render(load_summary("running", launchMode="PerNode"))
+
+
+@pytest.mark.parametrize(
+    ("stalls", "status", "is_idle"),
+    [
+        ((16, 17), {}, True),
+        ((16, 0), {}, False),
+        ((9, 9), {}, False),
+        ((16, 17), {"etaSeconds": 2000}, False),
+        ((16, 17), {"step": 44}, False),
+        ((16, 17), {"attempt": 2}, False),
+    ],
+)
+def test_unusual_idle_time_replaces_the_remaining_time(
+    stalls: tuple[int, int], status: dict[str, int], is_idle: bool
+) -> None:
+    job = load_summary("running", None, **({"step": 43, "etaSeconds": 16} | status))
+    ranks = tuple(RankRow(rank, "train", 43, seconds) for rank, seconds in enumerate(stalls))
+    table = RankTable(time=0, attempt=1, pods=(PodRow(0, "pod", ranks=ranks),))
+    text = render(job.model_copy(update={"idle_seconds": find_unusual_idle_seconds(job, table)}))
+    assert ("no rank has made progress for 16 s" in text, "remaining" in text) == (is_idle, not is_idle)
