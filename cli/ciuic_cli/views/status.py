@@ -199,7 +199,10 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
         lost = f", {format_count(job.lost_steps, 'step')} lost" if job.lost_steps else ""
         table.add_row("ETTR", f"{ratio} of the time was useful training{lost}")
-    for node in (*(f"{name}, requested with avoid-node" for name in job.avoided_nodes), *describe_excluded_nodes(job).values()):
+    for node in (
+        *(f"{name}, requested with avoid-node" for name in job.avoided_nodes),
+        *describe_excluded_nodes(job).values(),
+    ):
         table.add_row("excluded", Text(f"node {node}"))
     checkpoints = []
     if job.last_committed:

@@ -47,6 +47,7 @@ def api() -> FakeApi:
     [
         ("-n a --context c --kubeconfig k list", (Path("k"), "c", "a")),
         ("-n a checkpoints list tiny", (None, None, "a")),
+        ("--context c checkpoints -n a --kubeconfig k list tiny", (Path("k"), "c", "a")),
         ("-n a status tiny -n b", (None, None, "b")),
         ("list", (None, None, None)),
     ],

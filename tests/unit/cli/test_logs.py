@@ -251,3 +251,27 @@ def test_failed_selects_the_failed_rank_or_pod(capsys: pytest.CaptureFixture[str
 def test_invalid_rank_is_rejected(rank: str, message: str) -> None:
     with pytest.raises(CliError, match=message):
         logs.parse_rank(rank, "tiny", 2, 2)
+
+
+@pytest.mark.parametrize(
+    ("failed", "attempt", "expected"), [(2, None, ["2"]), (2, 1, ["1"]), (4, None, ["1", "2", "3"])]
+)
+def test_failed_rank_is_shown_for_the_failed_attempt_if_that_has_lines(
+    cluster: FakeCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    failed: int,
+    attempt: int | None,
+    expected: list[str],
+) -> None:
+    container = cluster.start()
+    for number in (1, 2, 3):
+        container.writer.attempt = number
+        container.print(f"[rank 1] {number}")
+    job = cluster.get_job("tiny")
+    failure = {"at": "2026-11-30T23:35:00Z", "reason": "RankFailed", "cause": "Exit.", "rank": 1, "attempt": failed}
+    job["status"] |= {"attempt": 4, "failureHistory": [failure]}
+    monkeypatch.setattr(cluster, "get_job", lambda name: job)
+    monkeypatch.setattr("ciuic_cli.client.kube.connect", lambda *options: cluster)
+    logs.show_logs("tiny", rank="failed", tail=20, attempt=attempt)
+    assert [line.split()[-1] for line in capsys.readouterr().out.splitlines() if "[rank 1]" in line] == expected
