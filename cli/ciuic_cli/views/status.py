@@ -10,10 +10,10 @@ from rich.table import Table
 from rich.text import Text
 
 from ciuic.protocol.units import format_bytes, format_duration
+from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
-from ciuic_api.launchers import LaunchMode
 from ciuic_api.status.job import ObservedCheckpoint, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
