@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.status.job import SlowRank
 from ciuic_api.wire.messages import Report, StepTiming
 from ciuic_operator.core.status import seconds_since, timestamp
@@ -83,7 +84,10 @@ def detect_straggler(previous: SlowRank | None, reports: Sequence[Report], now: 
     if previous.sustained:
         significant = abs(percent - previous.percent) >= MIN_RELATIVE_CHANGE * previous.percent
         return previous.model_copy(update=update) if significant else previous
-    if seconds_since(previous.since, now) < SUSTAINED_SECONDS:
+    # A rank repeats its last measurement while it takes no steps, which does not show that it is still slow.
+    state = next(rank for rank in measured if rank.rank == slowest)
+    slow_seconds = seconds_since(previous.since, now) - state.stalled_seconds
+    if slow_seconds < SUSTAINED_SECONDS or state.phase not in (Phase.STEP, Phase.DATA):
         return previous
     load = next(report.load for report in reports if any(rank.rank == slowest for rank in report.ranks))
     gpu = describe_slow_gpu(map_ranks_to_gpus(reports), slowest)

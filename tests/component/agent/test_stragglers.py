@@ -42,7 +42,7 @@ def prefork() -> bool:
 def find_straggler(report: Report) -> SlowRank | None:
     """Return the straggler that the operator reports if the measurements stay like this."""
     first = detect_straggler(None, [report], NOW)
-    return detect_straggler(first, [report], NOW + timedelta(seconds=SUSTAINED_SECONDS))
+    return detect_straggler(first, [report], NOW + timedelta(seconds=2 * SUSTAINED_SECONDS))
 
 
 @dataclass

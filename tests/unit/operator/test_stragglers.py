@@ -67,6 +67,18 @@ def test_sustained_straggler_is_reported_once() -> None:
     assert scenario.warning == ""
 
 
+@pytest.mark.parametrize(("phase", "stalled_seconds"), [(Phase.STEP, 55.0), (Phase.EVAL, 0.0)], ids=["hang", "eval"])
+def test_warning_does_not_begin_without_steps(phase: Phase, stalled_seconds: float) -> None:
+    scenario = Scenario(policy=ReplaceStragglers(after_seconds=60))
+    normal, slow = make_report(0, 1.0), make_report(1, 1.5)
+    paused = RankState(rank=1, phase=phase, step=17, compute_seconds=1.5, stalled_seconds=stalled_seconds)
+    scenario.at(0, normal, slow)
+    scenario.at(SUSTAINED_SECONDS + 5, normal, training_report(1, ranks=(paused,)))
+    assert scenario.warning == "" and not scenario.status.excluded_nodes
+    scenario.at(SUSTAINED_SECONDS + 30, normal, slow)
+    assert scenario.warning
+
+
 @pytest.mark.parametrize(("times", "stays"), [(RECOVERY_RATIO + 0.01, True), (RECOVERY_RATIO - 0.01, False)])
 def test_straggler_is_cleared_below_the_recovery_ratio(times: float, stays: bool) -> None:
     scenario = Scenario()

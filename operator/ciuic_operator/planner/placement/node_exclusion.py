@@ -282,6 +282,7 @@ def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
         )
     if (
         pending
+        or not straggler.sustained
         or len(replaced) >= policy.max_per_day
         or seconds_since(straggler.since, world.now) < policy.after_seconds
     ):
