@@ -96,8 +96,10 @@ _CHECK_FIREWALL = Text(
 _CHECK_NODE = Text("If this recurs, check the node.", "如果反复出现，请检查该节点。")
 _FIX_ERROR = Text("Find the error in the rank's log and correct it.", "请在该 rank 的日志中查找错误并修正。")
 _FIX_AND_RETRY = Text(
-    "Correct the error, then apply the job again or run `kubectl deepseek restart`.",
-    "请修正错误，然后重新提交任务或执行 `kubectl deepseek restart`。",
+    "Correct the error. If the job came from `kubectl deepseek run`, use that command again, because a restart repeats"
+    " the old code. Otherwise, apply the job again or run `kubectl deepseek restart`.",
+    "请修正错误。如果任务由 `kubectl deepseek run` 创建，请再次执行该命令，因为重启仍会运行旧代码。"
+    "否则，请重新提交任务或执行 `kubectl deepseek restart`。",
 )
 _READ_STACKS = Text(
     "Read the stack traces to see where the ranks are waiting.", "请查看调用栈，确认各 rank 在何处等待。"
