@@ -39,6 +39,7 @@ A script that is merely slow is inspected early only once its step times are kno
 UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
 """A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
 MAX_IDLE_CPU_SHARE = 0.1
+_STOPPED = "a process is stopped by a signal"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,6 +166,8 @@ class Verdict:
 
     suspect: Suspect | None
     hang_seconds: float
+    early_evidence: str = ""
+    """The reason why `hang_seconds` can be shorter than the timeout, as a clause that follows "because"."""
 
 
 def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict:
@@ -172,7 +175,7 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
     if world.uses_ray:
         suspect = ray_actors.find_suspect_actor(stacks)
         if any(map(is_stopped, stacks)):
-            return Verdict(suspect, 0.0)
+            return Verdict(suspect, 0.0, _STOPPED)
         if suspect is None and not ray_actors.has_reliable_timeout(world):
             return Verdict(None, math.inf)
         return Verdict(suspect, stall.limit_seconds * (UNATTRIBUTED_TIMEOUT_FACTOR if suspect is None else 1))
@@ -184,7 +187,7 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
     if world.job.capabilities.has_phases:
         return usual
     if any(map(is_stopped, stacks)):
-        return Verdict(suspect, 0.0)
+        return Verdict(suspect, 0.0, _STOPPED)
 
     running = [rank for rank in world.ranks if rank.exit_code is None]
     on_defaults = [rank for rank in running if find_configured_timeout(world, rank) is None]
@@ -193,7 +196,7 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
     if (exited := _find_awaited_exit(world, stacks)) is not None:
         # Outside of the training loop, a shell script may be about to start that rank again for its next stage.
         is_training = all(rank.instrumented and not is_phase_unknown(rank) for rank in running)
-        return Verdict(exited, 0.0 if is_training else stall.limit_seconds)
+        return Verdict(exited, 0.0 if is_training else stall.limit_seconds, "a rank that has exited cannot respond")
 
     candidates = [rank for rank in on_defaults if suspect is None or suspect.rank in (None, rank.rank)]
     if any(rank.instrumented and rank.printing for rank in candidates):
@@ -205,7 +208,8 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict
     if suspect is not None and may_be_computing(world.attempt_reports, suspect.rank):
         return usual
     if suspect is not None and _is_blocked_in_step(suspect, running, stacks) and not _is_repeat(world, suspect):
-        return Verdict(suspect, min(usual.hang_seconds, _get_short_timeout_seconds(world)))
+        evidence = "that rank is asleep in the middle of training"
+        return Verdict(suspect, min(usual.hang_seconds, _get_short_timeout_seconds(world)), evidence)
     return usual
 
 

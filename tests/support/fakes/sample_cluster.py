@@ -161,7 +161,7 @@ class SampleCluster(Cluster):
                 zip(shares, failure_times, ("NodeLost", "RankKilled", "Hang"), (None, 515, SUSPECT), strict=False)
             )
         ]
-        hang = "No rank has made progress for 94 s (phase step, timeout 90 s, step 52658)."
+        hang = "No rank has made progress for 94 s (timeout 90 s) at step 52658."
         cause = (
             f"Rank {SUSPECT} is blocking the other ranks: it has not reached all_gather 8812, where they are waiting."
         )

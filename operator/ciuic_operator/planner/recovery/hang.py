@@ -75,6 +75,8 @@ def handle_hang(world: World) -> Plan | None:
         return _report_stall(world, status, message, remedy="Check the storage. Training continues when it responds.")
     if fault is None and stall.seconds < verdict.hang_seconds:
         return _report_stall(world, status, join_sentences(summary, _describe_verdict(verdict)))
+    if stall.seconds < stall.limit_seconds and verdict.early_evidence:
+        summary = f"{summary} This counts as a hang before the timeout, because {verdict.early_evidence}."
     fault = fault or _make_hang_fault(world, summary, suspect)
     if not job.watchdog:
         return _report_stall(world, status, "The job is not restarted because the watchdog is disabled.", fault)
@@ -176,13 +178,15 @@ def _report_stall(
 
 
 def _describe_stall(world: World, stall: Stall) -> str:
-    seconds, timeout = int(stall.seconds), f"timeout {int(stall.limit_seconds)} s"
-    if stall.seconds < stall.limit_seconds:
-        timeout = f"{timeout} not reached yet"
+    """Describe a stall. A timeout that has not passed is left out, because the stack traces may decide before it does."""
+    duration = f"{int(stall.seconds)} s"
+    if stall.seconds >= stall.limit_seconds:
+        duration = f"{duration} (timeout {int(stall.limit_seconds)} s)"
     step = f"{'about ' if world.job.status.approximate_step else ''}step {world.current_step}"
-    summary = f"No rank has made progress for {seconds} s (phase {stall.phase}, {timeout}, {step})."
+    phase = "" if stall.phase is Phase.STEP else f", in the {stall.phase} phase"
+    summary = f"No rank has made progress for {duration} at {step}{phase}."
     if stall.phase is Phase.SCRIPT:
-        summary = f"No rank has written output or shown other activity for {seconds} s ({timeout})."
+        summary = f"No rank has written output or shown other activity for {duration}."
     sentences = (summary, gpu_usage.describe_idle_gpus(world.attempt_reports), describe_ended_rank(world))
     return " ".join(filter(None, sentences))
 

@@ -111,6 +111,14 @@ def test_time_until_stall_and_restart(name: str) -> None:
         assert decide(restart_seconds) is Reason.HANG
 
 
+def test_early_restart_gives_its_reason_instead_of_the_timeout() -> None:
+    idle = STEPPING | {"stalled_seconds": 90}
+    assert reconcile(status(), idle, idle).message.startswith("No rank has made progress for 90 s at step 17. ")
+    early, late = (stall(seconds, STEPPING, STEPPING, stacks=(WAITING, ASLEEP)).message for seconds in (90, 600))
+    assert "before the timeout, because that rank is asleep" in early and "600" not in early
+    assert "for 600 s (timeout 600 s) at step 17." in late and "before the timeout" not in late
+
+
 @pytest.mark.parametrize(
     ("times", "seconds"),
     [
@@ -171,6 +179,7 @@ def test_crash_loop_recognizes_progress(rank: Fields, seconds: int, commits: boo
             break
         current = restart(result)
     assert result.reason is (Reason.CRASH_LOOP if is_loop else Reason.RANK_FAILED)
+    assert not is_loop or "`kubectl deepseek run`" in result.message, "a restart would repeat uploaded code"
 
 
 @pytest.mark.parametrize("local", [(), (CheckpointId(5, 1),)])

@@ -109,7 +109,7 @@ CASES: tuple[Case, ...] = (
         "a hang at exit before the final commit is a stall",
         world(job(status(last_committed=committed(90))), PODS, {0: exited_report(0, 0, step=100), 1: stuck_at_exit(1)}),
         Reason.NO_PROGRESS,
-        all_of(attempt(1, True, State.RUNNING), message_contains("phase exit")),
+        all_of(attempt(1, True, State.RUNNING), message_contains("in the exit phase")),
     ),
     Case(
         "a pod lost after the last step was committed",
