@@ -4,7 +4,7 @@ import re
 import signal
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX
 from ciuic.system.cgroup_memory import OomKill
@@ -34,6 +34,8 @@ _TRAINER_ERROR = re.compile("^" + r"\d+".join(map(re.escape, FATAL_ERROR_PREFIX.
 """Matches the prefix of the built-in trainer's fatal error message."""
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ")
 """Matches the rank prefix that PyTorch adds to each line of a traceback."""
+_FRAME = re.compile(r'^ +File "(?P<path>[^"<][^"]*)", line (?P<line>\d+)')
+_LIBRARY_PATH = re.compile(r"/(site-packages|dist-packages|lib/python3[.\d]*|ciuic(_agent|_api|_store|_trainer)?)/")
 _ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]")
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|\btmp[a-z0-9_]{8}\b|\d+")
 """Matches the parts of an error that vary between runs: addresses, temporary file names and numbers."""
@@ -71,7 +73,7 @@ def describe_failure(
         # The last line is the best guess for a rank that exited by itself. For a killed rank it is unrelated.
         cause = relevant[-1].strip()
 
-    explanation = _find_explanation(relevant, cause)
+    explanation, source_line = _find_explanation(relevant, cause), _find_source_line(relevant, cause)
     if oom_kill is not None:
         explanation = ""
         known = KnownError(signatures.OUT_OF_MEMORY if oom_kill.at_limit else signatures.NODE_OUT_OF_MEMORY)
@@ -101,6 +103,16 @@ def describe_failure(
         signature=known.name,
         peer=known.peer,
         adapter=known.adapter,
+        source_line=source_line,
+    )
+
+
+def _find_source_line(lines: Sequence[str], error: str) -> str:
+    """Return `path:line` of the innermost frame outside libraries in the traceback of an error, or an empty string."""
+    end = max((index for index, line in enumerate(lines) if line.strip() == error), default=0)
+    frames = map(_FRAME.match, takewhile(lambda line: line.startswith(" "), reversed(lines[:end])))
+    return next(
+        (f"{item['path']}:{item['line']}" for item in frames if item and not _LIBRARY_PATH.search(item["path"])), ""
     )
 
 

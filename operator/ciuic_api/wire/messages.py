@@ -219,6 +219,8 @@ class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The IP address that a communication error names as the other end."""
     adapter: Name = ""
     """The local RDMA device that it names."""
+    source_line: Text = ""
+    """The innermost frame of the user's code in the traceback, as `path:line`."""
 
 
 class StoreState(enum.StrEnum):

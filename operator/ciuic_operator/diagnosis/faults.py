@@ -388,13 +388,14 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
         reason, outcome = Reason.RANK_FAILED, f"exited with code {code}"
     about = "about " if rank.relative_step else ""
     after = f" after {about}step {to_job_step(status, rank)}" if steps or rank.step else ""
-    error = failure.cause if failure is not None and is_same_rank else ""
+    error, source_line = (failure.cause, failure.source_line) if failure is not None and is_same_rank else ("", "")
+    source = f"The error came from {source_line}." if source_line else ""
     fault = Fault(
         reason=reason,
         slot=pod.slot,
         rank=rank.rank,
         node=pod.node,
-        cause=join_sentences(error, f"Rank {rank.rank} {outcome}{after}."),
+        cause=join_sentences(error, f"Rank {rank.rank} {outcome}{after}.", source),
         fingerprint=(failure.fingerprint if failure is not None and is_same_rank else "") or f"{reason}/{code}",
         seconds_ago=failure.at_seconds_ago if failure is not None and is_same_rank else 0.0,
     )

@@ -40,6 +40,25 @@ def get_failure(plan: Plan) -> Failure:
     return plan.status.last_failure
 
 
+def test_crash_names_the_innermost_line_of_the_users_code() -> None:
+    lines = [
+        '  File "/workspace/handled.py", line 1, in <module>',
+        "KeyError: 'x'",
+        "Traceback (most recent call last):",
+        '  File "/workspace/train.py", line 30, in <module>',
+        "    main()",
+        '  File "/workspace/train.py", line 7, in main',
+        '  File "/opt/ciuic/agent/ciuic/hook/patches.py", line 9, in call',
+        '  File "/usr/lib/python3.11/functools.py", line 5, in wrapper',
+        '  File "/venv/site-packages/transformers/trainer.py", line 400, in train',
+        '  File "<string>", line 2, in __init__',
+        "TypeError: unexpected keyword",
+    ]
+    cause = get_failure(decide(fail(0, [f"[rank0]: {line}" for line in lines]), training_report(1))).cause
+    assert cause.endswith("The error came from /workspace/train.py:7.")
+    assert "came from" not in get_failure(decide(fail(0, lines[:3] + lines[6:]), training_report(1))).cause
+
+
 def test_flapping_link_excludes_the_peer_that_nccl_names() -> None:
     simulated = Job()
     for attempt, step in ((1, 17), (2, 22)):
