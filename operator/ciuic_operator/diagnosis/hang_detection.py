@@ -39,7 +39,7 @@ A script that is merely slow is inspected early only once its step times are kno
 UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
 """A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
 MAX_IDLE_CPU_SHARE = 0.1
-_STOPPED = "a process is stopped by a signal"
+_STOPPED = "a stopped process does not continue by itself"
 
 
 @dataclass(frozen=True, kw_only=True)
