@@ -233,7 +233,7 @@ def render_report(status: dict[str, Any], observations: Observations, has_equal_
         "| --- | --- |",
         f"| Duration | {STEPS:,} steps in {elapsed_seconds / 60:.1f} minutes |",
         f"| Faults | {counts} |",
-        f"| ETTR in the job's status | {mark['productiveMilliseconds'] / mark['elapsedMilliseconds']:.1%} |",
+        f"| ETTR in the job's status | {float(status['progress']['ettr']):.1%} |",
         f"| Restarts without a fault that needs one | {extra_restarts} |",
         f"| Pods replaced without a drain or a lost node | {extra_pods} |",
         f"| Final weights, compared with an uninterrupted run | {'Equal' if has_equal_weights else '**Different**'} |",
