@@ -9,6 +9,7 @@ from signal import Signals
 from typing import Any, NamedTuple
 
 from ciuic.protocol.chaos import Chaos
+from ciuic_api.names import AGENT_PYTHON
 from ciuic_api.reasons import Reason
 from ciuic_api.status.problems import JobWarning
 from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
@@ -109,12 +110,12 @@ def get_warnings(status: dict[str, Any]) -> dict[str, str]:
 
 def make_injector(action: Chaos, slot: int | None = RANK) -> Callable[[jobs.TrainingJob], InjectedFault]:
     return lambda job: InjectedFault(
-        float(job.execute(RANK, "python", "-c", INJECT_IN_STEP, action.value, str(RANK))), slot
+        float(job.execute(RANK, AGENT_PYTHON, "-c", INJECT_IN_STEP, action.value, str(RANK))), slot
     )
 
 
 def block_data_loading(job: jobs.TrainingJob) -> InjectedFault:
-    return InjectedFault(float(job.execute(RANK, "python", "-c", INJECT_IN_DATA, Chaos.INPUT.value, str(RANK))))
+    return InjectedFault(float(job.execute(RANK, AGENT_PYTHON, "-c", INJECT_IN_DATA, Chaos.INPUT.value, str(RANK))))
 
 
 def exhaust_memory(job: jobs.TrainingJob) -> InjectedFault:
