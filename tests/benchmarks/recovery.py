@@ -16,7 +16,7 @@ from typing import Any
 from rich.progress import Progress
 
 from ciuic_operator import planner
-from ciuic_operator.__main__ import tune_garbage_collector
+from ciuic_operator.process import tune_garbage_collector
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs

@@ -31,7 +31,7 @@ from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
 from ciuic_operator import planner
-from ciuic_operator.__main__ import tune_garbage_collector
+from ciuic_operator.process import tune_garbage_collector
 from ciuic_operator.agent_server import certificates
 from ciuic_operator.agent_server.auth import POD_UID, Authenticator, Extra
 from ciuic_operator.agent_server.server import AgentServer

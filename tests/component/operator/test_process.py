@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 SHORT_LEASE_SECONDS = "6"
 BLOCKING_OPERATOR = """
 import time
-from ciuic_operator import __main__ as entry_point
+from ciuic_operator import process as entry_point
 
 def block():
     print("blocking the loop", flush=True)

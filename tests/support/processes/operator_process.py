@@ -118,7 +118,7 @@ class OperatorProcess:
         }
         self.process = launcher.start_python(
             self.entry_point,
-            preload="ciuic_operator.__main__",
+            preload="ciuic_operator.process",
             environment=add_time_scale(inherited | defaults | self.environment | environment),
             directory=self.directory,
             log=self.directory / "operator.log",
