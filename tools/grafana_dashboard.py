@@ -74,7 +74,7 @@ def build_overview() -> Iterator[Panel]:
     yield build_counter("Failed jobs", count_jobs("Failed"), (None, "text"), (1, "red"))
     yield build_counter("GPUs in use", f"sum({select_jobs('gpus')})")
     yield build_table("Jobs", select_jobs("state", "state", "reason"), "For details, run `kubectl deepseek status`.")
-    yield build_table("Warnings", select_jobs("warning", "condition"), "The warning conditions that are active now.")
+    yield build_table("Warnings", select_jobs("warning", "reason"), "The warnings that are active now.")
 
 
 def build_training() -> Iterator[Panel]:

@@ -94,6 +94,13 @@ def test_alerts_and_panels_use_only_exported_metrics(file: str) -> None:
     assert used and used <= read_documented_metrics().keys()
 
 
+@pytest.mark.parametrize("file", ["alerts.yaml", "grafana-dashboard.json"])
+def test_alerts_and_panels_group_by_exported_labels(file: str) -> None:
+    metrics = read_documented_metrics()
+    groups = re.findall(r"by \(([^)]*)\) \((?:\w+\()?(deepseekjob_\w+)", (CHART_FILES / file).read_text())
+    assert groups and [(name, labels) for labels, name in groups if set(labels.split(", ")) - metrics[name][1]] == []
+
+
 def test_every_alert_has_a_runbook() -> None:
     alerts = re.findall(r"- alert: (\w+)", (CHART_FILES / "alerts.yaml").read_text())
     assert alerts == re.findall(r"^### (DeepSeekJob\w+)$", (ROOT / "docs/monitoring.md").read_text(), re.MULTILINE)
