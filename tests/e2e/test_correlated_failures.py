@@ -48,9 +48,11 @@ def test_repeated_correlated_failures_cause_backoff(apply: Apply, deepseek: Comm
 
 
 def wait_for_start_or_backoff(job: TrainingJob, attempt: int) -> str:
-    """Wait until the attempt is running or in backoff, and return the job's state."""
+    """Wait until the attempt has made its step or is in backoff, and return the job's state."""
 
     def settled(status: dict[str, Any]) -> bool:
-        return (status["attempt"], status["state"]) == (attempt, "Running") or status["reason"] == "CorrelatedFailure"
+        # A kill before the step would be blamed on the warm restart, and would not count as a failure of the job.
+        position = status["attempt"], status["progress"]["highestStep"], status["state"]
+        return bool(position == (attempt, attempt, "Running") or status["reason"] == "CorrelatedFailure")
 
     return str(job.wait(f"attempt {attempt} runs or waits", settled)["state"])
