@@ -66,7 +66,7 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     body = counting_forever("target", run_name)
     body["spec"]["podTemplate"]["spec"]["containers"][0]["resources"] = {"limits": {"memory": "1Gi"}}
     job = apply(body)
-    job.wait_state("Running")
+    job.wait_step(1)  # A fault that is injected before the fork point would be inherited by every warm restart.
     uids = job.uids()
     deepseek("chaos", "disk", "target", "--rank", "1", "-n", namespace)
     # The condition can already be set if the host's disk is nearly full.
