@@ -13,7 +13,7 @@ pytestmark = pytest.mark.suite("pods")
 
 
 def test_recreated_job_resumes_after_forced_pod_deletion(apply: Apply, run_name: str) -> None:
-    body = counting("tiny", run_name, steps=100)
+    body = counting("tiny", run_name, steps=200)  # It must still train when the status shows its first checkpoint.
     job = apply(body)
     job.wait_committed(10)
     old, pods = set(job.uids().values()), [job.pod_name(slot) for slot in (0, 1)]
