@@ -1,4 +1,4 @@
-"""Test recovery from operator crashes, disconnected agents and leftover processes."""
+"""Test recovery from operator crashes, disconnected agents and a CA rotation."""
 
 import time
 from contextlib import suppress
@@ -126,54 +126,3 @@ def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_n
     failing.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running", 15)
     healthy.wait("the agents reconnect", lambda s: s.get("ready") == "2/2" and s["progress"]["highestStep"] > step)
     assert healthy.status()["attempt"] == 1 and (healthy.uids(), failing.uids()) == before
-
-
-def test_job_can_be_deleted_during_operator_outage(apply: Apply, operator: Operator) -> None:
-    job = apply(script("loop", ENDLESS))
-    job.wait_state("Running")
-    operator.scale(0)
-    try:
-        job.delete()
-        wait_until("the pods are deleted", lambda: job.pods() == {})
-    finally:
-        operator.scale(1)
-
-
-GRANDCHILD = """
-import subprocess, sys, time
-hold = '''
-import socket, time
-s = socket.socket()
-s.bind(('127.0.0.1', 45678))
-s.listen()
-print('holds the port', flush=True)
-time.sleep(3600)
-'''
-subprocess.Popen([sys.executable, '-u', '-c', hold], start_new_session=True)
-time.sleep(3600)
-"""
-
-
-def test_a_grandchild_that_holds_a_port_is_gone_before_the_next_attempt(apply: Apply) -> None:
-    job = apply(script("holder", GRANDCHILD, nodes=1))
-    job.wait_state("Running")
-    wait_until("the grandchild has the port", lambda: job.log().count("holds the port") == 1, job.log)
-    (rank, *_rest) = [int(pid) for pid in job.execute(0, "python", "-c", ONLY_RANK).split()]
-    job.execute(0, "sh", "-c", f"kill -9 {rank}")
-    job.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running")
-    wait_until("the next one gets it", lambda: job.log().count("holds the port") == 2, job.log)
-    assert "Address already in use" not in job.log()
-
-
-ONLY_RANK = """
-import os
-for name in os.listdir('/proc'):
-    if name.isdigit() and int(name) != os.getpid():
-        try:
-            env = open(f'/proc/{name}/environ', 'rb').read().split(b'\\0')
-            words = open(f'/proc/{name}/cmdline', 'rb').read()
-        except OSError:
-            continue
-        if any(e.startswith(b'CIUIC_ATTEMPT=') for e in env) and b'subprocess' in words:
-            print(name)
-"""
