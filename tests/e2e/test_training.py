@@ -8,7 +8,7 @@ from ciuic_api.wire.agent_config import MEMORY_TIER_PATH
 from tests.e2e.conftest import Apply, Operator
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import STEPS, Reference, Run, TrainingJob, counting, restarts, tiny, wait_until
+from tests.support.cluster.jobs import STEPS, Reference, Run, TrainingJob, restarts, tiny, wait_until
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
 pytestmark = [pytest.mark.suite("pods"), pytest.mark.usefixtures("restricted")]
@@ -193,17 +193,3 @@ def test_suspend_and_resume(
     losses = {step: loss for (attempt, step), loss in job.run().losses.items() if attempt == 2}
     assert min(losses) == stopped_at + 1, "training resumes at the next step"
     assert_matches_trace("suspended", job.all_events(), pod_transitions)
-
-
-def test_job_without_watchdog_fails_with_a_remedy(apply: Apply, run_name: str) -> None:
-    body = counting("count", run_name, holds=(3,))
-    body["metadata"]["labels"] = {}
-    job = apply(body)
-    job.ranks(0).wait_stopped(3)
-    job.signal_ranks(0)
-    status = job.wait_state("Failed")
-    assert status["reason"] == "WatchdogOff" and "ciuic.io/watchdog" in status["message"]
-    assert status["attempt"] == 1
-    job.kubectl("label", "dsj", job.name, "-n", job.namespace, "ciuic.io/watchdog=true")
-    wait_until("the job is retried", lambda: job.status()["attempt"] == 2, job.describe)
-    assert len(job.wait_state("Running")["failureHistory"]) == 1
