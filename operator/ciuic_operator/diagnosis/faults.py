@@ -372,6 +372,11 @@ def restore_fingerprint(checkpoint: CheckpointId) -> str:
     return f"restore/{checkpoint}"
 
 
+def describe_source(source_line: str) -> str:
+    """Return the sentence that names the line of the user's code that raised an error, or "" if it is unknown."""
+    return f"The error came from {source_line}." if source_line else ""
+
+
 def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, steps: int) -> Fault:
     failure, status = report.failure, world.job.status
     is_same_rank = failure is not None and failure.rank in (None, rank.rank)
@@ -389,13 +394,12 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
     about = "about " if rank.relative_step else ""
     after = f" after {about}step {to_job_step(status, rank)}" if steps or rank.step else ""
     error, source_line = (failure.cause, failure.source_line) if failure is not None and is_same_rank else ("", "")
-    source = f"The error came from {source_line}." if source_line else ""
     fault = Fault(
         reason=reason,
         slot=pod.slot,
         rank=rank.rank,
         node=pod.node,
-        cause=join_sentences(error, f"Rank {rank.rank} {outcome}{after}.", source),
+        cause=join_sentences(error, f"Rank {rank.rank} {outcome}{after}.", describe_source(source_line)),
         fingerprint=(failure.fingerprint if failure is not None and is_same_rank else "") or f"{reason}/{code}",
         seconds_ago=failure.at_seconds_ago if failure is not None and is_same_rank else 0.0,
     )

@@ -17,7 +17,7 @@ from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Actor, Report, Sta
 from ciuic_operator.core.messages import join_sentences
 from ciuic_operator.core.model import World
 
-from .faults import Fault, signal_name
+from .faults import Fault, describe_source, signal_name
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
 from .peers import get_pod_ip
 
@@ -35,7 +35,9 @@ def attribute_failure(world: World, fault: Fault) -> Fault:
     if code == UNKNOWN_SIGNAL_EXIT_CODE:
         outcome = "was killed by a signal"
     summary = f"The Ray driver {outcome}." if fault.slot == 0 else f"The Ray node {outcome}."
-    fault = replace(fault, rank=None, cause=join_sentences(failure.cause, summary))
+    fault = replace(
+        fault, rank=None, cause=join_sentences(failure.cause, summary, describe_source(failure.source_line))
+    )
     if (found := _find_failed_actor(world, report, fault)) is None:
         return fault
     slot, actor = found

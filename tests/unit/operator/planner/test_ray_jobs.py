@@ -43,7 +43,14 @@ def decide(*reports: Report, before: JobStatus | None = None) -> Plan:
 
 def fail_driver(named: Actor | None, signature: str = "") -> Report:
     failure = AgentFailure(
-        reason="RankExited", message="", rank=0, exit_code=1, cause="Error", at_seconds_ago=1, signature=signature
+        reason="RankExited",
+        message="",
+        rank=0,
+        exit_code=1,
+        cause="Error",
+        at_seconds_ago=1,
+        signature=signature,
+        source_line="main.py:9",
     )
     return build_report(0, {"exit_code": 1}, failure=failure, ray=RayState(failed_actor=named))
 
@@ -78,7 +85,7 @@ def test_death_of_an_actor_alone_is_no_failure() -> None:
         (Actor(name="Learner", pid=7, address="10.0.0.1", has_died=True), "", 1, "Learner (pid 7) died"),
         (Actor(name="Learner", pid=5, address="10.0.0.0"), "PeerFailed", 1, "Learner (pid 7) died"),
         (Actor(name="Critic", pid=5, address="10.0.0.1"), "", 1, "Critic (pid 5) raised this error"),
-        (None, "", 0, "Error. The Ray driver exited with code 1."),
+        (None, "", 0, "Error. The Ray driver exited with code 1. The error came from main.py:9."),
     ],
 )
 def test_failure_names_the_actor(named: Actor | None, signature: str, slot: int, text: str) -> None:
