@@ -31,7 +31,6 @@ from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
 from ciuic_operator import planner
-from ciuic_operator.process import tune_garbage_collector
 from ciuic_operator.agent_server import certificates
 from ciuic_operator.agent_server.auth import POD_UID, Authenticator, Extra
 from ciuic_operator.agent_server.server import AgentServer
@@ -44,6 +43,7 @@ from ciuic_operator.core.cpu_budget import CpuAccounts
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
+from ciuic_operator.process import tune_garbage_collector
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
