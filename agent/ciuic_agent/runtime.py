@@ -42,6 +42,7 @@ from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.container import TERMINATION_LOG, report_fatal_error
+from ciuic_agent.extra_saves.storage import record_ordered_restart
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState
@@ -178,6 +179,8 @@ class Runtime:
                 logger.info("attempt %s: %s", pod.local.attempt, pod.local.state)
             for effect in effects:
                 if isinstance(effect, supervisor.Exit):
+                    if effect.code == supervisor.RESTART_EXIT_CODE:
+                        record_ordered_restart(pod.launcher.memory_dir)
                     return effect.code
                 self._runner.execute(effect)
             if pod.local == before:

@@ -73,7 +73,7 @@ def explain_obstacle(needed_bytes: int, memory: Limit, disk: Limit) -> Finding:
 class Gauge:
     """Measures the limits of each medium and remembers the job's peaks. Its methods block and are not thread-safe."""
 
-    def __init__(self, config: AgentConfig, roots: dict[Medium, Path]) -> None:
+    def __init__(self, config: AgentConfig, roots: dict[Medium, Path], *, is_restart_ordered: bool) -> None:
         self._config = config
         self._roots = roots
         self._started_ns = time.time_ns()
@@ -81,8 +81,9 @@ class Gauge:
         self._peak_memory_bytes = self._peak_disk_bytes = 0
         self._disk_scanned_at: float | None = None
         self._samples: dict[Medium, tuple[float, Limit]] = {}
-        # After a container restart, which may follow an OOM kill, the cgroup no longer shows the saves that are in memory.
-        self._has_overflowed = self.count_held_bytes(Medium.MEMORY) > 0
+        # The cgroup of a new container does not show the saves that the previous one has left in memory.
+        self._inherited_bytes = self.count_held_bytes(Medium.MEMORY)
+        self._has_overflowed = self._inherited_bytes > 0 and not is_restart_ordered  # It may have been an OOM kill.
 
     def count_held_bytes(self, medium: Medium) -> int:
         """Return the space that extra saves occupy now."""
@@ -100,7 +101,7 @@ class Gauge:
         held_bytes = self.count_held_bytes(Medium.MEMORY)
         stats, node = cgroup_memory.read_memory_stats(), psutil.virtual_memory()
         held_bytes = max(held_bytes, self.count_held_bytes(Medium.MEMORY))  # A save may be growing or being deleted.
-        used_bytes = max(0, stats.used_bytes - held_bytes)
+        used_bytes = max(0, stats.used_bytes - max(0, held_bytes - self._inherited_bytes))
         self._peak_memory_bytes = peak_bytes = max(self._peak_memory_bytes, used_bytes)
         self._has_overflowed |= stats.kills > self._kills and held_bytes > 0
         self._kills = stats.kills

@@ -15,6 +15,7 @@ import logging
 import shutil
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from ciuic.protocol.units import format_bytes
@@ -27,6 +28,13 @@ from ciuic_api.wire.messages import Finding
 logger = logging.getLogger(__name__)
 
 _BUFFER_NAMES = tuple(f"buffer-{number}" for number in range(BUFFERS))
+_ORDERED_RESTART_FILE = "ordered-restart"
+
+
+def record_ordered_restart(memory_dir: Path) -> None:
+    """Tell the agent of the next container that this one did not run out of memory, so that its saves can stay there."""
+    with suppress(OSError):
+        (memory_dir / _ORDERED_RESTART_FILE).touch()
 
 
 class MovableTier(MemoryTier):
@@ -80,7 +88,10 @@ class ExtraStorage:
         self.nodes = config.nodes
         self._has_peer = config.memory_peers > 0
         self._roots = {Medium.MEMORY: memory_dir / "extra-saves", Medium.DISK: disk_dir / "extra-saves"}
-        self._gauge = Gauge(config, self._roots)
+        marker = memory_dir / _ORDERED_RESTART_FILE
+        self._gauge = Gauge(config, self._roots, is_restart_ordered=marker.exists())
+        with suppress(OSError):
+            marker.unlink()
         self._lock = threading.Lock()
         self._tiers: dict[str, MovableTier] = {}
         self._medium = Medium.DISK

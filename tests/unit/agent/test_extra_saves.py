@@ -10,7 +10,7 @@ from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.directories import restore
 from ciuic_agent.extra_saves import archives, space
-from ciuic_agent.extra_saves.storage import ExtraStorage
+from ciuic_agent.extra_saves.storage import ExtraStorage, record_ordered_restart
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Finding, Holder, Restore, RetentionPolicy, Tier
 from ciuic_store.archive import Part
@@ -33,7 +33,10 @@ class Pod:
         monkeypatch.setattr(space, "DISK_SCAN_SECONDS", -1)
         monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
         self.config = agent_config(memory_peers=1, disk_limit_bytes=LIMIT, disk_paths=(str(directory / "output"),))
-        self.storage = ExtraStorage(self.config, directory / "memory", directory / "disk")
+        self.start_agent()
+
+    def start_agent(self) -> None:
+        self.storage = ExtraStorage(self.config, self.directory / "memory", self.directory / "disk")
         self.tiers = self.storage.get_tiers(0)
 
     def _read_stats(self) -> MemoryStats:
@@ -117,6 +120,18 @@ def test_memory_is_not_used_again_after_an_oom_kill(pod: Pod) -> None:
     pod.save(1)
     pod.kills = 1
     assert pod.choose(KIB) == "disk"
+
+
+def test_saves_stay_in_memory_only_after_an_ordered_container_restart(pod: Pod) -> None:
+    pod.choose(1000 * KIB)
+    pod.save(1)
+    record_ordered_restart(pod.directory / "memory")
+    pod.start_agent()
+    pod.storage.yield_to_job()
+    assert pod.list_media() == {"memory"} and pod.load(1) == "1"
+    pod.start_agent()
+    pod.storage.yield_to_job()
+    assert pod.list_media() == {"disk"}
 
 
 @pytest.mark.parametrize("offset", [4096 + 600, 500 * KIB, None], ids=["index", "file", "truncated"])
