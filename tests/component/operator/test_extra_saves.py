@@ -139,7 +139,9 @@ async def test_extra_save_outlives_its_pods_and_a_store_outage(
         training.s3.stop()
         training.pods.lose(next(iter(training.pods.agents)))
         await training.wait_for_resume(4, "an extra save of step 26")
-        await eventually("a warning", lambda: "without the script's own checkpoint" in str(job.status()), pause=0.1)
+        await eventually(
+            "a warning", lambda: "without the script's own last checkpoint" in str(job.status()), pause=0.1
+        )
 
 
 @pytest.mark.suite("scripts")

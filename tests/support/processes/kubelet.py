@@ -9,7 +9,9 @@ from typing import Any
 
 import msgspec
 
+from ciuic_agent.supervisor import RESTART_EXIT_CODE
 from ciuic_api.names import LABEL_SLOT
+from ciuic_api.status.job import RepairAction
 from ciuic_api.wire.agent_config import CA_BUNDLE_FILE
 from tests.support.fakes.agent import read_agent_config, read_ca_bundle
 from tests.support.processes.agents import AgentProcess
@@ -100,12 +102,21 @@ class Pods:
                         self._start_agent(name, pod)
                     elif process is not None and process.poll() == 0 and pod["status"]["phase"] == "Running":
                         self._job.set_phase(name, "Succeeded")
+                    elif process is not None and process.poll() == RESTART_EXIT_CODE and self._has_restart_order():
+                        self.agents[name].kill()
+                        self.agents[name].start()
                 elif process is not None and name not in terminated:
                     terminated.add(name)
                     process.terminate()
                 elif process is not None and process.poll() is not None:
                     self.lose(name)
             await asyncio.sleep(0.1)
+
+    def _has_restart_order(self) -> bool:
+        """Return whether the operator has ordered a container restart. An agent that crashes stays down, so tests notice it."""
+        return any(
+            repair["action"] == RepairAction.RESTART_CONTAINER for repair in self._job.status().get("repairs", ())
+        )
 
     def lose(self, name: str) -> None:
         """Force-delete a pod and its memory tier."""
