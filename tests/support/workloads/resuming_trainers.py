@@ -27,6 +27,7 @@ STEPS = 8
 SAMPLES = [{"x": torch.full((4,), index / 10), "labels": index} for index in range(10)]
 """With two ranks and two batches in a step, an epoch has three steps, and the last one has only one batch."""
 batches = []
+sys.modules["datasets"] = None  # No case uses it, and the tested version cannot be imported beside transformers 4.
 
 
 class Model(torch.nn.Module):
