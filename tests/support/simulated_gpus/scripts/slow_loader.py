@@ -9,6 +9,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.cuda import synchronize  # The simulator would attribute a call through the wrapper to the hook.
 
 from ciuic import progress
 from ciuic.ipc import flight_recorder
@@ -51,13 +52,13 @@ for _ in range(60):
 value = torch.ones(4, device=device)
 for work in dist.batch_isend_irecv([dist.P2POp(dist.isend if rank else dist.irecv, value, 1 - rank)]):
     work.wait()
-torch.cuda.synchronize()
+synchronize()
 if rank == 1:
     dump_records("waiting", is_finished=False)
     dist.send(value, 0)
 else:
     dist.recv(value, 1)
-torch.cuda.synchronize()
+synchronize()
 if rank == 1:
     dump_records("finished", is_finished=True)
 dist.barrier()
