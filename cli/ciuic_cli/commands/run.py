@@ -260,7 +260,8 @@ def _launch(cluster: Cluster, job: Json, location: RunLocation, snapshot: IO[byt
         except ApiRejectedError as error:
             if error.code == 409:
                 raise CliError(
-                    f"job {name} already exists; choose another --name, or omit it to generate one"
+                    f"job {name} already exists; choose another --name, or omit it to generate one."
+                    " To continue from its checkpoints with this code, delete the job and run this command again."
                 ) from error
             raise CliError(submit.explain_rejection(error, job)) from error
         try:
