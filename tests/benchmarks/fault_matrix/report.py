@@ -181,6 +181,9 @@ Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into thre
 The [soak tests](soak.md) cover one minute without the API server or S3, and ten minutes without the operator. The agent's
 [component tests](../tests/component/agent) cover hang attribution with NCCL, using a fake GPU and transport.
 
+The speed of this virtual machine varies from day to day. In an earlier run at commit 7b5b8cde, with the same start of pods, the
+restart p95 of `delete-pod` and `evict-pod` was 10.8 and 11.6 s, which missed the target. That of `kill` was 1.55 s.
+
 The results were measured at:
 
 {commits}
