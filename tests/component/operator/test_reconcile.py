@@ -315,12 +315,18 @@ async def test_slow_pass_is_retried_before_liveness_fails(harness: Harness, monk
 
 async def test_urgent_pass_overtakes_the_routine_passes_of_other_jobs(harness: Harness) -> None:
     uids = [f"job{number}" for number in range(40)]
+
+    def decide(world: World) -> Reason:
+        # Act within the first pass. While a test polls for it, any number of further passes can run.
+        if world.job.uid == "job0":
+            harness.reconciler.wake("job38", urgent=False)
+            harness.reconciler.wake("job39", urgent=True)
+            harness.reconciler.on_job_deleted("job30")
+        return Reason.TRAINING
+
+    harness.decide = decide
     for uid in uids:
         harness.reconciler.on_job_updated(job_body(uid, name=uid))
-    await eventually("a routine pass has run", lambda: harness.passes, pause=0)
-    harness.reconciler.wake("job38", urgent=False)
-    harness.reconciler.wake("job39", urgent=True)
-    harness.reconciler.on_job_deleted("job30")
     await harness.expect_passes(39)
     assert harness.passes.index("job39") < 20
     assert [uid for uid in harness.passes if uid != "job39"] == uids[:30] + uids[31:39]
