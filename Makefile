@@ -40,7 +40,7 @@ docs: .venv ## build the documentation site into site/ and check its links
 	@$(IN_VENV) NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
 images: ## start the local cluster and build all images into it
-	@python3 deploy/localcluster up --build-images
+	@python3 tools/localcluster up --build-images
 
 release: ## push the images, the chart and the wheel to REGISTRY, such as registry.example.com/ml
 	@python3 -m tools.release

@@ -17,14 +17,14 @@ import time
 from pathlib import Path
 from typing import Any
 
-from localcluster import background, binaries, builds, preflight
-from localcluster.layout import Layout
-from localcluster.output import Failure, report
 from tools import release
+from tools.localcluster import background, binaries, builds, preflight
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, report
 from tools.python_environment import ensure_environment
 
 ROOT = Path(__file__).parent.parent
-LOCALCLUSTER = [sys.executable, str(ROOT / "deploy" / "localcluster")]
+LOCALCLUSTER = [sys.executable, str(ROOT / "tools" / "localcluster")]
 NAMESPACE = "deepseekjob-demo"
 SYSTEM_NAMESPACE = "deepseekjob-system"
 JOB = "tiny"
@@ -152,7 +152,7 @@ def install_chart(local: bool, image_values: str) -> None:
 
 def start_store(pull_secrets: list[dict[str, str]]) -> str:
     """Push and start a disposable S3 server in the demo's namespace, and return its endpoint."""
-    directory = ROOT / "deploy" / "demo_store"
+    directory = ROOT / "tools" / "demo_store"
     image = f"{release.Registry.from_environment().prefix}/deepseekjob-demo-store:{binaries.VERSITYGW.version}"
     release.push_image(image, directory / "Dockerfile", binaries.install(Layout.from_environment(), binaries.VERSITYGW))
     template = string.Template((directory / "store.yaml").read_text())

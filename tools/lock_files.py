@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from localcluster.output import Failure, print_message, report
+from tools.localcluster.output import Failure, print_message, report
 from tools.python_environment import run_uv
 
 

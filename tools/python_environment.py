@@ -16,9 +16,9 @@ import sys
 import tomllib
 from pathlib import Path
 
-from localcluster import locking, python_packages
-from localcluster.layout import Layout
-from localcluster.output import Failure, print_message, report
+from tools.localcluster import locking, python_packages
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, print_message, report
 
 ROOT = Path(__file__).resolve().parent.parent
 REQUIREMENTS = ROOT / "requirements"

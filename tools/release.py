@@ -17,10 +17,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster import binaries, builds, conda_forge
-from localcluster.archives import hash_file
-from localcluster.layout import Layout
-from localcluster.output import Failure, print_message, report
+from tools.localcluster import binaries, builds, conda_forge
+from tools.localcluster.archives import hash_file
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, print_message, report
 from tools.python_environment import run_uv
 
 ROOT = builds.ROOT
@@ -179,7 +179,7 @@ def push_image(name: str, dockerfile: Path, context: Path, defaults: Mapping[str
     else:
         raise Failure(
             f"No container engine is running ({', '.join(ENGINES)}). Start one, or start the local cluster's"
-            " BuildKit with `python3 deploy/localcluster up`."
+            " BuildKit with `python3 tools/localcluster up`."
         )
 
 

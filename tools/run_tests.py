@@ -52,7 +52,7 @@ def run_quietly(command: Sequence[str]) -> bool:
 
 
 def start_cluster() -> bool:
-    command = [sys.executable, "deploy/localcluster", "up", "--nodes", "1", "--build-images"]
+    command = [sys.executable, "tools/localcluster", "up", "--nodes", "1", "--build-images"]
     return subprocess.run(command).returncode == 0
 
 

@@ -62,7 +62,7 @@ def main() -> None:
     benchmark = BENCHMARKS[name]
     module = importlib.import_module(f"tests.benchmarks.{benchmark.module}")
     if benchmark.uses_cluster:
-        result = subprocess.run([sys.executable, ROOT / "deploy/localcluster", "up", "--build-images"])
+        result = subprocess.run([sys.executable, ROOT / "tools/localcluster", "up", "--build-images"])
         if result.returncode != 0:
             sys.exit(result.returncode)
     try:

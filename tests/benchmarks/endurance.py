@@ -21,7 +21,6 @@ from typing import Any
 import psutil
 
 from ciuic.protocol.units import format_bytes
-from localcluster.builds import IMAGES
 from tests.benchmarks.fault_matrix.__main__ import install
 from tests.benchmarks.fault_matrix.cases import node_lost, restart_nodes
 from tests.benchmarks.fault_matrix.environments import OPERATOR, restart_operator, wait_for_operator
@@ -33,6 +32,7 @@ from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import operator_pid
 from tests.support.cluster.jobs import TrainingJob
 from tests.support.cluster.training_nodes import FIRST_NODE, training_nodes
+from tools.localcluster.builds import IMAGES
 
 MINUTES = float(os.environ.get("MINUTES", "60"))
 GAP_SECONDS = float(os.environ.get("GAP_SECONDS", "120"))

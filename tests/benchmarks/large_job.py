@@ -29,14 +29,14 @@ from ciuic_agent.operator_client import OperatorClient
 from ciuic_api import names
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive, Metrics, Report
-from localcluster import binaries, go_build, locking
-from localcluster.layout import Layout
 from tests.benchmarks.fault_matrix.__main__ import install
 from tests.benchmarks.recovery import kubectl
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs
 from tests.support.cluster.faults import operator_pid
+from tools.localcluster import binaries, go_build, locking
+from tools.localcluster.layout import Layout
 
 KWOK = go_build.Target("kwok", "0.8.0", ("sigs.k8s.io/kwok/cmd/kwok",))
 STAGES = ("node/fast", "node/heartbeat-with-lease", "pod/fast")

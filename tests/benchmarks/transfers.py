@@ -17,13 +17,13 @@ from pathlib import Path
 
 import psutil
 
-from localcluster import conda_forge
-from localcluster.layout import Layout
 from tests.benchmarks import transfer_client
 from tests.benchmarks.transfer_client import MIB, SHARDS
 from tests.support import ROOT, benchmark_report
 from tests.support.cluster.jobs import CACHE
 from tests.support.processes.s3_server import S3Server
+from tools.localcluster import conda_forge
+from tools.localcluster.layout import Layout
 
 RCLONE = conda_forge.Package(
     "rclone-1.73.3-h519d9b9_0.conda", "62d4238a154f04d6c925a80912dc4c7622e7366c8395f6ed819466c99c778dd1", ("rclone",)
@@ -70,7 +70,7 @@ def measure(case: str, client: str, checkout: Path, shard_mib: int) -> str:
         stack.callback(s3.stop)
         port = stack.enter_context(throttle(s3.port)) if case == "throttled" else s3.port
         memory = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
-        paths = ":".join(str(checkout / name) for name in ("agent", "operator", "trainer_image", "deploy", "."))
+        paths = ":".join(str(checkout / name) for name in ("agent", "operator", "trainer_image", "."))
         process = psutil.Popen(
             [sys.executable, "-BP", transfer_client.__file__, client, memory, str(port), str(shard_mib)],
             env=os.environ | {"PYTHONPATH": paths, "PATH": f"{CACHE / RCLONE.key}:{os.environ['PATH']}"},

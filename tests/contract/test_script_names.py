@@ -10,7 +10,7 @@ import pytest
 from tests.support import ROOT
 
 
-@pytest.mark.parametrize("directory", ["tools", "deploy/localcluster"])
+@pytest.mark.parametrize("directory", ["tools", "tools/localcluster"])
 def test_scripts_do_not_shadow_the_standard_library(directory: str) -> None:
     shadowed = {path.stem for path in (ROOT / directory).iterdir()} & (sys.stdlib_module_names - {"__main__"})
     assert not shadowed

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-from localcluster import packages
-from localcluster.layout import Layout
 from tests.support.waiting import GUARD_SECONDS
+from tools.localcluster import packages
+from tools.localcluster.layout import Layout
 
 PACKAGES = {
     "chromium": "chromium",

@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from localcluster import images
-from localcluster.configs import PAUSE_IMAGE
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import script, wait_until
+from tools.localcluster import images
+from tools.localcluster.configs import PAUSE_IMAGE
 
 pytestmark = pytest.mark.suite("pods")
 

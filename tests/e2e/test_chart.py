@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from localcluster.layout import BRIDGE_IP
 from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
 from tests.support import CHART
 from tests.support.cluster.cleanup import make_namespace
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, counting_forever, script, wait_until
 from tests.support.fakes.chat_server import chat_server_in_thread
+from tools.localcluster.layout import BRIDGE_IP
 
 pytestmark = pytest.mark.suite("pods")
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import builds, images
-from localcluster.layout import Layout
 from tests.support import ROOT, simulated_gpus
 from tests.support.simulated_gpus.frameworks import SCRIPTS
+from tools.localcluster import builds, images
+from tools.localcluster.layout import Layout
 
 pytestmark = pytest.mark.suite("gpu-image")
 OPTIMIZERS = ("python", "/scripts/deepspeed_optimizers.py")

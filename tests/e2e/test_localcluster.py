@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import cgroups, network
 from tests.support import ROOT
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import get_component_pid
 from tests.support.cluster.jobs import wait_until
+from tools.localcluster import cgroups, network
 
 pytestmark = pytest.mark.suite("localcluster")
 S3 = "http://10.88.0.1:7070/health"
@@ -100,7 +100,7 @@ def test_second_cluster_is_rejected_with_the_path_of_the_first(tmp_path: Path) -
     result = localcluster("up", cache=tmp_path / "second", check=False)
     assert result.returncode == 1
     assert "only one cluster per host" in result.stderr
-    assert "/run," in result.stderr and "deploy/localcluster down" in result.stderr
+    assert "/run," in result.stderr and "tools/localcluster down" in result.stderr
     assert not (tmp_path / "second" / "run").exists()
     localcluster("down", cache=tmp_path / "second")
     assert wait_for_components() == before, "another cache directory's `down` leaves this cluster alone"
@@ -153,9 +153,7 @@ iptables -S FORWARD
 def test_pods_can_communicate_when_the_forward_policy_is_drop() -> None:
     """The policy is set in a private network namespace. A refused connection proves that packets pass both ways."""
     command = ["unshare", "--net", "--mount", "sh", "-ec", FORWARD_DROP_SCRIPT, sys.executable]
-    before, after, rule_count, *remaining = subprocess.check_output(
-        command, cwd=ROOT / "deploy", text=True
-    ).splitlines()
+    before, after, rule_count, *remaining = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     assert (int(before), int(after), int(rule_count)) == (errno.EAGAIN, errno.ECONNREFUSED, 1)
     assert remaining == ["-P FORWARD DROP"]
     assert network.FORWARD_CHAIN in subprocess.check_output(["iptables", "-S", "FORWARD"], text=True), (

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import cgroups
 from tests.support import ROOT
 from tests.support.cluster.commands import localcluster
+from tools.localcluster import cgroups
 from tools.python_environment import cache_directory
 
 pytestmark = [pytest.mark.suite("localcluster"), pytest.mark.timeout(3600)]
@@ -149,9 +149,7 @@ def test_down_removes_a_killed_cluster() -> None:
 @pytest.mark.parametrize("seconds", [0.3, 0.8, 1.5, 3.0, 5.0, 8.0])
 def test_up_resumes_after_being_killed(seconds: float) -> None:
     localcluster("down")
-    with subprocess.Popen(
-        [sys.executable, str(ROOT / "deploy/localcluster"), "up"], stdout=subprocess.DEVNULL
-    ) as first:
+    with subprocess.Popen([sys.executable, str(ROOT / "tools/localcluster"), "up"], stdout=subprocess.DEVNULL) as first:
         try:
             first.wait(seconds)
         except subprocess.TimeoutExpired:

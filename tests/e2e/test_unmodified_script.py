@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from localcluster.builds import IMAGES
 from tests.e2e.conftest import Apply
 from tests.support import WORKLOADS
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob, wait_until
+from tools.localcluster.builds import IMAGES
 
 IMAGE = IMAGES["stock"].name
 SCRIPT = "/scripts/train.py"

@@ -3,8 +3,8 @@
 import subprocess
 from pathlib import Path
 
-from localcluster import packages
-from localcluster.layout import Layout
+from tools.localcluster import packages
+from tools.localcluster.layout import Layout
 
 
 def build(source: Path, library: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from localcluster import cgroups
+from tools.localcluster import cgroups
 
 MAX_BUSY_CORES = 0.5
 """This leaves room for the control plane of an idle local cluster."""

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import binaries
-from localcluster.conda_forge import Package
-from localcluster.layout import Layout
+from tools.localcluster import binaries
+from tools.localcluster.conda_forge import Package
+from tools.localcluster.layout import Layout
 
 PACKAGE = Package(
     "python-3.9.23-hc30ae73_0_cpython.conda",

@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 
-from localcluster import locking, packages
-from localcluster.layout import Layout
+from tools.localcluster import locking, packages
+from tools.localcluster.layout import Layout
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCE_DIRECTORIES = ("agent", "operator", "trainer_image", "deploy")
+SOURCE_DIRECTORIES = ("agent", "operator", "trainer_image", "tools")
 PACKAGES = {
     "qemu-system-x86": "qemu-system-x86_64",
     "cpio": "cpio",

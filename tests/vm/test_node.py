@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from localcluster import binaries, packages, pki
-from localcluster.layout import Layout
 from tests.vm import machine
 from tests.vm.guest import node
+from tools.localcluster import binaries, packages, pki
+from tools.localcluster.layout import Layout
 
 pytestmark = machine.MARKS
 VERSION = "1.34"

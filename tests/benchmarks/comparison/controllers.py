@@ -9,10 +9,10 @@ from pathlib import Path
 
 import yaml
 
-from localcluster import binaries, builds, go_build, images
-from localcluster.layout import Layout
 from tests.benchmarks.recovery import CACHE, kubectl
 from tests.support import ROOT
+from tools.localcluster import binaries, builds, go_build, images
+from tools.localcluster.layout import Layout
 
 JOBSET, TRAINER = ("sigs.k8s.io/jobset", "0.12.0"), ("github.com/kubeflow/trainer/v2", "2.2.0")
 PROGRAMS = {
@@ -62,7 +62,7 @@ def _build_image(name: str, context: Path, dockerfile: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "Dockerfile"
         file.write_text(dockerfile)
-        localcluster = [sys.executable, str(ROOT / "deploy/localcluster"), "build-image", name]
+        localcluster = [sys.executable, str(ROOT / "tools/localcluster"), "build-image", name]
         subprocess.run([*localcluster, "--file", str(file), "--context", str(context)], check=True)
 
 

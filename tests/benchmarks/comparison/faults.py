@@ -17,8 +17,6 @@ from typing import Any
 import psutil
 
 from ciuic_api.names import LABEL_SLOT
-from localcluster import nodes
-from localcluster.layout import Node
 from tests.benchmarks.comparison.results import AutomaticSaves, Fault, Recovery, Sample
 from tests.benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resource, Scheme
 from tests.benchmarks.comparison.workloads import METRICS, SAVE_STEPS, Workload
@@ -28,6 +26,8 @@ from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import LAYOUT, drop_packets
 from tests.support.cluster.training_nodes import FIRST_NODE
 from tests.support.processes.api_client import reader
+from tools.localcluster import nodes
+from tools.localcluster.layout import Node
 
 SECOND_NODE = Node(2)
 TAINT = "comparison/reserved:NoSchedule"

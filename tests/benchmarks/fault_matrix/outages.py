@@ -7,7 +7,6 @@ from typing import Any
 
 from ciuic_api.reasons import Reason
 from ciuic_operator.kube.informer import IDLE_TIMEOUT_SECONDS
-from localcluster.layout import BRIDGE_IP, S3_PORT
 from tests.benchmarks.fault_matrix.cases import RANK
 from tests.benchmarks.fault_matrix.environments import (
     restart_operator,
@@ -20,6 +19,7 @@ from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import disconnect_agent, frozen, stall_watches, throttled
 from tests.support.fakes.overloaded_s3 import overloaded
+from tools.localcluster.layout import BRIDGE_IP, S3_PORT
 
 HOUR_SECONDS = 3600
 SILENT_WATCH_SECONDS = IDLE_TIMEOUT_SECONDS + 20.0

@@ -36,8 +36,8 @@ def bind_command(binary: str, kubeconfig: Path) -> Command:
 
 
 def localcluster(*arguments: str, cache: Path | None = None, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run `deploy/localcluster`. `cache` overrides its cache directory."""
-    command = [sys.executable, str(ROOT / "deploy/localcluster"), *arguments]
+    """Run `tools/localcluster`. `cache` overrides its cache directory."""
+    command = [sys.executable, str(ROOT / "tools/localcluster"), *arguments]
     environment = os.environ | ({} if cache is None else {"DEEPSEEKJOB_CACHE": str(cache)})
     result = subprocess.run(command, capture_output=True, text=True, env=environment)
     assert not check or result.returncode == 0, result.stdout + result.stderr

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from localcluster import builds, images, processes
-from localcluster.layout import Layout
+from tools.localcluster import builds, images, processes
+from tools.localcluster.layout import Layout
 
 LAYOUT = Layout.from_environment()
 AGENT_SERVER_PORT = "8443"

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from localcluster import builds, images
-from localcluster.layout import Layout
 from tests.support import ROOT
 from tests.support.cluster.commands import localcluster
+from tools.localcluster import builds, images
+from tools.localcluster.layout import Layout
 
 FIRST_NODE, *OTHER_NODES = "node1", "node2", "node3"
 IMAGE = "localhost/debian-python:test"

@@ -28,9 +28,9 @@ from ciuic_api.codegen.crd import (
     node_record_resource_definition,
     record_resource_definition,
 )
-from localcluster.binaries import install_api_server
-from localcluster.layout import Layout
 from tests.support.waiting import GUARD_SECONDS, until
+from tools.localcluster.binaries import install_api_server
+from tools.localcluster.layout import Layout
 from tools.python_environment import cache_directory
 
 CACHE = cache_directory()

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import binaries
-from localcluster.conda_forge import Package
-from localcluster.layout import Layout
 from tests.support.cluster.jobs import wait_until
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY
 from tests.support.waiting import GUARD_SECONDS
+from tools.localcluster import binaries
+from tools.localcluster.conda_forge import Package
+from tools.localcluster.layout import Layout
 
 MINIO = Package(
     "minio-server-2024.02.06.21.36.22-hbcca054_0.conda",

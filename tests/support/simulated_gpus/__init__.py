@@ -5,8 +5,8 @@ import subprocess
 import sysconfig
 from pathlib import Path
 
-from localcluster import locking, packages
-from localcluster.layout import Layout
+from tools.localcluster import locking, packages
+from tools.localcluster.layout import Layout
 from tools.python_environment import cache_directory
 
 SOURCE = Path(__file__).with_name("simgpu.cpp")

@@ -10,10 +10,10 @@ import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster import locking, packages
-from localcluster.layout import Layout
 from tests.benchmarks import environments
 from tests.support import simulated_gpus
+from tools.localcluster import locking, packages
+from tools.localcluster.layout import Layout
 from tools.python_environment import REQUIREMENTS, cache_directory, run_uv
 
 SCRIPTS = Path(__file__).with_name("scripts")

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import background, binaries, conda_forge, python_packages
-from localcluster.layout import Layout
-from localcluster.output import Failure
+from tools.localcluster import background, binaries, conda_forge, python_packages
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure
 
 
 @pytest.fixture

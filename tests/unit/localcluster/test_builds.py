@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from localcluster import builds, images
+from tools.localcluster import builds, images
 
 LISTING = """\
 REF                        TYPE                                       DIGEST      SIZE    PLATFORMS   LABELS

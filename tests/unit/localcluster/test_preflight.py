@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import components, network, preflight
-from localcluster.layout import Layout
-from localcluster.output import Failure
+from tools.localcluster import components, network, preflight
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure
 
 ETCD = components.COMPONENTS[0]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import processes
+from tools.localcluster import processes
 
 SLEEPER = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(60)"]
 IGNORES_SIGTERM = [

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import go_build, python_packages
-from localcluster.layout import Layout
+from tools.localcluster import go_build, python_packages
+from tools.localcluster.layout import Layout
 
 
 def write_wheel(directory: Path, requirement: str) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from localcluster import (
+from tools.localcluster import (
     archives,
     binaries,
     cgroups,
@@ -24,7 +24,7 @@ from localcluster import (
     registries,
     s3,
 )
-from localcluster.layout import HERE, Layout
+from tools.localcluster.layout import HERE, Layout
 
 MOUNTINFO = r"""21 26 0:20 / /proc rw - proc proc rw
 30 26 0:27 / /sys/fs/cgroup/pids rw,relatime shared:9 - cgroup cgroup rw,pids

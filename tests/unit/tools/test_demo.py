@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from localcluster.layout import Layout
-from localcluster.output import Failure
 from tests.support import ROOT
 from tools import demo
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure
 
 
 @pytest.fixture

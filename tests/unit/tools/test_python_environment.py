@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from localcluster.output import Failure
 from tools import python_environment
+from tools.localcluster.output import Failure
 
 
 @pytest.fixture

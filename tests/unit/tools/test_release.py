@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from localcluster import binaries, builds, conda_forge
-from localcluster.layout import Layout
-from localcluster.output import Failure
 from tools import release
+from tools.localcluster import binaries, builds, conda_forge
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure
 
 REGISTRY = release.Registry("registry.example.com/ml")
 LOOPBACK = release.Registry("127.0.0.1:5000/ml")

@@ -6,9 +6,9 @@ import tarfile
 from dataclasses import replace
 from pathlib import Path
 
-from localcluster import cgroups, cluster, components, images
-from localcluster.layout import Layout
 from tests.vm.guest.shell import TIMEOUT_SECONDS, require_guest, run, wait_until
+from tools.localcluster import cgroups, cluster, components, images
+from tools.localcluster.layout import Layout
 
 IMAGE = "localhost/busybox:1"
 THP = "/sys/kernel/mm/transparent_hugepage"

@@ -11,7 +11,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from localcluster.layout import API_PORT, BRIDGE_IP, DNS_IP, KUBERNETES_IP, S3_PORT, Layout, Node
+from tools.localcluster.layout import API_PORT, BRIDGE_IP, DNS_IP, KUBERNETES_IP, S3_PORT, Layout, Node
 
 TIMEOUT_SECONDS = 2.0
 

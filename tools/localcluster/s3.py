@@ -8,8 +8,8 @@ import urllib.error
 import urllib.request
 from datetime import UTC, datetime
 
-from localcluster.layout import BRIDGE_IP, S3_ACCESS_KEY, S3_BUCKET, S3_PORT, S3_SECRET_KEY
-from localcluster.output import Failure
+from tools.localcluster.layout import BRIDGE_IP, S3_ACCESS_KEY, S3_BUCKET, S3_PORT, S3_SECRET_KEY
+from tools.localcluster.output import Failure
 
 REGION = "us-east-1"
 EMPTY_SHA256 = hashlib.sha256(b"").hexdigest()

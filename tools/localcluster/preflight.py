@@ -7,9 +7,9 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from localcluster import binaries, components, network
-from localcluster.layout import Layout
-from localcluster.output import Failure
+from tools.localcluster import binaries, components, network
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure
 
 PROC = Path("/proc")
 KUBELET_PROCESS_NAMES = ("kubelet", "kubelite", "k3s-server", "k3s-agent")

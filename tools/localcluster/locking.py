@@ -9,8 +9,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from localcluster.layout import Layout
-from localcluster.output import Failure, progress
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, progress
 
 TIMEOUT_SECONDS = 2400.0  # This is longer than a full build from source.
 

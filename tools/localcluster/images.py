@@ -12,10 +12,10 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from localcluster import archives, binaries, mounts, packages, registries
-from localcluster.configs import PAUSE_IMAGE
-from localcluster.layout import FIRST_NODE, Layout, Node
-from localcluster.output import Failure, progress, run_logged
+from tools.localcluster import archives, binaries, mounts, packages, registries
+from tools.localcluster.configs import PAUSE_IMAGE
+from tools.localcluster.layout import FIRST_NODE, Layout, Node
+from tools.localcluster.output import Failure, progress, run_logged
 
 SUITE = "bookworm"
 # The base image contains every package that the project's Dockerfiles would otherwise install with apt.

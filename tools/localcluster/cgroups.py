@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
 
-from localcluster.layout import FIRST_NODE, Node
-from localcluster.output import Failure
+from tools.localcluster.layout import FIRST_NODE, Node
+from tools.localcluster.output import Failure
 
 GROUP = "deepseekjob"
 BUILDKIT = f"{GROUP}/buildkit"

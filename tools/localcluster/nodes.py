@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 import subprocess
 
-from localcluster import cgroups, components, mounts
-from localcluster.layout import FIRST_NODE, Layout, Node
-from localcluster.output import Failure, progress
+from tools.localcluster import cgroups, components, mounts
+from tools.localcluster.layout import FIRST_NODE, Layout, Node
+from tools.localcluster.output import Failure, progress
 
 MAX_NODES = 4
 """Ports and addresses are reserved for this many nodes."""

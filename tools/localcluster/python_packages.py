@@ -6,9 +6,9 @@ import subprocess
 import venv
 from pathlib import Path
 
-from localcluster import locking, packages
-from localcluster.layout import Layout
-from localcluster.output import Failure
+from tools.localcluster import locking, packages
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure
 
 
 def ensure_pip(layout: Layout) -> Path:

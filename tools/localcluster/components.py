@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster import cgroups, probes, processes
-from localcluster.layout import (
+from tools.localcluster import cgroups, probes, processes
+from tools.localcluster.layout import (
     API_PORT,
     BRIDGE_IP,
     FIRST_NODE,
@@ -22,7 +22,7 @@ from localcluster.layout import (
     Layout,
     Node,
 )
-from localcluster.output import Failure, Progress, progress
+from tools.localcluster.output import Failure, Progress, progress
 
 ETCD = "http://127.0.0.1:2379"
 IP_FREEBIND = 15  # This Linux socket option allows binding the bridge address before the bridge exists.

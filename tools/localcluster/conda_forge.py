@@ -8,9 +8,9 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster import python_packages
-from localcluster.layout import Layout
-from localcluster.output import Failure, progress
+from tools.localcluster import python_packages
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, progress
 
 RATTLER = "py-rattler==0.30.0"
 CHANNEL_VARIABLE = "DEEPSEEKJOB_CONDA_CHANNEL"

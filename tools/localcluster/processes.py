@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from localcluster.output import Failure
+from tools.localcluster.output import Failure
 
 TERM_SECONDS = 15.0
 KILL_SECONDS = 15.0

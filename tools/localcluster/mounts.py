@@ -6,7 +6,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from localcluster.output import Failure
+from tools.localcluster.output import Failure
 
 
 def parse_mount_points(mountinfo: str) -> list[str]:

@@ -9,8 +9,8 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster.layout import API_PORT, BRIDGE_IP, FIRST_NODE, KUBERNETES_IP, Layout, Node
-from localcluster.output import Failure
+from tools.localcluster.layout import API_PORT, BRIDGE_IP, FIRST_NODE, KUBERNETES_IP, Layout, Node
+from tools.localcluster.output import Failure
 
 VALIDITY_DAYS = "3650"
 CLIENT_EXTENSION = "extendedKeyUsage=clientAuth"

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from localcluster import (
+from tools.localcluster import (
     background,
     binaries,
     builds,
@@ -27,8 +27,8 @@ from localcluster import (
     python_packages,
     s3,
 )
-from localcluster.layout import BRIDGE_IP, FIRST_NODE, S3_ACCESS_KEY, S3_BUCKET, S3_PORT, S3_SECRET_KEY, Layout
-from localcluster.output import Failure, print_message, progress
+from tools.localcluster.layout import BRIDGE_IP, FIRST_NODE, S3_ACCESS_KEY, S3_BUCKET, S3_PORT, S3_SECRET_KEY, Layout
+from tools.localcluster.output import Failure, print_message, progress
 
 
 def up(layout: Layout, node_count: int | None, image_selection: builds.ImageSelection | None = None) -> None:
@@ -170,7 +170,7 @@ def print_status(layout: Layout) -> bool:
     """Print the state of each component and return whether all are ready."""
     owner = network.find_owner()
     if owner is None:
-        print("There is no local cluster. Create one with `python3 deploy/localcluster up`.")
+        print("There is no local cluster. Create one with `python3 tools/localcluster up`.")
         return False
     if owner != layout.run:
         print(f"The cluster on this host belongs to {owner}.")
@@ -191,7 +191,7 @@ def print_status(layout: Layout) -> bool:
         if not reason:
             print(f"pods        {len(json.loads(body)['items'])} on {node.name}")
     if not healthy:
-        print("Run `python3 deploy/localcluster up` to start the stopped components.")
+        print("Run `python3 tools/localcluster up` to start the stopped components.")
     return healthy
 
 
@@ -218,4 +218,4 @@ def stop_component(layout: Layout, name: str) -> None:
 def _require_cluster(layout: Layout) -> None:
     network.reject_other_cluster(layout)
     if network.find_owner() is None:
-        raise Failure("There is no local cluster. Create one with `python3 deploy/localcluster up`.")
+        raise Failure("There is no local cluster. Create one with `python3 tools/localcluster up`.")

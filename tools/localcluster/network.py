@@ -14,8 +14,8 @@ import time
 from ipaddress import IPv4Network
 from pathlib import Path
 
-from localcluster.layout import BRIDGE, BRIDGE_IP, POD_CIDR, Layout
-from localcluster.output import Failure
+from tools.localcluster.layout import BRIDGE, BRIDGE_IP, POD_CIDR, Layout
+from tools.localcluster.output import Failure
 
 ALIAS = "deepseekjob:"
 IPTABLES_COMMANDS = ("iptables", "ip6tables")
@@ -47,7 +47,7 @@ def reject_other_cluster(layout: Layout) -> None:
     if existing is not None and existing != layout.run:
         raise Failure(
             f"This host already runs the cluster in {existing}, and only one cluster per host is supported. "
-            f"Use it, or remove it with `DEEPSEEKJOB_CACHE={existing.parent} python3 deploy/localcluster down`."
+            f"Use it, or remove it with `DEEPSEEKJOB_CACHE={existing.parent} python3 tools/localcluster down`."
         )
 
 

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 
-from localcluster.output import Failure
+from tools.localcluster.output import Failure
 
 
 @contextmanager

@@ -9,11 +9,11 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path[0] = str(Path(__file__).resolve().parent.parent)  # Make `localcluster` importable as a package.
+sys.path[0] = str(Path(__file__).resolve().parents[2])  # Make `tools.localcluster` importable as a package.
 
-from localcluster import builds, cluster, images, locking, nodes, preflight  # noqa: E402
-from localcluster.layout import Layout  # noqa: E402
-from localcluster.output import Failure, report  # noqa: E402
+from tools.localcluster import builds, cluster, images, locking, nodes, preflight  # noqa: E402
+from tools.localcluster.layout import Layout  # noqa: E402
+from tools.localcluster.output import Failure, report  # noqa: E402
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -36,7 +36,7 @@ def build_parser() -> argparse.ArgumentParser:
     down = commands.add_parser("down", help="remove the cluster but keep cached binaries and images")
     down.add_argument("--purge", action="store_true", help="delete cached images too")
     commands.add_parser("status", help="show each component's state; exit with code 1 unless all are ready")
-    commands.add_parser("env", help='print shell exports: eval "$(python3 deploy/localcluster env)"')
+    commands.add_parser("env", help='print shell exports: eval "$(python3 tools/localcluster env)"')
     for name, text in (("start", "start one component"), ("stop", "stop one component and keep its data")):
         commands.add_parser(name, help=text).add_argument(
             "component", help="a name shown by `status`, or a node such as node2"

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from localcluster import background, registries
-from localcluster.images import copy, ctr, ensure_base, exists
-from localcluster.layout import HERE, Layout
-from localcluster.output import Failure, print_message, progress, run_logged
+from tools.localcluster import background, registries
+from tools.localcluster.images import copy, ctr, ensure_base, exists
+from tools.localcluster.layout import HERE, Layout
+from tools.localcluster.output import Failure, print_message, progress, run_logged
 
 ROOT = HERE.parent.parent
 # This limit applies to layers that no image uses. Layers in use are always kept, so rebuilds take seconds.

@@ -9,12 +9,12 @@ import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
-from localcluster import conda_forge, go_build, locking, packages
-from localcluster.conda_forge import Package
-from localcluster.go_build import Target
-from localcluster.layout import Layout
-from localcluster.output import Failure
-from localcluster.packages import AptPackage
+from tools.localcluster import conda_forge, go_build, locking, packages
+from tools.localcluster.conda_forge import Package
+from tools.localcluster.go_build import Target
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure
+from tools.localcluster.packages import AptPackage
 
 Source = Package | AptPackage | Target
 
@@ -137,7 +137,7 @@ def select_cluster_version(layout: Layout) -> str:
     if current and version != current:
         raise Failure(
             f"{VERSION_VARIABLE} is {version!r}, but the existing cluster uses {current!r}. "
-            "Run `python3 deploy/localcluster down --purge` before changing the version."
+            "Run `python3 tools/localcluster down --purge` before changing the version."
         )
     return version
 

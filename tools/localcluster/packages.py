@@ -10,9 +10,9 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster import locking
-from localcluster.layout import Layout
-from localcluster.output import Failure, print_message, progress
+from tools.localcluster import locking
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, print_message, progress
 
 CNI_DIRS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
 

@@ -8,9 +8,9 @@ import subprocess
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from localcluster import mounts
-from localcluster.layout import Layout
-from localcluster.output import Failure, print_message
+from tools.localcluster import mounts
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, print_message
 
 SYSCTL = Path("/proc/sys")
 # None marks a sysctl that the kubelet or kube-proxy sets.

@@ -6,9 +6,9 @@ import shutil
 import string
 from pathlib import Path
 
-from localcluster import cgroups, packages
-from localcluster.layout import BRIDGE, BRIDGE_IP, DNS_IP, FIRST_NODE, FIRST_POD_IP, HERE, POD_CIDR, Layout, Node
-from localcluster.output import Failure
+from tools.localcluster import cgroups, packages
+from tools.localcluster.layout import BRIDGE, BRIDGE_IP, DNS_IP, FIRST_NODE, FIRST_POD_IP, HERE, POD_CIDR, Layout, Node
+from tools.localcluster.output import Failure
 
 PAUSE_IMAGE = "localhost/pause:1"
 
