@@ -28,7 +28,7 @@ test: setup ## run the default suite, or SUITE=name (SUITE=list shows all); COVE
 	@$(IN_VENV) python -m tools.run_tests $(if $(SUITE),--suite=$(SUITE)) $(if $(filter 1,$(COVERAGE)),--coverage) $(ARGS)
 
 bench: $(if $(NAME),setup,.venv) ## run the benchmark NAME=name and update its page in docs/; without NAME, list the benchmarks
-	@$(IN_VENV) python -m tests.benchmarks $(NAME) $(ARGS)
+	@$(IN_VENV) python -m benchmarks $(NAME) $(ARGS)
 
 gen: .venv ## regenerate the CRD, the reference docs and install.yaml
 	@$(IN_VENV) python -m tools.gen

@@ -13,10 +13,9 @@ import pytest
 import yaml
 from huggingface_hub import snapshot_download
 
-from tests.benchmarks import environments
-from tests.benchmarks.compatibility.inputs import CHAT_TEMPLATE, write_model
+from benchmarks.compatibility.inputs import CHAT_TEMPLATE, write_model
 from tests.e2e.conftest import Apply
-from tests.support import ROOT, WORKLOADS
+from tests.support import ROOT, WORKLOADS, environments
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.fakes.hub import serve_mirror

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic.ipc import checkpoint_directory as records
-from tests.benchmarks import environments
+from tests.support import environments
 from tests.support.processes.hooked import HookedAttempt
 
 pytestmark = pytest.mark.suite("scripts")

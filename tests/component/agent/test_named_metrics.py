@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.messages import LogPattern, Report
-from tests.benchmarks import environments
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
+from tests.support import environments
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, start_directive
 

@@ -9,7 +9,7 @@ import pytest
 
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import ray_cluster, save_requests
-from tests.benchmarks import environments
+from tests.support import environments
 from tests.support.processes.hooked import HookedAttempt
 
 PROLOGUE = """

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.benchmarks import environments
-from tests.support import workloads
+from tests.support import environments, workloads
 from tests.support.simulated_gpus.attempts import run_attempt
 from tests.support.simulated_gpus.frameworks import Program
 

@@ -13,9 +13,9 @@ from aiohttp import web
 
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import AgentState
-from tests.benchmarks import environments
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
+from tests.support import environments
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tests.support.processes.api_server import free_ports

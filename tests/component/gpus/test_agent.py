@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.training.spec import Training
-from tests.benchmarks import corpus
 from tests.component.agent.conftest import NewAgent, agent_server, new_agent
 from tests.component.agent.test_ranks import has_exited, quiesce
-from tests.support import WORKLOADS, simulated_gpus
+from tests.support import WORKLOADS, corpus, simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.plugins.selection import HAS_TORCH
 from tests.support.processes.agents import AgentProcess, start_directive

@@ -12,8 +12,7 @@ import pytest
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.wire.lineage import CheckpointId
-from tests.benchmarks import corpus
-from tests.support import simulated_gpus
+from tests.support import corpus, simulated_gpus
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.ranks import single_rank_env
 from tests.support.simulated_gpus.attempts import PROBLEMS

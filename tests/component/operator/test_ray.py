@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from ciuic.system import procfs
-from tests.benchmarks import environments
 from tests.component.agent.test_ray_hook import IMITATED_OPENRLHF
-from tests.support import WORKLOADS
+from tests.support import WORKLOADS, environments
 from tests.support.checkpoint_files import write_file
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob

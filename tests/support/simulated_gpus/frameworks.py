@@ -10,8 +10,7 @@ import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.benchmarks import environments
-from tests.support import simulated_gpus
+from tests.support import environments, simulated_gpus
 from tools.localcluster import locking, packages
 from tools.localcluster.layout import Layout
 from tools.python_environment import REQUIREMENTS, cache_directory, run_uv

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.benchmarks.__main__ import BENCHMARKS
-from tests.benchmarks.memory_growth import WINDOW_STEPS, estimate_growth
+from benchmarks.__main__ import BENCHMARKS
+from benchmarks.memory_growth import WINDOW_STEPS, estimate_growth
 from tests.support import ROOT, host_load
 from tests.support.benchmark_report import bootstrap_ratio, merge_sections, write
 from tests.support.host_load import Sample, find_load_before, find_load_during
@@ -39,7 +39,7 @@ def test_fluctuating_memory_is_not_growth() -> None:
 
 
 def test_every_benchmark_can_be_selected() -> None:
-    directory = ROOT / "tests/benchmarks"
+    directory = ROOT / "benchmarks"
     programs = {file for file in directory.rglob("*.py") if "\ndef main() -> None:" in file.read_text()}
     listed = {directory / f"{benchmark.module.replace('.', '/')}.py" for benchmark in BENCHMARKS.values()}
     assert programs - {directory / "__main__.py"} == listed

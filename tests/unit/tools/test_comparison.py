@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.benchmarks.comparison import report
-from tests.benchmarks.comparison.results import AutomaticSaves, Fault, Recovery, Results, Sample
+from benchmarks.comparison import report
+from benchmarks.comparison.results import AutomaticSaves, Fault, Recovery, Results, Sample
 from tests.support import ROOT
 
 
@@ -68,4 +68,4 @@ def test_targets_are_judged_against_the_best_peer() -> None:
 
 def test_pages_show_the_recorded_samples() -> None:
     for name, text in report.render_pages(report.read_results()).items():
-        assert (ROOT / name).read_text() == text, "run `python -m tests.benchmarks.comparison.report`"
+        assert (ROOT / name).read_text() == text, "run `python -m benchmarks.comparison.report`"

@@ -2,9 +2,9 @@
 
 from typing import Any
 
+from benchmarks.fault_matrix.__main__ import INJECTIONS, add, list_pending
+from benchmarks.fault_matrix.report import Injection, Record, table
 from ciuic_api.wire.messages import Tier
-from tests.benchmarks.fault_matrix.__main__ import INJECTIONS, add, list_pending
-from tests.benchmarks.fault_matrix.report import Injection, Record, table
 
 KILLED: dict[str, Any] = {
     "failure": "kill",

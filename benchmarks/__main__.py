@@ -1,0 +1,76 @@
+"""Run one benchmark: `make bench NAME=name [ARGS=...]`. Most benchmarks update their page in docs/."""
+
+import importlib
+import subprocess
+import sys
+from contextlib import nullcontext
+from dataclasses import dataclass
+
+from tests.support import ROOT, host_load
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    module: str
+    """The module in this package whose `main` runs the benchmark. It finds its arguments in `sys.argv`."""
+    description: str
+    uses_cluster: bool = False
+    measures_time: bool = True
+    """Whether the benchmark refuses to run on a busy host."""
+
+
+BENCHMARKS = {
+    "recovery": Benchmark("recovery", "Recovery, startup and planner times", uses_cluster=True),
+    "run": Benchmark("run_latency", "The time from `run` to the first line of output", uses_cluster=True),
+    "failures": Benchmark("fault_matrix.__main__", "Each class of fault; takes hours and resumes", uses_cluster=True),
+    "endurance": Benchmark("endurance", "An unmodified script through an hour of mixed faults", uses_cluster=True),
+    "comparison": Benchmark(
+        "comparison.__main__", "The time lost per failure, compared with other launchers", uses_cluster=True
+    ),
+    "compatibility": Benchmark(
+        "compatibility.__main__", "Real frameworks through four faults; needs root", measures_time=False
+    ),
+    "planned-moves": Benchmark("planned_moves", "The pause of a restart, a planned move and a pod deletion"),
+    "script-hangs": Benchmark("script_hangs.__main__", "Hang detection and false alarms for an unmodified script"),
+    "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
+    "step-times": Benchmark("step_times.__main__", "The step time compared with other training loops"),
+    "lora": Benchmark("lora", "The LoRA step time compared with TRL's SFTTrainer"),
+    "data-loading": Benchmark("data_loading", "Data loading compared with PyTorch's DataLoader"),
+    "checkpoint-costs": Benchmark("checkpoint_costs", "Snapshots and uploads compared with DeepSpeed and boto3"),
+    "restore-cost": Benchmark("restore_cost", "A restart with a 2 GB shard compared with one read and one checksum"),
+    "transfers": Benchmark("transfers", "Shard transfers; ARGS is throttled, unthrottled or peer"),
+    "memory-growth": Benchmark("memory_growth", "A rank's memory over 5,000 steps", measures_time=False),
+    "simulated-ranks": Benchmark("simulated_ranks.__main__", "Host CPU time and memory of one rank of a large job"),
+    "scale": Benchmark("scale", "The operator with 10,000 agents"),
+    "large-job": Benchmark("large_job", "The operator with 1,000 pods and with 1,000 jobs", uses_cluster=True),
+    "article-tricks": Benchmark("article_tricks", "Huge pages, sample latency and layer-wise warmup"),
+    "interfaces": Benchmark("interfaces", "All-reduce over a right and a wrong network interface; needs root"),
+}
+
+
+def describe_benchmarks() -> str:
+    return "\n".join(f"  {name:17} {benchmark.description}" for name, benchmark in BENCHMARKS.items())
+
+
+def main() -> None:
+    if len(sys.argv) < 2:
+        print(f"Set NAME to one of these benchmarks:\n{describe_benchmarks()}")
+        return
+    name = sys.argv.pop(1)
+    if name not in BENCHMARKS:
+        sys.exit(f"There is no benchmark {name!r}. Set NAME to one of these:\n{describe_benchmarks()}")
+    benchmark = BENCHMARKS[name]
+    module = importlib.import_module(f"benchmarks.{benchmark.module}")
+    if benchmark.uses_cluster:
+        result = subprocess.run([sys.executable, ROOT / "tools/localcluster", "up", "--build-images"])
+        if result.returncode != 0:
+            sys.exit(result.returncode)
+    try:
+        with host_load.watch_host() if benchmark.measures_time else nullcontext():
+            module.main()
+    except host_load.BusyHostError as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()

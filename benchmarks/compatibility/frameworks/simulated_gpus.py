@@ -1,0 +1,53 @@
+"""Megatron and torchtitan on simulated GPUs, with one GPU in each pod."""
+
+from functools import partial
+from pathlib import Path
+
+from benchmarks.compatibility.framework import OUTPUT, SAVE_STEPS, STEPS, Framework, Program, link_example
+from tests.support.simulated_gpus import frameworks
+
+MEGATRON_IMITATED = (
+    "The GPUs and NCCL are simulated. The entry script is ours, and it patches the optimizer so that it resumes without"
+    " Transformer Engine."
+)
+
+
+def build_program(program: frameworks.Program, *arguments: str, **variables: str) -> Program:
+    command = ["python", "-m", "torch.distributed.run", "--nproc-per-node=1"]
+    spec = {"command": command, "args": [*program.arguments, *arguments]}
+    return Program(spec=spec, venv=program.python.parents[1], variables=program.variables | variables)
+
+
+def prepare_megatron(options: tuple[str, ...], directory: Path) -> Program:
+    saves = (f"--save={OUTPUT}", f"--save-interval={SAVE_STEPS}", f"--train-iters={STEPS}")
+    return build_program(frameworks.prepare_megatron(directory), *saves, *options)
+
+
+def prepare_torchtitan(directory: Path) -> Program:
+    program = frameworks.prepare_torchtitan(directory)
+    return build_program(program, "--output-dir", str(OUTPUT), STEPS=str(STEPS), SAVE_INTERVAL=str(SAVE_STEPS))
+
+
+FRAMEWORKS = (
+    Framework(
+        name="megatron-data",
+        title=link_example("Megatron, data parallel", "megatron"),
+        packages=("megatron-core", "torch"),
+        imitated=MEGATRON_IMITATED,
+        prepare=partial(prepare_megatron, (f"--load={OUTPUT}",)),
+    ),
+    Framework(
+        name="megatron-pipeline",
+        title="Megatron, pipeline parallel, without `--load`",
+        packages=("megatron-core", "torch"),
+        imitated=MEGATRON_IMITATED,
+        prepare=partial(prepare_megatron, ("--pipeline-model-parallel-size=2",)),
+    ),
+    Framework(
+        name="torchtitan",
+        title="torchtitan, FSDP2",
+        packages=("torchtitan", "torch"),
+        imitated="The GPUs and NCCL are simulated.",
+        prepare=prepare_torchtitan,
+    ),
+)
