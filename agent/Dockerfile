@@ -35,7 +35,7 @@ FROM tools AS packages
 COPY agent/ciuic /ciuic/packages/ciuic
 COPY agent/ciuic_agent /ciuic/packages/ciuic_agent
 COPY agent/ciuic_store /ciuic/packages/ciuic_store
-COPY operator/ciuic_api /ciuic/packages/ciuic_api
+COPY api/ciuic_api /ciuic/packages/ciuic_api
 COPY trainer_image/ciuic_trainer /ciuic/packages/ciuic_trainer
 # The volume is read-only in the trainer container, so it must already have the mount points of other volumes.
 RUN mkdir /ciuic/memory /ciuic/disk /ciuic/checkpoints

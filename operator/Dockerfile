@@ -37,7 +37,7 @@ LABEL org.opencontainers.image.title="deepseekjob-operator" \
 
 # The project code is copied last, so that code changes rebuild in seconds.
 COPY agent/ciuic /opt/ciuic/lib/ciuic
-COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api
+COPY api/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY operator/ciuic_operator /opt/ciuic/lib/ciuic_operator
 RUN python -m compileall -q /opt/ciuic/lib
 

@@ -131,7 +131,7 @@ LABEL org.opencontainers.image.title="deepseek-train" \
 # training pods, the copy from the agent image takes precedence.
 COPY agent/ciuic /opt/ciuic/lib/ciuic
 COPY agent/ciuic_store /opt/ciuic/lib/ciuic_store
-COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api
+COPY api/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
 RUN python -m compileall -q /opt/ciuic/lib \
     && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.tokenize "$@"\n' > /opt/ciuic/venv/bin/ciuic-tokenize \

@@ -27,7 +27,7 @@ def test_device_specific_packages_are_imported_lazily() -> None:
 
 
 def module_files(module: str) -> list[Path]:
-    for root in (ROOT / "agent", ROOT / "operator"):
+    for root in (ROOT / "agent", ROOT / "api", ROOT / "operator"):
         path = root / module.replace(".", "/")
         if path.is_dir():
             return sorted(path.rglob("*.py"))

@@ -31,7 +31,7 @@ from tools.baseline import read_baseline
 
 pytestmark = pytest.mark.suite("upgrade")
 
-SOURCES = ("agent", "operator")
+SOURCES = ("agent", "api", "operator")
 # A factory that msgspec does not know keeps the field from being omitted as a default.
 WIRE_FIELD = "next_field: int = msgspec.field(default_factory=lambda: 1)"
 NEXT_FIELDS = (
@@ -84,7 +84,7 @@ def build_next_release(directory: Path) -> Release:
     for name in SOURCES:
         shutil.copytree(ROOT / name, directory / name)
     for file, model, field in NEXT_FIELDS:
-        path = directory / "operator/ciuic_api" / file
+        path = directory / "api/ciuic_api" / file
         lines = path.read_text().splitlines(keepends=True)
         (node,) = [node for node in ast.parse("".join(lines)).body if getattr(node, "name", "") == model]
         lines.insert(node.end_lineno or 0, f"    {field}\n")

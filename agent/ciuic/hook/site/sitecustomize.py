@@ -13,7 +13,7 @@ def _install_hook(directory):  # type: (str) -> None
     root = os.path.normpath(os.path.join(directory, "..", "..", ".."))
     original_path = sys.path[:]
     # In a source checkout, ciuic_api is in a sibling directory.
-    sys.path[:0] = [root, os.path.join(os.path.dirname(root), "operator")]
+    sys.path[:0] = [root, os.path.join(os.path.dirname(root), "api")]
     try:
         from ciuic.hook import startup
 
