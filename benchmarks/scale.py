@@ -31,20 +31,20 @@ from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
 from ciuic_operator import planner
-from ciuic_operator.agent_server import certificates
-from ciuic_operator.agent_server.auth import POD_UID, Authenticator, Extra
-from ciuic_operator.agent_server.server import AgentServer
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observation, Observer
 from ciuic_operator.controller.reconcile import Reconciler
-from ciuic_operator.core.cpu_budget import CpuAccounts
-from ciuic_operator.core.model import Plan, World
-from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
+from ciuic_operator.model.world import Plan, World
+from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.process import tune_garbage_collector
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.runtime.agent_server import certificates
+from ciuic_operator.runtime.agent_server.auth import POD_UID, Authenticator, Extra
+from ciuic_operator.runtime.agent_server.server import AgentServer
+from ciuic_operator.runtime.cpu_budget import CpuAccounts
+from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.objects import POD_INDEXES, PodRecord
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.kube_objects import job_body, pod_token

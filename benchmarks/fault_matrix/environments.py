@@ -9,7 +9,7 @@ from typing import Any
 from benchmarks.recovery import kubectl
 from ciuic.ipc.rank_env import ACCELERATOR
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
-from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
+from ciuic_operator.model.phase_timeouts import MIN_TIMEOUT_SECONDS
 from tests.support import ROOT, c_library
 from tests.support.cluster import jobs
 from tests.support.cluster.faults import LAYOUT, tagged

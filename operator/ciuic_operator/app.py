@@ -7,11 +7,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.agent_server.auth import Authenticator
-from ciuic_operator.agent_server.rotation import CertificateRotator
-from ciuic_operator.agent_server.server import AgentServer
-from ciuic_operator.alerts.dispatcher import AlertDispatcher
-from ciuic_operator.alerts.sender import AlertSender
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache, JobIntake, Resync
@@ -19,15 +14,23 @@ from ciuic_operator.controller.node_health import NodeHealth
 from ciuic_operator.controller.observe import CreationErrors, Observer
 from ciuic_operator.controller.reconcile import Reconciler
 from ciuic_operator.controller.scheduling import GroupController
-from ciuic_operator.core.clock import SteadyClock, system_time
-from ciuic_operator.core.cpu_budget import CpuAccounts
-from ciuic_operator.core.model import Job, PodBody, World
-from ciuic_operator.core.node_signals import Source
-from ciuic_operator.core.settings import Settings
-from ciuic_operator.kube.client import CONFIG_MAPS, NODES, PODS, Kube, Page
-from ciuic_operator.kube.events import EventRecorder
-from ciuic_operator.kube.informer import Store, Watch
-from ciuic_operator.kube.objects import (
+from ciuic_operator.model.node_signals import Source
+from ciuic_operator.model.world import Job, PodBody, World
+from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
+from ciuic_operator.outputs.alerts.sender import AlertSender
+from ciuic_operator.outputs.metrics import GpuSeries, Metrics, UnmanagedSeries, VerdictSeries
+from ciuic_operator.outputs.records.recorder import Recorder
+from ciuic_operator.outputs.records.verdict_publisher import VerdictPublisher
+from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.runtime.agent_server.auth import Authenticator
+from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
+from ciuic_operator.runtime.agent_server.server import AgentServer
+from ciuic_operator.runtime.clock import SteadyClock, system_time
+from ciuic_operator.runtime.cpu_budget import CpuAccounts
+from ciuic_operator.runtime.kube.client import CONFIG_MAPS, NODES, PODS, Kube, Page
+from ciuic_operator.runtime.kube.events import EventRecorder
+from ciuic_operator.runtime.kube.informer import Store, Watch
+from ciuic_operator.runtime.kube.objects import (
     ASCEND_NAMESPACE,
     POD_INDEXES,
     AscendRecord,
@@ -37,11 +40,8 @@ from ciuic_operator.kube.objects import (
     parse_node,
     parse_pod,
 )
-from ciuic_operator.pods.builder import Platform, build_rank_pod
-from ciuic_operator.records.recorder import Recorder
-from ciuic_operator.records.verdict_publisher import VerdictPublisher
-from ciuic_operator.telemetry.metrics import GpuSeries, Metrics, UnmanagedSeries, VerdictSeries
-from ciuic_operator.telemetry.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
+from ciuic_operator.runtime.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
+from ciuic_operator.runtime.settings import Settings
 
 from . import planner
 

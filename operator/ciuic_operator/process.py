@@ -36,15 +36,15 @@ import uvloop
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.loop_guard import guard_loop_if_requested
 from ciuic_api.runtime.tasks import describe_failure, race, spawn, wait_for_failure
-from ciuic_operator.agent_server.rotation import CertificateRotator
-from ciuic_operator.agent_server.server import AgentServer
-from ciuic_operator.core.errors import KubeError, LeaseLost, LeaseRefused, NotFound, OperatorError
-from ciuic_operator.core.settings import Settings, SettingsError
-from ciuic_operator.kube.client import Kube
-from ciuic_operator.kube.leader_election import Lease, LeaseThread
-from ciuic_operator.kube.transport import Transport
-from ciuic_operator.telemetry.metrics import Metrics
-from ciuic_operator.telemetry.probes import Probes
+from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
+from ciuic_operator.runtime.agent_server.server import AgentServer
+from ciuic_operator.runtime.errors import KubeError, LeaseLost, LeaseRefused, NotFound, OperatorError
+from ciuic_operator.runtime.kube.client import Kube
+from ciuic_operator.runtime.kube.leader_election import Lease, LeaseThread
+from ciuic_operator.runtime.kube.transport import Transport
+from ciuic_operator.runtime.probes import Probes
+from ciuic_operator.runtime.settings import Settings, SettingsError
 
 from .app import Components, build_components
 from .controller import handlers

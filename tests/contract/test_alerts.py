@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from ciuic_api.spec.alerts import RECEIVER_NAME_MAX, AlertKind, AlertRoute
-from ciuic_operator.core.receivers import LANGUAGES, NAMESPACE_PATTERN, ReceiverType, parse_receivers
+from ciuic_operator.model.receivers import LANGUAGES, NAMESPACE_PATTERN, ReceiverType, parse_receivers
 from tests.support import ROOT
 
 SCHEMA: dict[str, Any] = json.loads((ROOT / "charts/deepseekjob/values.schema.json").read_text())

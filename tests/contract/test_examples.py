@@ -14,7 +14,7 @@ from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.settings import HugePages, RdmaMode
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.core.model import Job
+from ciuic_operator.model.world import Job
 from ciuic_operator.pods.builder import Platform, build_rank_pod
 from tests.support import ROOT
 

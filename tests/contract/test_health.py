@@ -12,7 +12,7 @@ import yaml
 from ciuic_api.codegen.crd import UNOBSERVED_STATUS
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
-from ciuic_operator.core.status import set_state
+from ciuic_operator.model.status import set_state
 from tests.support.builders import NOW
 
 HEALTH_CHECK = Path(__file__).parents[2] / "deploy/argocd-health.yaml"

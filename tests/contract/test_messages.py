@@ -13,8 +13,8 @@ from tests.support.internal_terms import find_internal_term
 from tests.unit.operator.planner.test_planner import CASES
 
 MESSAGE_SOURCES = (
-    "operator/ciuic_operator/alerts",
-    "operator/ciuic_operator/core",
+    "operator/ciuic_operator/outputs/alerts",
+    "operator/ciuic_operator/model",
     "operator/ciuic_operator/diagnosis",
     "operator/ciuic_operator/planner",
     "cli/ciuic_cli/views",

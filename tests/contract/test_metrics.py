@@ -10,8 +10,8 @@ from ciuic_api.status.goodput import STAGES, Stages
 from ciuic_api.status.job import Failure, JobStatus, RestartCounts, SlowRank, State, StoreUsage
 from ciuic_api.verdicts import Verdict
 from ciuic_api.wire.messages import GpuUsage, Throttle
-from ciuic_operator.core.model import Agent
-from ciuic_operator.telemetry.metrics import GpuSeries, Metrics, UnmanagedSeries, VerdictSeries
+from ciuic_operator.model.world import Agent
+from ciuic_operator.outputs.metrics import GpuSeries, Metrics, UnmanagedSeries, VerdictSeries
 from tests.support import ROOT, builders
 from tests.support.builders import warning
 

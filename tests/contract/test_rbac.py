@@ -6,7 +6,7 @@ from typing import Any
 import yaml
 
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
-from ciuic_operator.kube.client import RULES
+from ciuic_operator.runtime.kube.client import RULES
 from tests.support import ROOT
 
 DOCUMENTS = [d for d in yaml.safe_load_all((ROOT / "deploy/install.yaml").read_text()) if d]

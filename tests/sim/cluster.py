@@ -19,9 +19,12 @@ from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
-from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.observe import REJECTION_TTL_SECONDS
-from ciuic_operator.core.model import (
+from ciuic_operator.diagnosis.heartbeats import get_peer_slots
+from ciuic_operator.model.node_signals import Signal
+from ciuic_operator.model.revision import compute_revision
+from ciuic_operator.model.status import seconds_since
+from ciuic_operator.model.world import (
     MAX_REPORT_AGE_SECONDS,
     Agent,
     ChangeGroup,
@@ -36,10 +39,7 @@ from ciuic_operator.core.model import (
     PromoteSpare,
     World,
 )
-from ciuic_operator.core.node_signals import Signal
-from ciuic_operator.core.revision import compute_revision
-from ciuic_operator.core.status import seconds_since
-from ciuic_operator.diagnosis.heartbeats import get_peer_slots
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.builder import termination_grace_seconds
 from tests.sim.clock import EPOCH, Clock

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.core.node_signals import Response, Signal, Source
+from ciuic_operator.model.node_signals import Response, Signal, Source
 from tests.sim.cluster import Cluster
 from tests.sim.invariants import OBSERVATION_LAG_SECONDS
 from tests.sim.pod import COLLECTIVE, STEP_SECONDS, SimulatedPod

@@ -9,8 +9,8 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import StopCause
-from ciuic_operator.core.model import World
-from ciuic_operator.core.status import is_blocked
+from ciuic_operator.model.status import is_blocked
+from ciuic_operator.model.world import World
 from ciuic_operator.planner import stop
 from ciuic_operator.planner.lifecycle import capacity
 from tests.sim.clock import Clock

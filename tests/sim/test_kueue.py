@@ -9,7 +9,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.kueue import Readiness
 from ciuic_api.status.job import State
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.model.status import find_warning
 from ciuic_operator.planner.lifecycle import admission
 from ciuic_operator.planner.placement import quota
 from tests.sim.cluster import make_spec

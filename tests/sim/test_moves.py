@@ -7,7 +7,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Tier
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.model.status import find_warning
 from ciuic_operator.planner.placement import spares
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until

@@ -13,10 +13,10 @@ from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, Report, StoreState
 from ciuic_operator import planner
-from ciuic_operator.core.model import Plan, Pod, World
 from ciuic_operator.diagnosis import faults, heartbeats
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.diagnosis.heartbeats import PodOutage
+from ciuic_operator.model.world import Plan, Pod, World
 from ciuic_operator.planner import JobPhase
 from ciuic_operator.planner.checkpoints import selection
 from ciuic_operator.planner.checkpoints.selection import Selection, Verdict

@@ -7,7 +7,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import WaitKind
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.model.status import find_warning
 from ciuic_operator.planner import waits
 from tests.sim.cluster import Cluster, Workload, make_spec
 from tests.sim.invariants import Violation

@@ -23,9 +23,9 @@ from ciuic_api.wire.messages import (
     StoreState,
     Tier,
 )
-from ciuic_operator.core.model import Agent, Job, Pod, World
-from ciuic_operator.core.node_signals import Response, Signal, Source
-from ciuic_operator.core.status import parse_time, timestamp
+from ciuic_operator.model.node_signals import Response, Signal, Source
+from ciuic_operator.model.status import parse_time, timestamp
+from ciuic_operator.model.world import Agent, Job, Pod, World
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 UID = "11111111-0000-0000-0000-000000000001"

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from ciuic_operator.core.node_signals import Response, SignalTable, parse_signal_table
+from ciuic_operator.model.node_signals import Response, SignalTable, parse_signal_table
 from tests.support import CHART
 
 Json = dict[str, Any]

@@ -17,17 +17,7 @@ from typing import Protocol, TypeVar
 from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, SPARE, pod_name, slot_label
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Directive
-from ciuic_operator.core.errors import (
-    AlreadyExists,
-    Conflict,
-    Forbidden,
-    Invalid,
-    KubeError,
-    NotFound,
-    RequestTimeout,
-    Unavailable,
-)
-from ciuic_operator.core.model import (
+from ciuic_operator.model.world import (
     Action,
     ChangeGroup,
     CreatePod,
@@ -41,14 +31,24 @@ from ciuic_operator.core.model import (
     StopPod,
     World,
 )
-from ciuic_operator.kube.client import JsonObject
-from ciuic_operator.kube.events import EventRecorder
-from ciuic_operator.kube.flow_control import FairSemaphore
-from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import PodRecord
+from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.pods.default_requests import remove_default_requests
 from ciuic_operator.pods.security import build_network_policy, explain_privileges
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.runtime.errors import (
+    AlreadyExists,
+    Conflict,
+    Forbidden,
+    Invalid,
+    KubeError,
+    NotFound,
+    RequestTimeout,
+    Unavailable,
+)
+from ciuic_operator.runtime.kube.client import JsonObject
+from ciuic_operator.runtime.kube.events import EventRecorder
+from ciuic_operator.runtime.kube.flow_control import FairSemaphore
+from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .job_cache import JobCache
 from .observe import CreationErrors

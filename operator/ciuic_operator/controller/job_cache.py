@@ -22,12 +22,12 @@ import msgspec
 from ciuic_api.records import AcceptedSpec
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
-from ciuic_operator.core.cpu_budget import read_cpu_seconds
-from ciuic_operator.core.errors import KubeError, NotFound
-from ciuic_operator.core.model import Job
-from ciuic_operator.kube.client import ALL_NAMESPACES, JobKey
-from ciuic_operator.kube.flow_control import TokenBucket
-from ciuic_operator.kube.objects import PodRecord
+from ciuic_operator.model.world import Job
+from ciuic_operator.runtime.cpu_budget import read_cpu_seconds
+from ciuic_operator.runtime.errors import KubeError, NotFound
+from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, JobKey
+from ciuic_operator.runtime.kube.flow_control import TokenBucket
+from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .parse_job import ParsedJob, Refusal, SpecSource, parse
 

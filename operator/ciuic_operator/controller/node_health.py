@@ -5,8 +5,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from ciuic_operator.core.model import Node, Pod
-from ciuic_operator.core.node_signals import (
+from ciuic_operator.model.node_signals import (
     DEFAULT_MAX_FLAGGED_PERCENT,
     NO_SIGNALS,
     Response,
@@ -15,8 +14,9 @@ from ciuic_operator.core.node_signals import (
     Source,
     sort_signals,
 )
-from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import ASCEND_NAMESPACE, AscendRecord, NodeRecord
+from ciuic_operator.model.world import Node, Pod
+from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.objects import ASCEND_NAMESPACE, AscendRecord, NodeRecord
 
 MAX_AVOIDED_NODES = 64
 """A new pod is told to avoid at most this many flagged nodes, because each adds a term to its node affinity."""

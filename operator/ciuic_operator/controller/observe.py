@@ -14,14 +14,14 @@ from datetime import datetime
 
 from ciuic_api.schedulers.adapter import AnyScheduler
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.core.errors import KubeError, NotFound, Unavailable
-from ciuic_operator.core.model import Agent, Job, NamespaceHealth, Node, Pod, SchedulerState, World
-from ciuic_operator.core.receivers import Receiver
-from ciuic_operator.kube.client import JobKey, PodEvent
-from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import MAX_MESSAGE_CHARACTERS, NodeRecord, PodRecord
+from ciuic_operator.model.receivers import Receiver
+from ciuic_operator.model.world import Agent, Job, NamespaceHealth, Node, Pod, SchedulerState, World
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.recovery.backoff import count_failing_jobs
+from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
+from ciuic_operator.runtime.kube.client import JobKey, PodEvent
+from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.objects import MAX_MESSAGE_CHARACTERS, NodeRecord, PodRecord
 
 from .job_cache import JobCache
 from .node_health import NodeHealth

@@ -29,8 +29,8 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error, limit_metadata
 from ciuic_api.status.job import JobStatus, State
-from ciuic_operator.core.model import Job
-from ciuic_operator.core.revision import compute_revision, list_outdated_fields
+from ciuic_operator.model.revision import compute_revision, list_outdated_fields
+from ciuic_operator.model.world import Job
 from ciuic_operator.planner.lifecycle.validation import find_spec_problem
 
 from .stored_fields import StoredStatus, read_known_fields, read_status

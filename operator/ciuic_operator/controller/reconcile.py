@@ -29,11 +29,11 @@ from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.core.cpu_budget import CpuAccount, CpuAccounts, ExcessMeter
-from ciuic_operator.core.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
-from ciuic_operator.core.model import Job, Plan, World
+from ciuic_operator.model.world import Job, Plan, World
+from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.runtime.cpu_budget import CpuAccount, CpuAccounts, ExcessMeter
+from ciuic_operator.runtime.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
 
 from .accepted_specs import AcceptedSpecs
 from .execute import Executor

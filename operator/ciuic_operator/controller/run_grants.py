@@ -6,7 +6,7 @@ namespaces, because a tenant could otherwise block a run in a store that it cann
 
 from collections.abc import Callable, Iterable
 
-from ciuic_operator.core.model import Job, World
+from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner import JobPhase, determine_phase
 from ciuic_operator.planner.lifecycle.startup import needs_run_grant
 from ciuic_operator.pods.builder import store_config

@@ -22,9 +22,9 @@ from ciuic_api.wire.messages import (
     RankState,
     Report,
 )
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import Pod, World, to_job_step
-from ciuic_operator.core.plan_builders import Notice
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import Notice
+from ciuic_operator.model.world import Pod, World, to_job_step
 
 from . import evictions, gpu_faults
 

@@ -17,13 +17,13 @@ from dataclasses import dataclass
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.wire.messages import AgentState, RankState, Stack
-from ciuic_operator.core.model import World
-from ciuic_operator.core.phase_timeouts import (
+from ciuic_operator.model.phase_timeouts import (
     MIN_SCRIPT_TIMEOUT_SECONDS,
     P99_MULTIPLIER,
     PAUSE_MULTIPLIER,
     find_silence_timeout,
 )
+from ciuic_operator.model.world import World
 
 from . import ray_actors
 from .gpu_usage import find_idle_suspect, may_be_computing

@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass
 
 from ciuic_api.spec.watchdog import Detector
-from ciuic_operator.core.model import RECONNECT_SECONDS, Agent, Pod, World
+from ciuic_operator.model.world import RECONNECT_SECONDS, Agent, Pod, World
 
 HEARTBEAT_TIMEOUT_SECONDS = 10.0
 SUSPECT_AFTER_SECONDS = 6.0

@@ -11,8 +11,8 @@ from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction, LogRule, find_rul
 from ciuic_api.spec.patterns import list_group_names
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.wire.messages import AgentState, LogObservation, Report
-from ciuic_operator.core.model import Job, World
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.model.status import find_warning
+from ciuic_operator.model.world import Job, World
 
 MIN_STALL_SECONDS = 20.0
 """A built-in log rule triggers only if the rank has stalled for this many seconds after printing the matching line."""

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ciuic_api.wire.messages import Report
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import World
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.world import World
 
 from .faults import Fault
 

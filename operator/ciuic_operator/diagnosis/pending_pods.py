@@ -9,7 +9,7 @@ from typing import NamedTuple
 from ciuic_api.names import AGENT_INIT_CONTAINER
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import Accelerator, JobSpec
-from ciuic_operator.core.model import Pod, World
+from ciuic_operator.model.world import Pod, World
 
 from .faults import CONFIG_REASONS, IMAGE_REASONS
 from .heartbeats import UNREACHABLE_SECONDS, disconnected_seconds

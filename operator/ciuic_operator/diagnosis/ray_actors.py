@@ -14,8 +14,8 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import OUT_OF_MEMORY
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Actor, Report, Stack
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import World
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.world import World
 
 from .faults import Fault, describe_source, signal_name
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped

@@ -14,7 +14,7 @@ from datetime import datetime
 from ciuic.protocol.phases import Phase
 from ciuic_api.status.job import SlowRank
 from ciuic_api.wire.messages import Report, StepTiming
-from ciuic_operator.core.status import seconds_since, timestamp
+from ciuic_operator.model.status import seconds_since, timestamp
 
 from .gpu_usage import describe_slow_gpu, map_ranks_to_gpus
 

@@ -18,10 +18,10 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State
 from ciuic_api.status.waits import Escalation, Wait, WaitKind
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import DeletePod, Plan, Pod, Waiting, World
-from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, make_plan, set_warning, starting_state
-from ciuic_operator.core.status import (
+from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, make_plan, set_warning, starting_state
+from ciuic_operator.model.status import (
     find_warning,
     is_blocked,
     is_overdue,
@@ -30,7 +30,7 @@ from ciuic_operator.core.status import (
     timestamp,
     update_status,
 )
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
+from ciuic_operator.model.world import DeletePod, Plan, Pod, Waiting, World
 
 from .checkpoints.snapshots import would_lose_snapshot
 from .placement.node_exclusion import exclude_node

@@ -39,8 +39,8 @@ from ciuic_api.wire.agent_config import (
     ArchivedJob,
     StoreConfig,
 )
-from ciuic_operator.core.memoization import cache_per_instance
-from ciuic_operator.core.model import Job, PodBody
+from ciuic_operator.model.memoization import cache_per_instance
+from ciuic_operator.model.world import Job, PodBody
 
 from . import extra_saves
 from .agent_injection import inject_agent

@@ -9,7 +9,7 @@ import re
 from typing import Any
 
 from ciuic_api import names
-from ciuic_operator.core.model import Job, PodBody
+from ciuic_operator.model.world import Job, PodBody
 
 ANNOTATION = "ciuic.io/default-requests"
 """This annotation lists the resources whose requests the operator has estimated."""

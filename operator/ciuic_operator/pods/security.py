@@ -9,7 +9,7 @@ from typing import Any
 from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.settings import CacheMedium, RdmaMode
-from ciuic_operator.core.model import Job
+from ciuic_operator.model.world import Job
 
 SCRATCH_VOLUME = "ciuic-scratch"
 OUTPUT_VOLUME = "ciuic-output"

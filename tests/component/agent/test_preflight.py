@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_operator.core.status import update_status
+from ciuic_operator.model.status import update_status
 from tests.support.processes.networks import run, start_networked_job
 
 pytestmark = pytest.mark.suite("network")

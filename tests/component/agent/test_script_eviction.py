@@ -7,7 +7,7 @@ from pathlib import Path
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator import planner
-from ciuic_operator.core.model import Agent
+from ciuic_operator.model.world import Agent
 from tests.component.agent.conftest import NewAgent
 from tests.support.builders import PATH, job, pod, replace, world
 from tests.support.fakes.agent_server import FakeAgentServer

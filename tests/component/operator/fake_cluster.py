@@ -15,12 +15,12 @@ from ciuic_api.wire.messages import Directive
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import CreationErrors
-from ciuic_operator.core.errors import AlreadyExists, Conflict, NotFound
-from ciuic_operator.core.model import Action, Job, Plan, World
-from ciuic_operator.kube.events import EventRecorder
-from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import PodRecord, parse_pod
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.model.world import Action, Job, Plan, World
+from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.runtime.errors import AlreadyExists, Conflict, NotFound
+from ciuic_operator.runtime.kube.events import EventRecorder
+from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)

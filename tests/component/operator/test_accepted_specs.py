@@ -16,10 +16,10 @@ from ciuic_operator.controller.accepted_specs import RETRY_SECONDS, AcceptedSpec
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.parse_job import ParsedJob, parse
 from ciuic_operator.controller.stored_fields import read_status
-from ciuic_operator.core.errors import Forbidden, NotFound, Unavailable
-from ciuic_operator.core.model import ChangeGroup, CreatePod, DeletePod, Plan, SchedulerState
-from ciuic_operator.core.status import update_last_failure, update_status
+from ciuic_operator.model.status import update_last_failure, update_status
+from ciuic_operator.model.world import ChangeGroup, CreatePod, DeletePod, Plan, SchedulerState
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
+from ciuic_operator.runtime.errors import Forbidden, NotFound, Unavailable
 from tests.support import builders
 from tests.support.builders import PODS, get_warning_text, world
 from tests.support.kube_objects import job_body

@@ -14,10 +14,15 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.wire import messages
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metrics, RankState, Report
-from ciuic_operator.agent_server import certificates, server
-from ciuic_operator.agent_server.auth import Claim, Peer, Refused
-from ciuic_operator.agent_server.server import CLOSE_MALFORMED, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, AgentServer
-from ciuic_operator.core.cpu_budget import CpuAccounts
+from ciuic_operator.runtime.agent_server import certificates, server
+from ciuic_operator.runtime.agent_server.auth import Claim, Peer, Refused
+from ciuic_operator.runtime.agent_server.server import (
+    CLOSE_MALFORMED,
+    CLOSE_REFUSED,
+    CLOSE_REPLACED_CONNECTION,
+    AgentServer,
+)
+from ciuic_operator.runtime.cpu_budget import CpuAccounts
 from tests.support.builders import exited_report, training_report
 from tests.support.waiting import eventually
 

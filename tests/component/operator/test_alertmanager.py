@@ -8,10 +8,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from ciuic_operator.alerts.model import Alert
-from ciuic_operator.alerts.sender import AlertSender
-from ciuic_operator.core.receivers import Receiver, ReceiverType
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.model.receivers import Receiver, ReceiverType
+from ciuic_operator.outputs.alerts.model import Alert
+from ciuic_operator.outputs.alerts.sender import AlertSender
+from ciuic_operator.outputs.metrics import Metrics
 from tests.support.fakes.chat_server import ChatServer, chat_server_in_thread
 from tests.support.processes.prometheus import run_alertmanager
 from tests.support.waiting import eventually

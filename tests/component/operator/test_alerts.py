@@ -17,13 +17,13 @@ import pytest
 
 from ciuic_api.spec.alerts import AlertRoute
 from ciuic_api.status.job import JobStatus, RestartCounts, State
-from ciuic_operator.alerts import queue, sender
-from ciuic_operator.alerts.dispatcher import AlertDispatcher
-from ciuic_operator.alerts.formats.http import Request, Response
-from ciuic_operator.alerts.sender import AlertSender
-from ciuic_operator.core.model import Job
-from ciuic_operator.core.receivers import Receiver, ReceiverType
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.model.receivers import Receiver, ReceiverType
+from ciuic_operator.model.world import Job
+from ciuic_operator.outputs.alerts import queue, sender
+from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
+from ciuic_operator.outputs.alerts.formats.http import Request, Response
+from ciuic_operator.outputs.alerts.sender import AlertSender
+from ciuic_operator.outputs.metrics import Metrics
 from tests.support import builders
 from tests.support.fakes.chat_server import ChatServer, Reply, chat_server
 from tests.support.waiting import eventually
@@ -282,7 +282,9 @@ async def test_internal_error_drops_only_one_message(
             assert "KeyError" in caplog.text
             alert_sender.put(RECOVERED)
             await eventually("the next arrives", lambda: count_alerts(metrics, "sent") == 1)
-            monkeypatch.setattr("ciuic_operator.alerts.dispatcher.detect_alerts", lambda *_: (1 / 0 for _ in "x"))
+            monkeypatch.setattr(
+                "ciuic_operator.outputs.alerts.dispatcher.detect_alerts", lambda *_: (1 / 0 for _ in "x")
+            )
             dispatcher.observe(routed(["oncall"], JobStatus()))
             dispatcher.observe(routed(["oncall"], failing(1)))
             assert "failed to queue alerts" in caplog.text

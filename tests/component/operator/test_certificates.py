@@ -20,18 +20,18 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from ciuic_api.names import ANNOTATION_AGENT_SERVER_CA
 from ciuic_api.wire.agent_config import create_tls_context
-from ciuic_operator.agent_server.certificates import (
+from ciuic_operator.runtime.agent_server.certificates import (
     LIFETIME,
     KeyPair,
     build_credentials,
     issue_server_certificate,
     make_authority,
 )
-from ciuic_operator.agent_server.rotation import MAX_OVERLAP_PERIODS, CertificateRotator
-from ciuic_operator.core.errors import Forbidden, OperatorError
-from ciuic_operator.core.settings import Settings
-from ciuic_operator.kube.client import Kube
-from ciuic_operator.kube.objects import PodRecord, hash_ca_bundle
+from ciuic_operator.runtime.agent_server.rotation import MAX_OVERLAP_PERIODS, CertificateRotator
+from ciuic_operator.runtime.errors import Forbidden, OperatorError
+from ciuic_operator.runtime.kube.client import Kube
+from ciuic_operator.runtime.kube.objects import PodRecord, hash_ca_bundle
+from ciuic_operator.runtime.settings import Settings
 from tests.support.fakes.agent import read_ca_bundle
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.kubelet import Pods

@@ -19,7 +19,8 @@ from ciuic_operator.controller.execute import (
     TRANSITION_SECONDS,
     StatusRejectedError,
 )
-from ciuic_operator.core.errors import (
+from ciuic_operator.model.world import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
+from ciuic_operator.runtime.errors import (
     AlreadyExists,
     Conflict,
     Forbidden,
@@ -29,9 +30,8 @@ from ciuic_operator.core.errors import (
     RequestTimeout,
     Unavailable,
 )
-from ciuic_operator.core.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
-from ciuic_operator.kube import events
-from ciuic_operator.kube.objects import PodRecord, parse_pod
+from ciuic_operator.runtime.kube import events
+from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
 from tests.component.operator.fake_cluster import Cluster, plan
 from tests.support.kube_objects import job_body, pod_body
 

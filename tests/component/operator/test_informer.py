@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from ciuic_operator.core.errors import Gone, Unavailable, WatchTimeout
-from ciuic_operator.kube.client import ListMeta, Page
-from ciuic_operator.kube.informer import MAX_UNOWNED_PER_NAMESPACE, Store, Watch
-from ciuic_operator.kube.objects import PodRecord, parse_pod
+from ciuic_operator.runtime.errors import Gone, Unavailable, WatchTimeout
+from ciuic_operator.runtime.kube.client import ListMeta, Page
+from ciuic_operator.runtime.kube.informer import MAX_UNOWNED_PER_NAMESPACE, Store, Watch
+from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
 from tests.support.waiting import eventually
 
 Change = tuple[str | None, str | None]

@@ -14,7 +14,7 @@ import yaml
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
-from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME
+from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME
 from tests.support import ROOT
 from tests.support.documentation import SAMPLES, complete_spec
 from tests.support.processes import api_server

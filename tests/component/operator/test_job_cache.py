@@ -10,9 +10,9 @@ import pytest
 
 from ciuic_operator.controller.job_cache import RESYNC_SECONDS, JobCache, JobIntake, Resync
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.core.errors import NotFound, Unavailable
-from ciuic_operator.kube.client import JobKey
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.runtime.errors import NotFound, Unavailable
+from ciuic_operator.runtime.kube.client import JobKey
 from tests.support.kube_objects import job_body
 from tests.support.waiting import eventually
 

@@ -12,10 +12,10 @@ import pytest
 from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
-from ciuic_operator.core.errors import LeaseLost, NotFound
-from ciuic_operator.kube import client
-from ciuic_operator.kube.client import NODES, PODS, RULES, Kube
-from ciuic_operator.kube.transport import CALL_SECONDS, Query
+from ciuic_operator.runtime.errors import LeaseLost, NotFound
+from ciuic_operator.runtime.kube import client
+from ciuic_operator.runtime.kube.client import NODES, PODS, RULES, Kube
+from ciuic_operator.runtime.kube.transport import CALL_SECONDS, Query
 
 POD = {"metadata": {"name": "p", "uid": "u", "resourceVersion": "1"}}
 ANSWER = POD | {"metadata": POD["metadata"] | {"continue": ""}, "items": None, "status": {"authenticated": False}}

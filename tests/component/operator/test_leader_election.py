@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_operator.core.errors import AlreadyExists, Conflict, Forbidden, LeaseRefused, Unavailable
-from ciuic_operator.kube.leader_election import Lease
+from ciuic_operator.runtime.errors import AlreadyExists, Conflict, Forbidden, LeaseRefused, Unavailable
+from ciuic_operator.runtime.kube.leader_election import Lease
 from tests.support.waiting import eventually
 
 SECONDS = 0.5

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 import pytest
 from aiohttp import web
 
-from ciuic_operator.core import listener
-from ciuic_operator.core.listener import Connection, Limits, Listener
+from ciuic_operator.runtime import listener
+from ciuic_operator.runtime.listener import Connection, Limits, Listener
 from tests.support.waiting import eventually
 
 LIMITS = Limits(connections=12, connections_per_source=8, request_bytes=10_000, total_bytes=25_000, cores_per_source=1)

@@ -19,13 +19,13 @@ from ciuic_operator.controller.observe import (
     Observation,
     Observer,
 )
-from ciuic_operator.core.errors import KubeError, NotFound, Unavailable
-from ciuic_operator.core.model import Agent, NamespaceHealth, Node
-from ciuic_operator.core.receivers import Receiver, ReceiverType
-from ciuic_operator.core.status import timestamp
-from ciuic_operator.kube.client import JobKey, PodEvent
-from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_pod
+from ciuic_operator.model.receivers import Receiver, ReceiverType
+from ciuic_operator.model.status import timestamp
+from ciuic_operator.model.world import Agent, NamespaceHealth, Node
+from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
+from ciuic_operator.runtime.kube.client import JobKey, PodEvent
+from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)

@@ -8,8 +8,8 @@ import aiohttp
 import pytest
 
 from ciuic_api.status.job import JobStatus, State
-from ciuic_operator.telemetry.metrics import Metrics
-from ciuic_operator.telemetry.probes import STALL_TIMEOUT_SECONDS, Probes, make_progress_check
+from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.runtime.probes import STALL_TIMEOUT_SECONDS, Probes, make_progress_check
 from tests.support import builders
 
 

@@ -17,12 +17,11 @@ from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observation
 from ciuic_operator.controller.reconcile import Reconciler
-from ciuic_operator.core import cpu_budget
-from ciuic_operator.core.cpu_budget import CpuAccounts
-from ciuic_operator.core.errors import Conflict, LeaseLost, NotFound, Unavailable
-from ciuic_operator.core.model import Plan, World
-from ciuic_operator.telemetry import probes
-from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.model.world import Plan, World
+from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.runtime import cpu_budget, probes
+from ciuic_operator.runtime.cpu_budget import CpuAccounts
+from ciuic_operator.runtime.errors import Conflict, LeaseLost, NotFound, Unavailable
 from tests.support.kube_objects import job_body
 from tests.support.waiting import eventually
 

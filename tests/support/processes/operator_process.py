@@ -16,7 +16,7 @@ from typing import Any
 
 from ciuic_api.names import LEASE_NAMESPACE
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
-from ciuic_operator.kube.client import RULES
+from ciuic_operator.runtime.kube.client import RULES
 from tests.support.node_signals import encode_presets
 from tests.support.plugins.time_scale import add_time_scale
 from tests.support.processes import launcher

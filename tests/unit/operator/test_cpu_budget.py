@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from ciuic_operator import planner
-from ciuic_operator.core.cpu_budget import (
+from ciuic_operator.diagnosis.heartbeats import find_lost_pods
+from ciuic_operator.runtime.cpu_budget import (
     BURST_SECONDS,
     JOB_ALLOWANCE,
     AvailableTime,
@@ -16,7 +17,6 @@ from ciuic_operator.core.cpu_budget import (
     CpuMeter,
     read_cpu_seconds,
 )
-from ciuic_operator.diagnosis.heartbeats import find_lost_pods
 from tests.support.builders import get_warning_text
 from tests.unit.operator.planner.test_planner import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY

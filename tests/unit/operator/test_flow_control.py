@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from ciuic_operator.kube.flow_control import FairSemaphore, TokenBucket
+from ciuic_operator.runtime.kube.flow_control import FairSemaphore, TokenBucket
 
 
 async def use(semaphore: FairSemaphore, tenant: str, served: list[str]) -> None:

@@ -12,8 +12,8 @@ from ciuic_api.status.job import Failure
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import RankState, Report, Tier
 from ciuic_operator import planner
-from ciuic_operator.core import goodput
-from ciuic_operator.core.goodput import (
+from ciuic_operator.model import goodput
+from ciuic_operator.model.goodput import (
     BUCKET_MILLISECONDS,
     HOUR_MILLISECONDS,
     compute_ettr,
@@ -22,7 +22,7 @@ from ciuic_operator.core.goodput import (
     record_step,
     start_accounting,
 )
-from ciuic_operator.core.model import Plan, Pod
+from ciuic_operator.model.world import Plan, Pod
 from tests.support.builders import (
     NOW,
     PODS,

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_operator.alerts.triggers import detect_alerts
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner import plan
 from tests.support.builders import job, pod, status, training_report, world
 

@@ -1,7 +1,7 @@
 """Tests for the cache of values that are derived from a spec."""
 
 from ciuic_api.spec.job import JobSpec
-from ciuic_operator.core.memoization import cache_per_instance
+from ciuic_operator.model.memoization import cache_per_instance
 from tests.support import builders
 
 

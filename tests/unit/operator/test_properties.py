@@ -24,12 +24,12 @@ from ciuic_api.wire import messages
 from ciuic_cli.commands import submit
 from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
-from ciuic_operator.agent_server.server import extract_triggers
-from ciuic_operator.alerts.formats import FORMATS
-from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.core.model import World
+from ciuic_operator.model.world import World
+from ciuic_operator.outputs.alerts.formats import FORMATS
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.pods.builder import build_rank_pod
+from ciuic_operator.runtime.agent_server.server import extract_triggers
 from tests.component.operator.test_parse_job import body
 from tests.support.builders import PATH, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields

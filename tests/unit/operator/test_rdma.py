@@ -9,9 +9,9 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import Transport, TransportUse
 from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity
 from ciuic_operator import planner
-from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.model.status import find_warning
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.pods.builder import build_rank_pod
 from tests.component.operator.test_parse_job import body
 from tests.support.builders import NOW, PATH, PODS, job, status, training_report, world

@@ -8,7 +8,7 @@ from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.core.errors import Forbidden, Invalid
+from ciuic_operator.runtime.errors import Forbidden, Invalid
 from tests.support.builders import PATH, job, status, world
 from tests.support.kube_objects import job_body
 

@@ -9,7 +9,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import Owner
 from ciuic_operator import planner
 from ciuic_operator.controller.run_grants import RunGrants
-from ciuic_operator.core.model import Job, World
+from ciuic_operator.model.world import Job, World
 from tests.support.builders import CLUSTER, PATH, PODS, JobStatus, job, quiesced_report, run_state, world
 
 FIRST = job(JobStatus(next_incarnation=2))

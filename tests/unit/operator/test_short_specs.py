@@ -13,7 +13,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.validation import find_missing_store_error, find_pod_errors
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.fingerprint import describe_differences
-from ciuic_operator.core.revision import compute_revision, list_changed_fields
+from ciuic_operator.model.revision import compute_revision, list_changed_fields
 from ciuic_operator.pods.builder import Platform, build_rank_pod
 from tests.support.builders import job
 

@@ -12,10 +12,10 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MAX_QUARANTINED, Quarantined, RestartCounts
 from ciuic_api.wire.messages import AgentFailure, Diagnostics, RankState
 from ciuic_operator import planner
-from ciuic_operator.alerts.triggers import detect_alerts
-from ciuic_operator.core.revision import compute_revision
-from ciuic_operator.core.status import update_status
-from ciuic_operator.core.status_limits import fit_to_schema
+from ciuic_operator.model.revision import compute_revision
+from ciuic_operator.model.status import update_status
+from ciuic_operator.model.status_limits import fit_to_schema
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from tests.support.builders import (
     NOW,
     PODS,

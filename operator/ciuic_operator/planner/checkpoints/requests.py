@@ -11,8 +11,8 @@ from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveOutcome, SaveRequest, SaveStatus
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import Finding, Report, SaveReport, StopSave
-from ciuic_operator.core.model import World
-from ciuic_operator.core.status import seconds_since, timestamp, update_status
+from ciuic_operator.model.status import seconds_since, timestamp, update_status
+from ciuic_operator.model.world import World
 from ciuic_operator.pods.builder import termination_grace_seconds
 
 from .snapshots import find_terminating_agents, find_uploadable_snapshot, uses_snapshots

@@ -16,7 +16,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_api.wire.messages import Holder, Report, RunState, StoreState, Tier
-from ciuic_operator.core.messages import join_sentences
+from ciuic_operator.model.messages import join_sentences
 
 
 class Verdict(enum.StrEnum):

@@ -21,9 +21,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Job, Plan, Pod, PromoteSpare, World
-from ciuic_operator.core.plan_builders import (
+from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import (
     keep_state,
     make_blocked_plan,
     make_plan,
@@ -31,8 +31,8 @@ from ciuic_operator.core.plan_builders import (
     next_attempt,
     starting_state,
 )
-from ciuic_operator.core.status import has_started_before, parse_time, seconds_since, timestamp, update_status
-from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
+from ciuic_operator.model.status import has_started_before, parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.model.world import RECONNECT_SECONDS, DeletePod, Job, Plan, Pod, PromoteSpare, World
 from ciuic_operator.planner.placement.spares import count_warm_spares
 from ciuic_operator.planner.recovery.drain import can_save_checkpoint
 from ciuic_operator.planner.stop import Obstacle, Outcome, assess_checkpoint, is_stopping_for, wait_for_checkpoint

@@ -7,9 +7,11 @@ from ciuic_api.status.job import State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report
-from ciuic_operator.core.messages import format_all_ranks, join_sentences
-from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, StopPod, World, find_saved_checkpoint
-from ciuic_operator.core.plan_builders import (
+from ciuic_operator.diagnosis.faults import Fault, find_faults
+from ciuic_operator.diagnosis.hang_detection import find_stall
+from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
+from ciuic_operator.model.messages import format_all_ranks, join_sentences
+from ciuic_operator.model.plan_builders import (
     Notice,
     clear_stall,
     fail_job,
@@ -18,10 +20,8 @@ from ciuic_operator.core.plan_builders import (
     make_wait_plan,
     set_warning,
 )
-from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_status
-from ciuic_operator.diagnosis.faults import Fault, find_faults
-from ciuic_operator.diagnosis.hang_detection import find_stall
-from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
+from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_status
+from ciuic_operator.model.world import Action, DeleteJob, DeletePod, Plan, StopPod, World, find_saved_checkpoint
 from ciuic_operator.planner.checkpoints.resume import describe_finished_run
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail

@@ -5,11 +5,11 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_running_plan, make_wait_plan
-from ciuic_operator.core.status import seconds_since, update_status
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES, may_still_be_stalled, seconds_until_stall
 from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
+from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_running_plan, make_wait_plan
+from ciuic_operator.model.status import seconds_since, update_status
+from ciuic_operator.model.world import Plan, World
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
 from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
 

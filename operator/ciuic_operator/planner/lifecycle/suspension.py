@@ -12,12 +12,12 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_operator.core.goodput import record_suspension
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import Action, DeletePod, EmitEvent, Job, Plan, World
-from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_plan, make_wait_plan, next_attempt
-from ciuic_operator.core.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
-from ciuic_operator.core.status import find_warning, parse_time, set_observed_generation, timestamp, update_status
+from ciuic_operator.model.goodput import record_suspension
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_plan, make_wait_plan, next_attempt
+from ciuic_operator.model.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
+from ciuic_operator.model.status import find_warning, parse_time, set_observed_generation, timestamp, update_status
+from ciuic_operator.model.world import Action, DeletePod, EmitEvent, Job, Plan, World
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.placement.pods import get_termination_deadline
 from ciuic_operator.planner.recovery.fault_rules import find_rollback_request, record_rollback

@@ -11,11 +11,11 @@ from dataclasses import replace
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import GroupOperation
 from ciuic_api.status.job import TERMINAL, State
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import Action, ChangeGroup, DeletePod, EmitEvent, Plan, World
-from ciuic_operator.core.plan_builders import Notice, keep_state, make_plan, set_warning
-from ciuic_operator.core.status import find_warning, update_status
-from ciuic_operator.core.status_limits import fit_to_schema
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import Notice, keep_state, make_plan, set_warning
+from ciuic_operator.model.status import find_warning, update_status
+from ciuic_operator.model.status_limits import fit_to_schema
+from ciuic_operator.model.world import Action, ChangeGroup, DeletePod, EmitEvent, Plan, World
 
 from .completion import enforce_deadlines
 

@@ -20,8 +20,6 @@ from ciuic_api.status.job import (
     SlowRank,
 )
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_operator.core.model import Pod, World
-from ciuic_operator.core.status import parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.diagnosis.faults import (
     Fault,
     describe_preflight_failure,
@@ -29,6 +27,8 @@ from ciuic_operator.diagnosis.faults import (
     restore_fingerprint,
 )
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods, find_unreachable_pods
+from ciuic_operator.model.status import parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.model.world import Pod, World
 
 NODE_FAILURE_THRESHOLD = 2
 EXCLUDED_IMMEDIATELY = {

@@ -10,17 +10,6 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import STUCK_POD_SECONDS, Action, CreatePod, DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import (
-    Notice,
-    keep_state,
-    make_blocked_plan,
-    make_plan,
-    make_wait_plan,
-    starting_state,
-)
-from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.diagnosis.heartbeats import (
     FIRST_CONNECT_TIMEOUT_SECONDS,
@@ -29,6 +18,17 @@ from ciuic_operator.diagnosis.heartbeats import (
     find_unreachable_pods,
 )
 from ciuic_operator.diagnosis.pending_pods import ACTION_REQUIRED_REASONS, REASON_PRIORITY, explain_pending_pod
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import (
+    Notice,
+    keep_state,
+    make_blocked_plan,
+    make_plan,
+    make_wait_plan,
+    starting_state,
+)
+from ciuic_operator.model.status import update_status
+from ciuic_operator.model.world import STUCK_POD_SECONDS, Action, CreatePod, DeletePod, Plan, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import (
     find_terminating_agents,
     is_pod_unhealthy,

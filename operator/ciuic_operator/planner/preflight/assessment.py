@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from ciuic_api.status.preflight import MAX_ENTRIES, MAX_TABLE_ROWS, PreflightFinding, PreflightStatus, RankVariable
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables
 from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity, apply_mode
-from ciuic_operator.core.model import World
+from ciuic_operator.model.world import World
 
 from .benchmark import Outcome, evaluate_benchmark
 from .facts import compare_facts, describe_pods

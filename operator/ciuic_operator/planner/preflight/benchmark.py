@@ -11,7 +11,7 @@ from statistics import median_high
 
 from ciuic_api.status.preflight import MAX_ENTRIES, BenchmarkSummary, NodeSpeed
 from ciuic_api.wire.preflight import BenchmarkRequest, BenchmarkResult, Finding, Preflight, Severity
-from ciuic_operator.core.model import World
+from ciuic_operator.model.world import World
 
 from .facts import describe_pods
 

@@ -6,8 +6,8 @@ from typing import NamedTuple
 from ciuic_api.plurals import format_count
 from ciuic_api.status.preflight import ComparedFact
 from ciuic_api.wire.preflight import Finding, GpuFact, Severity
-from ciuic_operator.core.model import Pod, World
-from ciuic_operator.core.status import has_started_before
+from ciuic_operator.model.status import has_started_before
+from ciuic_operator.model.world import Pod, World
 
 MAX_FACTS, MAX_VALUES, MAX_NAMED_PODS = 20, 3, 3
 _OVERRIDE = "to start anyway, set preflight.mode: Warn"

@@ -15,12 +15,12 @@ from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.preflight import Finding, GpuFact, Interface, Preflight, PreflightMode, Severity
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import Notice, make_blocked_plan, make_plan, make_wait_plan, starting_state
-from ciuic_operator.core.status import has_started_before, update_status
 from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import Notice, make_blocked_plan, make_plan, make_wait_plan, starting_state
+from ciuic_operator.model.status import has_started_before, update_status
+from ciuic_operator.model.world import DeletePod, Plan, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import is_store_stale, startup_wait_seconds
 from ciuic_operator.planner.placement.node_exclusion import (
     EXCLUSION_RETRY_SECONDS,

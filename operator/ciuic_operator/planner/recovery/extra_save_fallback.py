@@ -17,10 +17,10 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Quarantined
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import World
-from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import Fault
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.status import update_status
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.selection import find_extras, get_quarantined
 
 from .warm_restart import is_warm

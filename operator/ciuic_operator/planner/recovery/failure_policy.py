@@ -27,11 +27,6 @@ from ciuic_api.status.job import (
 )
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Tier
-from ciuic_operator.core.goodput import format_timestamp
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
-from ciuic_operator.core.plan_builders import build_problem, fail_job, keep_state, make_plan, next_attempt
-from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_last_failure, update_status
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import (
     HEARTBEAT_TIMEOUT_SECONDS,
@@ -41,6 +36,11 @@ from ciuic_operator.diagnosis.heartbeats import (
 )
 from ciuic_operator.diagnosis.peers import blame_peer
 from ciuic_operator.diagnosis.ray_actors import attribute_failure
+from ciuic_operator.model.goodput import format_timestamp
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import build_problem, fail_job, keep_state, make_plan, next_attempt
+from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_last_failure, update_status
+from ciuic_operator.model.world import RECONNECT_SECONDS, Plan, World
 
 from .backoff import apply_backoff, apply_crash_loop_backoff, is_correlated, record_correlated_failure
 from .escalation import escalate, lacks_other_node

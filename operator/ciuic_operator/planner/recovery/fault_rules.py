@@ -18,14 +18,14 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction
 from ciuic_api.status.job import JobStatus, PendingRollback, State
 from ciuic_api.wire.messages import Launch, Rollback
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import build_problem, make_plan, next_attempt, starting_state
-from ciuic_operator.core.status import seconds_since, update_last_failure, update_status
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
 from ciuic_operator.diagnosis.log_rules import Finding, find_matches, find_missing_lines, requires_action
 from ciuic_operator.diagnosis.peers import blame_peer
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import build_problem, make_plan, next_attempt, starting_state
+from ciuic_operator.model.status import seconds_since, update_last_failure, update_status
+from ciuic_operator.model.world import DeletePod, Plan, World
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import (

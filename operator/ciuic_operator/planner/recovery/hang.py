@@ -14,15 +14,6 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Diagnostics, Stack
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import Notice, make_wait_plan, set_warning
-from ciuic_operator.core.status import (
-    find_warning,
-    seconds_since,
-    timestamp,
-    update_status,
-)
 from ciuic_operator.diagnosis import gpu_faults, gpu_usage, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
 from ciuic_operator.diagnosis.hang_detection import (
@@ -34,6 +25,15 @@ from ciuic_operator.diagnosis.hang_detection import (
     find_stalled_command,
 )
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import Notice, make_wait_plan, set_warning
+from ciuic_operator.model.status import (
+    find_warning,
+    seconds_since,
+    timestamp,
+    update_status,
+)
+from ciuic_operator.model.world import Plan, World
 
 from .failure_policy import restart_or_fail
 

@@ -15,10 +15,10 @@ from ciuic_api.signatures import Scope
 from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.resume import START_CAUSE_MAX, Start, StartKind
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import World
-from ciuic_operator.core.status import follows_failure, update_last_failure, update_status
 from ciuic_operator.diagnosis.faults import Fault
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.status import follows_failure, update_last_failure, update_status
+from ciuic_operator.model.world import World
 
 MAX_FAILED_WARM_RESTARTS = 2
 """Restarts are cold while the failure history has this many failed warm ones."""

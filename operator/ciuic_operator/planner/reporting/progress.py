@@ -18,16 +18,17 @@ from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Metrics, Report, Tier
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World, find_ray_leader, get_counting_origin
-from ciuic_operator.core.phase_timeouts import (
+from ciuic_operator.diagnosis.faults import INFERRED_REASONS
+from ciuic_operator.diagnosis.stragglers import detect_straggler
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.phase_timeouts import (
     hash_timing_fields,
     shrink_step_duration,
     update_longest_pause,
     update_phase_durations,
 )
-from ciuic_operator.core.plan_builders import Notice, set_warning
-from ciuic_operator.core.status import (
+from ciuic_operator.model.plan_builders import Notice, set_warning
+from ciuic_operator.model.status import (
     find_warning,
     replace_warning,
     set_observed_generation,
@@ -35,8 +36,7 @@ from ciuic_operator.core.status import (
     update_last_failure,
     update_status,
 )
-from ciuic_operator.diagnosis.faults import INFERRED_REASONS
-from ciuic_operator.diagnosis.stragglers import detect_straggler
+from ciuic_operator.model.world import RECONNECT_SECONDS, Plan, World, find_ray_leader, get_counting_origin
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
 from ciuic_operator.planner.checkpoints.selection import (

@@ -8,11 +8,11 @@ from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Report, Tier
-from ciuic_operator.core import goodput
-from ciuic_operator.core.model import Plan, World, find_completed_step, get_counting_origin
-from ciuic_operator.core.status import follows_failure, parse_time, update_last_failure, update_status
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES
+from ciuic_operator.model import goodput
+from ciuic_operator.model.status import follows_failure, parse_time, update_last_failure, update_status
+from ciuic_operator.model.world import Plan, World, find_completed_step, get_counting_origin
 from ciuic_operator.planner.checkpoints.selection import select_tier
 
 

@@ -22,10 +22,6 @@ from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, Stat
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import RankWarning, WarningReason
-from ciuic_operator.core.messages import join_sentences
-from ciuic_operator.core.model import EmitEvent, Plan, World
-from ciuic_operator.core.plan_builders import KEEP, Detection, Notice, set_warning
-from ciuic_operator.core.status import find_warning, update_status
 from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
 from ciuic_operator.diagnosis.heartbeats import (
     RECONNECT_GRACE_SECONDS,
@@ -35,6 +31,10 @@ from ciuic_operator.diagnosis.heartbeats import (
 )
 from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines, requires_action
 from ciuic_operator.diagnosis.stragglers import describe_straggler
+from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, set_warning
+from ciuic_operator.model.status import find_warning, update_status
+from ciuic_operator.model.world import EmitEvent, Plan, World
 from ciuic_operator.planner.checkpoints.resume import check_resume
 from ciuic_operator.planner.lifecycle.suspension import describe_deferred_update
 from ciuic_operator.planner.lifecycle.validation import check_spec

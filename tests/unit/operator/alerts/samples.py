@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
-from ciuic_operator.alerts.model import Alert, Message
+from ciuic_operator.outputs.alerts.model import Alert, Message
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 HOSTILE_TEXT = (

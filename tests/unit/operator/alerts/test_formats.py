@@ -21,13 +21,13 @@ import pytest
 from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.signatures import GPU_ACCESS_LOST
 from ciuic_api.spec.alerts import AlertKind
-from ciuic_operator.alerts.formats import FORMATS
-from ciuic_operator.alerts.formats.http import Outcome, Request, Response
-from ciuic_operator.alerts.formats.truncation import escape_markdown, truncate_utf8
-from ciuic_operator.alerts.model import Message
-from ciuic_operator.alerts.redaction import Secrets, redact, validate_secrets
-from ciuic_operator.alerts.render import render_alert
-from ciuic_operator.core.receivers import ReceiverType
+from ciuic_operator.model.receivers import ReceiverType
+from ciuic_operator.outputs.alerts.formats import FORMATS
+from ciuic_operator.outputs.alerts.formats.http import Outcome, Request, Response
+from ciuic_operator.outputs.alerts.formats.truncation import escape_markdown, truncate_utf8
+from ciuic_operator.outputs.alerts.model import Message
+from ciuic_operator.outputs.alerts.redaction import Secrets, redact, validate_secrets
+from ciuic_operator.outputs.alerts.render import render_alert
 from tests.unit.operator.alerts.samples import (
     COMPLETE,
     FAILED,

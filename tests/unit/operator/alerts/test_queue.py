@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ciuic_operator.alerts.queue import (
+from ciuic_operator.outputs.alerts.queue import (
     BACKOFF_SECONDS,
     MAX_AGE_SECONDS,
     MAX_QUEUED_ALERTS,

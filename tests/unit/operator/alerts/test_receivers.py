@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_operator.core.receivers import Receiver, ReceiverType, parse_receivers
+from ciuic_operator.model.receivers import Receiver, ReceiverType, parse_receivers
 
 
 def test_receiver_list_is_parsed() -> None:

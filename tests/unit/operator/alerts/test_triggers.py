@@ -26,10 +26,10 @@ from ciuic_api.wire.messages import (
     UploadState,
 )
 from ciuic_operator import planner
-from ciuic_operator.alerts.model import Alert
-from ciuic_operator.alerts.triggers import detect_alerts, resolve_open_alerts
-from ciuic_operator.core.model import EmitEvent, Pod, World
-from ciuic_operator.core.status import is_blocked
+from ciuic_operator.model.status import is_blocked
+from ciuic_operator.model.world import EmitEvent, Pod, World
+from ciuic_operator.outputs.alerts.model import Alert
+from ciuic_operator.outputs.alerts.triggers import detect_alerts, resolve_open_alerts
 from tests.support.builders import (
     KINDS,
     NOW,

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from ciuic_api.spec.alerts import AlertRoute
 from ciuic_api.wire.messages import CheckpointUse, Finding, RankState, SaveReport
 from ciuic_operator import planner
-from ciuic_operator.alerts.triggers import detect_alerts
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.model.status import find_warning
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from tests.support.builders import (
     NOW,
     PODS,

@@ -12,10 +12,10 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import Failure, JobStatus, PhaseDuration, State
 from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
-from ciuic_operator.core.model import EmitEvent, Node, Plan, World
-from ciuic_operator.core.phase_timeouts import hash_timing_fields
-from ciuic_operator.core.status import find_warning
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
+from ciuic_operator.model.phase_timeouts import hash_timing_fields
+from ciuic_operator.model.status import find_warning
+from ciuic_operator.model.world import EmitEvent, Node, Plan, World
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.support.builders import NOW, PODS, job, pod, status, training_report, world

@@ -7,7 +7,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator import planner
-from ciuic_operator.core.model import Plan, Pod
+from ciuic_operator.model.world import Plan, Pod
 from tests.support.builders import (
     NOW,
     JobStatus,

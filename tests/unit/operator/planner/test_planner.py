@@ -11,8 +11,8 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_operator import planner
-from ciuic_operator.alerts.triggers import detect_alerts
-from ciuic_operator.core.model import World
+from ciuic_operator.model.world import World
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner.checkpoints.selection import select_tier
 from tests.support.builders import (
     KINDS,

@@ -11,7 +11,7 @@ from ciuic_api.status.job import SlowRank, State
 from ciuic_api.wire.messages import LogObservation, Metrics, NamedValue, RankState
 from ciuic_operator import planner
 from ciuic_operator.controller.execute import is_transition
-from ciuic_operator.core.status import find_warning
+from ciuic_operator.model.status import find_warning
 from tests.support.builders import PODS, job, status, training_report, world
 from tests.unit.operator.planner_cases.fixtures import log_rule_world
 

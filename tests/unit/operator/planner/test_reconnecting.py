@@ -6,7 +6,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import BackoffCause, RestartBackoff
 from ciuic_api.wire.messages import Report, UploadState
 from ciuic_operator import planner
-from ciuic_operator.core.model import World
+from ciuic_operator.model.world import World
 from tests.support.builders import (
     PODS,
     JobStatus,

@@ -15,9 +15,9 @@ from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, CheckpointUse, Finding, Metrics, RankState, Report, ResumeEvidence
 from ciuic_operator import planner
-from ciuic_operator.alerts.model import Alert
-from ciuic_operator.alerts.render import render_alert
-from ciuic_operator.alerts.triggers import detect_alerts
+from ciuic_operator.outputs.alerts.model import Alert
+from ciuic_operator.outputs.alerts.render import render_alert
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from tests.support.builders import (
     NOW,
     PODS,

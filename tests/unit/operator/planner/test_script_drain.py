@@ -9,7 +9,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import Report
 from ciuic_operator import planner
-from ciuic_operator.core.model import Agent, Node, Pod, World
+from ciuic_operator.model.world import Agent, Node, Pod, World
 from tests.support.builders import (
     NOW,
     PATH,

@@ -5,7 +5,7 @@ from typing import Any
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import Launch, RankState
-from ciuic_operator.core.model import World
+from ciuic_operator.model.world import World
 from tests.support.builders import (
     PODS,
     State,

@@ -5,8 +5,8 @@ from ciuic_api.status.job import RestartBudget
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Transport, TransportUse
-from ciuic_operator.core import goodput
-from ciuic_operator.core.model import Node
+from ciuic_operator.model import goodput
+from ciuic_operator.model.world import Node
 from tests.support.builders import (
     NOW,
     PODS,

@@ -6,7 +6,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import GpuFault, Report
 from ciuic_api.wire.preflight import Finding
-from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, PromoteSpare, World
+from ciuic_operator.model.world import CreatePod, DeletePod, Node, Plan, Pod, PromoteSpare, World
 from tests.support.builders import (
     NOW,
     AgentState,

@@ -1,1 +1,0 @@
-"""Data types, settings and utilities shared by all layers of the operator."""

@@ -1,0 +1,85 @@
+"""Hashes the editable fields of a spec, so that the operator can tell which of them a user has changed."""
+
+import hashlib
+import json
+from typing import Any
+
+from ciuic_api.schema import parse_quantity
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.mutability import REPLACES_PODS
+from ciuic_api.status.job import Revision
+
+from .world import Job
+
+SUSPEND_FIELD = "runPolicy.suspend"
+LIMIT_FIELDS = (
+    "watchdog",
+    "runPolicy.activeDeadlineSeconds",
+    "runPolicy.startupDeadlineSeconds",
+    "checkpoint.run",
+    SUSPEND_FIELD,
+)
+"""Changing one of these fields needs no new pods, but retries a failed job."""
+OPTIONAL_COLLECTIONS = frozenset(
+    (
+        *("metadata", "labels", "annotations", "spec", "containers", "initContainers", "imagePullSecrets", "volumes"),
+        *("affinity", "nodeSelector", "tolerations", "topologySpreadConstraints", "securityContext"),
+        *("env", "envFrom", "ports", "volumeMounts", "resources", "requests", "limits"),
+    )
+)
+"""These pod fields mean the same whether they are empty or missing. Others, such as a label selector, do not."""
+
+
+def normalize_template(value: Any, key: str = "") -> Any:
+    """Remove the differences between pod templates that come only from the tool that wrote them.
+
+    These are nulls, empty collections and different notations of a quantity. The template does not have to be valid.
+    """
+    if isinstance(value, list):
+        return [normalize_template(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    items = {name: normalize_template(item, name) for name, item in value.items() if item is not None}
+    if key in ("requests", "limits"):
+        return {name: _normalize_quantity(str(amount)) for name, amount in items.items()}
+    return {name: item for name, item in items.items() if name not in OPTIONAL_COLLECTIONS or item not in ({}, [])}
+
+
+def _normalize_quantity(text: str) -> str:
+    try:
+        return str(parse_quantity(text).normalize())
+    except (ValueError, ArithmeticError):
+        return text
+
+
+def compute_revision(spec: JobSpec, generation: int) -> Revision:
+    """Hash each editable field that differs from its default. `spec` must be as the user wrote it."""
+    values = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    values |= {"podTemplate": normalize_template(spec.pod_template) or None, "args": spec.args or None}
+    values |= {
+        "env": normalize_template(values.get("env")) or None,
+        "resources": normalize_template(spec.resources) or None,
+    }
+    hashes = []
+    for field in (*REPLACES_PODS, *LIMIT_FIELDS):
+        value: Any = values
+        for name in field.split("."):
+            value = (value or {}).get(name)
+        if value is not None:
+            hashes.append(f"{field}={hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]}")
+    return Revision(generation=generation, hashes=tuple(hashes))
+
+
+def list_outdated_fields(job: Job) -> list[str]:
+    """Return the fields whose current values are not those that the job's pods were built from."""
+    return [field for field in list_changed_fields(job.status.revision, job.revision) if field in REPLACES_PODS]
+
+
+def list_changed_fields(recorded: Revision | None, current: Revision | None) -> list[str]:
+    """Return the fields that a user has edited since `recorded`, in alphabetical order.
+
+    Hashes that differ within one generation come from another operator version, so they must not restart any job.
+    """
+    if recorded is None or current is None or recorded.generation == current.generation:
+        return []
+    return sorted({entry.partition("=")[0] for entry in {*recorded.hashes} ^ {*current.hashes}})

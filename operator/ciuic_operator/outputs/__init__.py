@@ -1,0 +1,1 @@
+"""What the operator tells people besides the status: alerts, metrics and records."""

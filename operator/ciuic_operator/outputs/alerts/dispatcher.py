@@ -1,0 +1,78 @@
+"""Routes alerts for persisted status changes to their receivers without blocking reconciliation.
+
+The first status observed for a job raises no alerts, so a restarted operator does not repeat them. If the operator is
+killed between a status write and delivery, the alert is lost, but the event and status remain.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from datetime import datetime
+
+import aiohttp
+
+from ciuic_operator.model.receivers import ReceiverType
+from ciuic_operator.model.status import is_blocked
+from ciuic_operator.model.world import Job
+
+from .model import Alert
+from .sender import AlertSender
+from .triggers import detect_alerts, resolve_open_alerts
+
+log = logging.getLogger(__name__)
+
+
+class AlertDispatcher:
+    def __init__(self, senders: Iterable[AlertSender], now: Callable[[], datetime]) -> None:
+        self._senders = {sender.receiver.name: sender for sender in senders}
+        self._now = now
+        self._observed: dict[str, Job] = {}
+
+    def observe(self, job: Job) -> None:
+        """Queue alerts for the changes since the job was last observed. The status must already be persisted."""
+        previous = self._observed.get(job.uid)
+        self._observed[job.uid] = job
+        if previous is None or previous.status == job.status:
+            return
+        self._dispatch(job, detect_alerts(job, previous.status, self._now()))
+        if is_blocked(previous.status) and not is_blocked(job.status):
+            self._withdraw(job.uid)
+
+    def forget(self, job_uid: str) -> None:
+        """Resolve the open alerts of a deleted job and stop tracking it."""
+        job = self._observed.pop(job_uid, None)
+        if job is not None:
+            self._dispatch(job, resolve_open_alerts(job, self._now()))
+        self._withdraw(job_uid)
+
+    def _dispatch(self, job: Job, alerts: Iterable[Alert]) -> None:
+        try:
+            for alert in alerts:
+                for name in {route.receiver for route in job.spec.alerts or () if route.accepts(alert.kind)}:
+                    sender = self._senders.get(name)
+                    if sender is None or not sender.receiver.allows(job.namespace):
+                        continue  # The job's UnknownReceiver warning reports this.
+                    if not alert.quiet or sender.receiver.type is ReceiverType.ALERTMANAGER:
+                        sender.put(alert)
+        except Exception:  # A bug in alerting must not block the job's recovery.
+            log.exception("%s/%s: failed to queue alerts", job.namespace, job.name)
+
+    async def run(self) -> None:
+        """Deliver alerts to all receivers until the task is canceled."""
+        # Honor proxy environment variables, because a cluster may have no direct route to the receivers.
+        async with aiohttp.ClientSession(trust_env=True) as session, asyncio.TaskGroup() as tasks:
+            for sender in self._senders.values():
+                tasks.create_task(sender.run(session), name=f"alerts for {sender.receiver.name}")
+            await asyncio.Event().wait()
+
+    async def flush(self, seconds: float) -> None:
+        """Try once to send all queued alerts at shutdown, waiting at most `seconds`."""
+        async with aiohttp.ClientSession(trust_env=True) as session:
+            deliveries = (sender.deliver(session, last=True) for sender in self._senders.values())
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(*deliveries, return_exceptions=True), seconds)
+
+    def _withdraw(self, job_uid: str) -> None:
+        for sender in self._senders.values():
+            sender.withdraw(job_uid)

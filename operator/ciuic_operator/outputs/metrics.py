@@ -1,0 +1,417 @@
+"""This module defines the operator's Prometheus metrics, which are documented in docs/metrics.md.
+
+Per-job series are computed from the job cache at scrape time, so they disappear when the job is deleted.
+"""
+
+import logging
+from collections import Counter as Tally
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from ciuic_api.status.goodput import STAGES
+from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.verdicts import Verdict
+from ciuic_api.wire.messages import Throttle
+from ciuic_operator.model.status import parse_time
+from ciuic_operator.model.world import Agent, Job, get_current_step
+
+log = logging.getLogger(__name__)
+
+RECOVERY_BUCKETS_SECONDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 900, 3600)
+ALL_STAGES = "all"
+JOB_LABELS = ("namespace", "name")
+RESTART_CLASSES = ("software", "hardware", "disruption")
+"""These restart classes match the field names in status.restarts."""
+GPU_GAUGES: tuple[tuple[str, str, str, Callable[[Sequence[int]], float]], ...] = (
+    ("utilization_ratio", "Mean utilization of the job's GPUs.", "busy_percent", lambda values: fmean(values) / 100),
+    ("min_utilization_ratio", "Utilization of the least busy GPU.", "busy_percent", lambda values: min(values) / 100),
+    ("memory_used_bytes", "Used memory of all of the job's GPUs.", "used_bytes", sum),
+    ("max_memory_used_bytes", "Highest memory usage of any GPU.", "used_bytes", max),
+    ("memory_capacity_bytes", "Memory capacity of all of the job's GPUs.", "total_bytes", sum),
+    ("max_temperature_celsius", "Temperature of the hottest GPU.", "temperature_celsius", max),
+    ("power_watts", "Power draw of all of the job's GPUs.", "power_watts", sum),
+)
+"""Each gauge has a name, a help text, a field of GpuUsage and a function that aggregates that field."""
+
+
+class _JobSeries(Collector):
+    def __init__(self, jobs: Callable[[], Iterable[Job]]) -> None:
+        self._jobs = jobs
+
+    def collect(self) -> Iterable[Metric]:
+        jobs = list(self._jobs())
+        try:
+            return list(self._build_families(jobs))
+        except Exception:  # noqa: BLE001 - omit the jobs that cause the error, and log them below
+            return list(self._build_families([job for job in jobs if self._is_exportable(job)]))
+
+    def _is_exportable(self, job: Job) -> bool:
+        try:
+            list(self._build_families([job]))
+        except Exception:
+            log.exception("%s/%s: cannot export metrics", job.namespace, job.name)
+            return False
+        return True
+
+    def _build_families(self, jobs: list[Job]) -> Iterable[Metric]:
+        states = GaugeMetricFamily("deepseekjob_jobs", "Number of jobs in each state.", labels=["state"])
+        tally = Tally(job.status.state for job in jobs)
+        for state in State:
+            states.add_metric([state], tally[state])
+        yield states
+        job_states = GaugeMetricFamily(
+            "deepseekjob_job_state",
+            "Set to 1 for the job's current state and reason.",
+            labels=(*JOB_LABELS, "state", "reason"),
+        )
+        for job in jobs:
+            job_states.add_metric(
+                [job.namespace, job.name, job.status.state or State.PENDING, job.status.reason or ""], 1
+            )
+        yield job_states
+        values: tuple[tuple[str, str, Callable[[JobStatus], float | None]], ...] = (
+            (
+                "step",
+                "Last completed training step. Decreases when an earlier checkpoint is restored.",
+                get_current_step,
+            ),
+            (
+                "attempt",
+                "Current attempt number. Increases each time all ranks restart.",
+                lambda status: status.attempt,
+            ),
+            ("loss", "Training loss of a recent step.", lambda status: _parse_number(status.loss)),
+            (
+                "checkpoint_timestamp_seconds",
+                "Unix time at which the newest stored checkpoint was first seen. Absent if the job is finished or suspended.",
+                _get_checkpoint_time,
+            ),
+            (
+                "stored_checkpoint_bytes",
+                "Total size of the run's committed checkpoints in the store, as the job last saw them.",
+                lambda status: status.stored.size_bytes if status.stored is not None else None,
+            ),
+            ("tokens_per_second", "Tokens processed per second by all ranks.", lambda status: status.tokens_per_second),
+            (
+                "skipped_steps",
+                "Number of steps whose optimizer update was skipped.",
+                lambda status: status.skipped_steps,
+            ),
+            (
+                "ettr_ratio",
+                "Effective training time ratio (ETTR): productive training time divided by elapsed time.",
+                lambda status: _parse_number(status.ettr),
+            ),
+            (
+                "ettr_last_hour_ratio",
+                "Effective training time ratio (ETTR) over the last hour.",
+                lambda status: _parse_number(status.ettr_last_hour),
+            ),
+            (
+                "slow_rank_ratio",
+                "Compute time of the straggler divided by the median of the other ranks. Absent if there is no straggler.",
+                lambda status: (
+                    status.slow_rank.percent / 100 if status.slow_rank and status.slow_rank.sustained else None
+                ),
+            ),
+        )
+        for name, help_text, value in values:
+            family = GaugeMetricFamily(f"deepseekjob_job_{name}", help_text, labels=JOB_LABELS)
+            for job in jobs:
+                number = value(job.status)
+                if number is not None:
+                    family.add_metric([job.namespace, job.name], float(number))
+            yield family
+        warnings = GaugeMetricFamily(
+            "deepseekjob_job_warning",
+            "Set to 1 for each active warning of a job.",
+            labels=(*JOB_LABELS, "reason"),
+        )
+        for job in (candidate for candidate in jobs if candidate.status.state not in (*TERMINAL, State.SUSPENDED)):
+            for warning in job.status.warnings:
+                warnings.add_metric([job.namespace, job.name, warning.reason], 1)
+        yield warnings
+        recovery = GaugeMetricFamily(
+            "deepseekjob_job_recovery_seconds",
+            "Duration in seconds of each completed stage of the job's latest recovery.",
+            labels=(*JOB_LABELS, "stage"),
+        )
+        for job in jobs:
+            stages = job.status.failure_history[-1].stages if job.status.failure_history else None
+            for stage in STAGES:
+                if (milliseconds := getattr(stages, stage, None)) is not None:
+                    recovery.add_metric([job.namespace, job.name, stage], milliseconds / 1000)
+        yield recovery
+        lost = CounterMetricFamily(
+            "deepseekjob_job_lost_steps",
+            "Number of completed steps that had to be repeated after a restart.",
+            labels=JOB_LABELS,
+        )
+        restarts = CounterMetricFamily(
+            "deepseekjob_job_restarts",
+            "Number of restarts of the job, by failure class.",
+            labels=(*JOB_LABELS, "class"),
+        )
+        rollbacks = CounterMetricFamily(
+            "deepseekjob_job_rollbacks",
+            "Number of rollbacks to a checkpoint because training diverged.",
+            labels=JOB_LABELS,
+        )
+        false_positives = CounterMetricFamily(
+            "deepseekjob_job_false_positive_restarts",
+            "Number of restarts of ranks that appeared stalled but were still making progress.",
+            labels=JOB_LABELS,
+        )
+        for job in jobs:
+            rollbacks.add_metric([job.namespace, job.name], job.status.rollbacks)
+            lost.add_metric([job.namespace, job.name], job.status.lost_steps)
+            counts = job.status.restarts
+            false_positives.add_metric([job.namespace, job.name], counts.false_positive)
+            for kind in RESTART_CLASSES:
+                restarts.add_metric([job.namespace, job.name, kind], getattr(counts, kind))
+        yield from (lost, restarts, rollbacks, false_positives)
+
+    def describe(self) -> Iterable[Metric]:
+        return []
+
+
+class UnmanagedSeries(Collector):
+    """Exports the unmanaged jobs from the operator's memory, because their status may be impossible to write."""
+
+    def __init__(self, jobs: Callable[[], Iterable[Job]]) -> None:
+        self._jobs = jobs
+
+    def collect(self) -> Iterable[Metric]:
+        family = GaugeMetricFamily(
+            "deepseekjob_job_unmanaged", "Set to 1 for each job that the operator cannot manage.", labels=JOB_LABELS
+        )
+        for job in self._jobs():
+            family.add_metric([job.namespace, job.name], 1)
+        return [family]
+
+    def describe(self) -> Iterable[Metric]:
+        return []
+
+
+def _parse_number(text: str | None) -> float | None:
+    return float(text) if text is not None else None
+
+
+def _get_checkpoint_time(status: JobStatus) -> float | None:
+    if status.last_committed is None or status.state in (*TERMINAL, State.SUSPENDED):
+        return None
+    return parse_time(status.last_committed.at).timestamp()
+
+
+@dataclass
+class _SingleFamily(Collector):
+    family: Metric
+
+    def collect(self) -> Iterable[Metric]:
+        return [self.family]
+
+
+class Metrics:
+    def __init__(self) -> None:
+        disable_created_metrics()  # type: ignore[no-untyped-call]
+        registry = self.registry = CollectorRegistry()
+        self._reconciles = Counter(
+            "deepseekjob_reconciles", "Number of reconciles, by resulting reason.", ["reason"], registry=registry
+        )
+        self._errors = Counter(
+            "deepseekjob_reconcile_errors", "Number of failed reconciles, by error type.", ["kind"], registry=registry
+        )
+        self._attempts = Counter(
+            "deepseekjob_attempts_started", "Number of training attempts started.", registry=registry
+        )
+        self._restarts = Counter(
+            "deepseekjob_restarts", "Number of restarts of all jobs, by failure class.", ["class"], registry=registry
+        )
+        self._writes = Counter(
+            "deepseekjob_status_writes", "Number of successful job status writes.", registry=registry
+        )
+        self._conflicts = Counter(
+            "deepseekjob_status_conflicts",
+            "Number of reconciles retried because the job changed concurrently.",
+            registry=registry,
+        )
+        self._rejections = Counter(
+            "deepseekjob_agent_rejections",
+            "Number of rejected agent connections and reports, by reason.",
+            ["reason"],
+            registry=registry,
+        )
+        self._drops = Counter(
+            "deepseekjob_connections_dropped",
+            "Number of connections that were closed because of a limit: connections, cpu, memory, size or timeout.",
+            ["port", "limit"],
+            registry=registry,
+        )
+        self._cpu_delays = Counter(
+            "deepseekjob_cpu_budget_delay_seconds",
+            "Total time that reports and reconciles have waited because a job or its namespace was over its CPU budget.",
+            ["namespace"],
+            registry=registry,
+        )
+        self._agents = Gauge(
+            "deepseekjob_agents_connected", "Number of agents connected to the operator.", registry=registry
+        )
+        self._ages = Gauge(
+            "deepseekjob_watch_age_seconds",
+            "Seconds since a Kubernetes watch was last known to be up to date.",
+            ["watch"],
+            registry=registry,
+        )
+        self.leader = Gauge(
+            "deepseekjob_leader", "Set to 1 while this replica manages jobs, and to 0 on a standby.", registry=registry
+        )
+        self.certificate_expiry = Gauge(
+            "deepseekjob_certificate_expiration_timestamp_seconds",
+            "The Unix time at which the certificate of the agent server and the webhook expires. It is 0 on a standby.",
+            registry=registry,
+        )
+        self.loop_lag = Gauge(
+            "deepseekjob_event_loop_lag_seconds",
+            "Latest scheduling delay of the operator's event loop in seconds.",
+            registry=registry,
+        )
+        self._alerts = Counter(
+            "deepseekjob_alerts",
+            "Number of alerts by receiver and outcome: sent, dropped, or failed (counted once per delivery attempt).",
+            ["receiver", "outcome"],
+            registry=registry,
+        )
+        self._recoveries = Histogram(
+            "deepseekjob_recovery_seconds",
+            "Duration in seconds of completed recoveries, by stage. The stage 'all' is the total.",
+            ["stage"],
+            buckets=RECOVERY_BUCKETS_SECONDS,
+            registry=registry,
+        )
+        for kind in RESTART_CLASSES:
+            self._restarts.labels(kind)
+        for stage in (*STAGES, ALL_STAGES):
+            self._recoveries.labels(stage)
+
+    def register_sources(
+        self, *, jobs: Callable[[], Iterable[Job]], agents: Callable[[], int], ages: Mapping[str, Callable[[], float]]
+    ) -> None:
+        """Register the callbacks that supply jobs, agent counts and watch ages at scrape time."""
+        self.registry.register(_JobSeries(jobs))
+        self._agents.set_function(agents)
+        for name, age in ages.items():
+            self._ages.labels(name).set_function(age)
+
+    def record_reconcile(self, reason: str) -> None:
+        self._reconciles.labels(reason).inc()
+
+    def record_error(self, error: Exception) -> None:
+        self._errors.labels(type(error).__name__).inc()
+
+    def record_conflict(self) -> None:
+        self._conflicts.inc()
+
+    def record_rejection(self, code: str) -> None:
+        self._rejections.labels(code).inc()
+
+    def record_drop(self, port: str, limit: str) -> None:
+        self._drops.labels(port, limit).inc()
+
+    def record_cpu_delay(self, namespace: str, seconds: float) -> None:
+        self._cpu_delays.labels(namespace).inc(seconds)
+
+    def receiver(self, name: str) -> None:
+        """Initialize a receiver's alert counters to 0, so that Prometheus detects their first increase."""
+        for outcome in ("sent", "failed", "dropped"):
+            self._alerts.labels(name, outcome)
+
+    def alerts_sent(self, receiver: str, count: int) -> None:
+        self._alerts.labels(receiver, "sent").inc(count)
+
+    def alerts_dropped(self, receiver: str, count: int) -> None:
+        self._alerts.labels(receiver, "dropped").inc(count)
+
+    def alert_failed(self, receiver: str) -> None:
+        self._alerts.labels(receiver, "failed").inc()
+
+    def record_status_write(self, before: JobStatus, after: JobStatus) -> None:
+        self._writes.inc()
+        self._attempts.inc(max(0, after.attempt - before.attempt) if before.attempt else int(after.attempt > 0))
+        for kind in RESTART_CLASSES:
+            self._restarts.labels(kind).inc(max(0, getattr(after.restarts, kind) - getattr(before.restarts, kind)))
+        self._record_recovery(before, after)
+
+    def _record_recovery(self, before: JobStatus, after: JobStatus) -> None:
+        newest = after.last_failure
+        if newest is None or newest.stages is None or not newest.recovered:
+            return
+        if any(entry.attempt == newest.attempt and entry.recovered for entry in before.failure_history):
+            return
+        seconds = {name: (getattr(newest.stages, name) or 0) / 1000 for name in STAGES}
+        for stage, time in {**seconds, ALL_STAGES: sum(seconds.values())}.items():
+            self._recoveries.labels(stage).observe(time)
+
+    def render_families(self) -> Iterator[bytes]:
+        """Yield the metrics in the Prometheus text format, one family at a time."""
+        return (generate_latest(_SingleFamily(family)) for family in self.registry.collect())
+
+    def text(self) -> bytes:
+        return b"".join(self.render_families())
+
+
+class VerdictSeries(Collector):
+    def __init__(self, verdicts: Callable[[], Iterable[Verdict]]) -> None:
+        self._verdicts = verdicts
+
+    def collect(self) -> Iterable[Metric]:
+        family = GaugeMetricFamily(
+            "deepseekjob_node_verdict",
+            "Set to 1 for each node that a job in the namespace has found faulty, until the verdict expires.",
+            labels=("node", "problem", "namespace", "confirmed"),
+        )
+        for verdict in self._verdicts():
+            confirmed = "false" if verdict.confirmed_at is None else "true"
+            family.add_metric([verdict.node, verdict.problem, verdict.namespace, confirmed], 1)
+        return [family]
+
+    def describe(self) -> Iterable[Metric]:
+        return []
+
+
+class GpuSeries(Collector):
+    """Aggregates the fresh reports of pods that run ranks. Spares are omitted, because their GPUs are idle."""
+
+    def __init__(self, jobs: Callable[[], Iterable[Job]], get_agents: Callable[[str], Mapping[str, Agent]]) -> None:
+        self._jobs = jobs
+        self._get_agents = get_agents
+
+    def collect(self) -> Iterable[Metric]:
+        labels = ("namespace", "name")
+        families = {
+            name: GaugeMetricFamily(f"deepseekjob_job_gpu_{name}", text, labels=labels) for name, text, *_ in GPU_GAUGES
+        }
+        count = GaugeMetricFamily("deepseekjob_job_gpus", "Number of GPUs that report metrics.", labels=labels)
+        throttled = GaugeMetricFamily(
+            "deepseekjob_job_gpus_throttled", "Number of throttled GPUs, by reason.", labels=(*labels, "reason")
+        )
+        for job in self._jobs():
+            agents = self._get_agents(job.uid).values()
+            gpus = [gpu for agent in agents if agent.fresh and agent.report.ranks for gpu in agent.report.gpus]
+            if not gpus:
+                continue
+            count.add_metric([job.namespace, job.name], len(gpus))
+            for name, _, field, aggregate in GPU_GAUGES:
+                if values := [value for gpu in gpus if (value := getattr(gpu, field)) is not None]:
+                    families[name].add_metric([job.namespace, job.name], aggregate(values))
+            reasons = Tally(gpu.throttle for gpu in gpus)
+            for reason in Throttle:
+                throttled.add_metric([job.namespace, job.name, reason], reasons[reason])
+        return [count, throttled, *families.values()]
+
+    def describe(self) -> Iterable[Metric]:
+        return []

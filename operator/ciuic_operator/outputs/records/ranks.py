@@ -1,0 +1,49 @@
+"""Builds the table of a job's ranks from the agents' reports."""
+
+from functools import partial
+
+from ciuic_api.records import PodRow, RankRow, RankTable
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.messages import GpuUsage, RankState, Report
+from ciuic_operator.model.world import World, to_job_step
+
+MEBIBYTE = 1024**2
+NO_GPU = GpuUsage()
+
+
+def build_rank_table(world: World) -> RankTable:
+    """Return the state of each current pod and its ranks. Values are rounded, so that the table compresses well."""
+    pods = []
+    for slot, pod in world.current_pods.items():
+        agent = world.slot_agents.get(slot)
+        if agent is None:
+            pods.append(PodRow(slot, pod.name, pod.node))
+            continue
+        rows = _build_rank_rows(world.job.status, agent.report, world.job.spec.ranks_per_node)
+        pods.append(PodRow(slot, pod.name, pod.node, int(agent.heartbeat_age_seconds), rows))
+    return RankTable(time=round(world.now.timestamp(), 2), attempt=world.job.status.attempt, pods=tuple(pods))
+
+
+def _build_rank_rows(status: JobStatus, report: Report, limit: int) -> tuple[RankRow, ...]:
+    # Local rank i is assumed to use GPU i, which is only plausible if their numbers are equal.
+    gpus = report.gpus if len(report.gpus) == len(report.ranks) else (NO_GPU,) * limit
+    return tuple(map(partial(_build_rank_row, status), report.ranks[:limit], gpus))
+
+
+def _build_rank_row(status: JobStatus, state: RankState, gpu: GpuUsage) -> RankRow:
+    straggler = status.slow_rank
+    return RankRow(
+        rank=state.rank,
+        phase=str(state.phase),
+        step=to_job_step(status, state),
+        stalled_seconds=int(max(state.stalled_seconds, state.no_output_seconds)),
+        compute_seconds=float(f"{state.compute_seconds:.3g}") or None,
+        exit_code=state.exit_code,
+        gpu_busy_percent=gpu.busy_percent,
+        gpu_used_bytes=None if gpu.used_bytes is None else gpu.used_bytes // (64 * MEBIBYTE) * 64 * MEBIBYTE,
+        gpu_total_bytes=gpu.total_bytes,
+        gpu_temperature_celsius=gpu.temperature_celsius,
+        gpu_throttle=gpu.throttle,
+        data_seconds=None if state.timing is None else float(f"{state.timing.data_seconds:.2g}"),
+        is_straggler=straggler is not None and straggler.sustained and straggler.rank == state.rank,
+    )

@@ -1,0 +1,457 @@
+"""This WebSocket server receives reports from agents and sends directives to them.
+
+It stores only the latest report and directive of each pod. Both contain the complete state, so lost, repeated or late
+messages are harmless, and agents restore the server's state after an operator restart.
+
+Reports are charged to their job's CPU account, and a connection is not read while that account is over its budget.
+"""
+
+import asyncio
+import logging
+import math
+import ssl
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+
+import aiohttp
+import msgspec
+from aiohttp import web
+
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import spawn
+from ciuic_api.wire import messages
+from ciuic_api.wire.limits import UnknownMessageError
+from ciuic_api.wire.messages import Directive, Report
+from ciuic_operator.diagnosis.heartbeats import HEARTBEAT_TIMEOUT_SECONDS
+from ciuic_operator.model.world import MAX_REPORT_AGE_SECONDS, Agent
+from ciuic_operator.runtime.cpu_budget import CpuAccounts
+from ciuic_operator.runtime.listener import BYTE_CPU_SECONDS, Connection, Limits, Listener
+
+from .auth import Claim, Peer, Refused
+
+log = logging.getLogger(__name__)
+
+CLOSE_SECONDS = 2.0
+MAX_LOGGED_REJECTIONS = 4096
+ROUTINE_REJECTIONS = frozenset({"gone-job", "gone-pod", "replaced-pod"})
+"""These rejections occur in normal operation, because an agent keeps reconnecting until its pod has terminated."""
+ROUTINE_REPORTS_PER_SECOND = 2000
+"""Agents are asked to slow down their routine reports, as far as they may, to keep the total below this rate."""
+KEEPALIVE_SECONDS = 7.5
+"""At the longest report interval, a routine report is answered only after this long. Agents ping after 10 s of silence."""
+FRAME_CPU_SECONDS = 20e-6
+"""The estimated cost of receiving one WebSocket frame, which happens inside the event loop and cannot be measured."""
+FRAME_HEADER_BYTES = 14
+MAX_DECODING_SECONDS_PER_BYTE = 0.5e-6
+FREE_RECONNECT_SECONDS = 5.0
+"""A pod that connects more often than this uses up the CPU budget of its source address, like an anonymous client."""
+NAMESPACE_BUDGET_BYTES = 256 * 1024**2
+"""The memory that the latest reports of one namespace may use in total."""
+
+NOT_LEADER = "the operator cannot renew its Lease; reconnect later"
+
+CLOSE_MALFORMED = 4000
+CLOSE_REPLACED_CONNECTION = 4001
+CLOSE_REFUSED = 4003
+"""These application-defined WebSocket close codes are sent with a readable reason."""
+_REPORT_TYPES = (aiohttp.WSMsgType.BINARY, aiohttp.WSMsgType.TEXT)
+_OPEN_TYPES = (*_REPORT_TYPES, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
+
+
+def extract_triggers(report: Report) -> tuple[object, ...]:
+    """Return the report fields whose changes trigger an immediate reconcile. Steps and phases are only polled."""
+    failure = report.failure
+    return (
+        report.boot,
+        report.attempt,
+        report.state,
+        [(rank.rank, rank.exit_code) for rank in report.ranks],
+        None if failure is None else (failure.reason, failure.rank, failure.exit_code, failure.message),
+        report.local_checkpoints,
+        report.replica_checkpoints,
+        report.is_collecting,
+        report.handoff_slot,
+        report.importing,
+        report.run,
+        report.restore_failed,
+        report.preflight,
+        report.preparation and (report.preparation.message, report.preparation.problem),
+        report.rendezvous,
+        report.listener,
+        [peer.incarnation for peer in report.peers if peer.unreachable_seconds >= HEARTBEAT_TIMEOUT_SECONDS],
+        # The first completed step of an attempt ends a recovery.
+        report.metrics is None,
+        report.upload.committed,
+        report.upload.failing_seconds > 0,
+        report.uploads_done,
+        report.diagnostics,
+        report.gpu_faults,
+        report.blocked_volume,
+        report.rollback,
+        report.terminating,
+        # The text of these two contains numbers that can change with every step.
+        len(report.resource_pressure),
+        [warning.reason for warning in report.warnings],
+        [(observation.name, observation.seen_seconds_ago is None, observation.stopped) for observation in report.log],
+    )
+
+
+@dataclass(slots=True)
+class _ReceivedReport:
+    """This holds the latest report from one pod's agent and when it arrived."""
+
+    peer: Peer
+    report: Report
+    triggers: tuple[object, ...]
+    received_at: float
+    stable_since: float
+    memory_bytes: int
+
+
+@dataclass(eq=False, slots=True)
+class _Connection:
+    peer: Peer
+    socket: web.WebSocketResponse
+    send_requested: asyncio.Event = field(default_factory=asyncio.Event)
+    """Setting this event sends a changed directive to the agent."""
+    needs_answer: bool = False
+    answer_due_at: float = 0.0
+    """Routine reports that arrive before this time are not answered."""
+    paused_handler: asyncio.Task[object] | None = None
+    """The task that reads this connection, while it waits for its job's CPU budget."""
+
+
+@dataclass(frozen=True)
+class _PublishedDirective:
+    planned: Directive
+    routine_interval_seconds: float
+    encoded: bytes
+
+    @property
+    def keepalive_seconds(self) -> float:
+        """Return how long the agent needs no answers after this directive. Slot 0 needs them to delete old checkpoints."""
+        is_slowest = self.routine_interval_seconds >= messages.MAX_REPORT_INTERVAL_SECONDS
+        return KEEPALIVE_SECONDS if is_slowest and self.planned.slot != 0 else 0.0
+
+
+def compute_routine_interval(agents: int) -> float:
+    """Return the seconds between routine reports. Whole seconds keep directives from changing with every new connection."""
+    seconds = math.ceil(agents / ROUTINE_REPORTS_PER_SECOND)
+    return float(min(max(messages.REPORT_INTERVAL_SECONDS, seconds), messages.MAX_REPORT_INTERVAL_SECONDS))
+
+
+def _estimate_memory_bytes(data: bytes) -> int:
+    """Estimate the size of a JSON message after decoding, when each value and each object has a fixed overhead."""
+    return len(data) + 32 * data.count(b",") + 96 * data.count(b"{")
+
+
+def _build_frame_error(error: object, peer: Peer) -> Refused:
+    """Describe why the WebSocket library rejected a frame and closed the connection."""
+    code = error.code if isinstance(error, aiohttp.WebSocketError) else None
+    if code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
+        return Refused(400, "oversize", f"the report exceeds {messages.MAX_REPORT_BYTES} bytes", str(peer))
+    return Refused(400, "malformed", f"invalid WebSocket frame: {error}", str(peer))
+
+
+class AgentServer:
+    def __init__(
+        self,
+        *,
+        admit: Callable[[Claim], Awaitable[Peer]],
+        check: Callable[[Peer], None],
+        is_leader: Callable[[], bool],
+        on_change: Callable[[str, bool], None],
+        on_rejection: Callable[[str], None],
+        cpu: CpuAccounts,
+        on_metrics: Callable[[str, Report], None] = lambda job_uid, report: None,
+        on_drop: Callable[[str], None] = lambda limit: None,
+    ) -> None:
+        self._cpu = cpu
+        self._admit = admit
+        self._check = check
+        """This callback raises Refused if an agent's pod has been deleted or replaced."""
+        self._is_leader = is_leader
+        """This callback returns whether the operator is the leader. Only the leader sends directives."""
+        self._on_change = on_change
+        """This callback receives the UID of a job that needs a reconcile, and whether that is urgent."""
+        self._on_rejection = on_rejection
+        """This callback receives the reason code of each rejected connection or report, for metrics."""
+        self._on_metrics = on_metrics
+        """This callback receives a job's UID and each report that has training metrics, which only one pod sends."""
+        self._reports: dict[str, dict[str, _ReceivedReport]] = {}
+        self._namespace_bytes: Counter[str] = Counter()
+        self._directives: dict[str, dict[str, _PublishedDirective]] = {}
+        self._connections: dict[str, _Connection] = {}
+        self._rejections = OnceLogger(log, MAX_LOGGED_REJECTIONS)
+        self._closing: set[asyncio.Task[bool]] = set()
+        self._connected_at: dict[str, float] = {}
+        self._listener = Listener({("GET", messages.PATH): self._serve}, Limits(), on_drop)
+        self._is_paused = False
+        self.started_at: float | None = None
+
+    # ---- reports and directives
+
+    def agents(self, job_uid: str) -> dict[str, Agent]:
+        """Return the latest report and connection state of each of the job's agents, keyed by pod UID."""
+        now = time.monotonic()
+        return {
+            uid: Agent(
+                pod_uid=uid,
+                report=received.report,
+                connected=uid in self._connections,
+                heartbeat_age_seconds=max(0.0, now - received.received_at),
+                stable_seconds=max(0.0, now - received.stable_since),
+            )
+            for uid, received in self._reports.get(job_uid, {}).items()
+        }
+
+    def publish(self, job_uid: str, directives: Mapping[str, Directive]) -> None:
+        """Replace all of a job's directives, keyed by pod UID, and send the changed ones to their agents immediately."""
+        before = self._directives.get(job_uid, {})
+        after: dict[str, _PublishedDirective] = {}
+        interval = compute_routine_interval(self.connected)
+        for uid, directive in directives.items():
+            previous = before.get(uid)
+            if previous is not None and previous.planned == directive and previous.routine_interval_seconds == interval:
+                after[uid] = previous
+                continue
+            encoded = messages.encode(msgspec.structs.replace(directive, routine_interval_seconds=interval))
+            after[uid] = _PublishedDirective(directive, interval, encoded)
+            if uid in self._connections:
+                self._connections[uid].send_requested.set()
+        self._directives[job_uid] = after
+
+    def forget_job(self, job_uid: str) -> None:
+        self._directives.pop(job_uid, None)
+        for uid in list(self._reports.get(job_uid, {})):
+            self._drop_report(job_uid, uid)
+            self._disconnect(uid, "the job no longer exists")
+
+    def forget_pod(self, job_uid: str, pod_uid: str) -> None:
+        self._drop_report(job_uid, pod_uid)
+        self._directives.get(job_uid, {}).pop(pod_uid, None)
+        self._connected_at.pop(pod_uid, None)
+        self._disconnect(pod_uid, "the pod no longer exists")
+
+    def _drop_report(self, job_uid: str, pod_uid: str) -> None:
+        """Delete a pod's report and return its memory to the namespace's budget."""
+        received = self._reports.get(job_uid, {}).pop(pod_uid, None)
+        if received is None:
+            return
+        self._namespace_bytes -= Counter({received.peer.namespace: received.memory_bytes})
+        if not self._reports[job_uid]:
+            del self._reports[job_uid]
+
+    def _reserve_memory(self, peer: Peer, additional_bytes: int) -> None:
+        """Charge memory to the peer's namespace, or raise Refused if that would exceed the budget."""
+        if self._namespace_bytes[peer.namespace] + additional_bytes > NAMESPACE_BUDGET_BYTES:
+            message = f"reports from namespace {peer.namespace} exceed {NAMESPACE_BUDGET_BYTES // 1024**2} MiB"
+            raise Refused(429, "over-budget", message, str(peer))
+        self._namespace_bytes[peer.namespace] += additional_bytes
+
+    @property
+    def connected(self) -> int:
+        return len(self._connections)
+
+    def uptime_seconds(self) -> float:
+        return 0.0 if self.started_at is None else time.monotonic() - self.started_at
+
+    # ---- the server
+
+    async def start(self, port: int, context: ssl.SSLContext, host: str | None = None) -> int:
+        """Start accepting agent connections and return the port. Port 0 selects a free port."""
+        bound_port = self._listener.start(port, host, context)
+        self.started_at = time.monotonic()
+        return bound_port
+
+    def set_paused(self, is_paused: bool) -> None:
+        """While paused, agents are disconnected and refused. Afterward, the server is in the same state as after a restart."""
+        if is_paused != self._is_paused:
+            self._is_paused, self.started_at = is_paused, None if is_paused else time.monotonic()
+        if is_paused:
+            for pod_uid in list(self._connections):
+                self._disconnect(pod_uid, NOT_LEADER)
+            for job_uid in [*self._reports, *self._directives]:
+                self.forget_job(job_uid)
+
+    async def stop(self) -> None:
+        for connection in list(self._connections.values()):
+            self._close(connection, aiohttp.WSCloseCode.GOING_AWAY, "the operator is shutting down; reconnect later")
+        if self._closing:
+            await asyncio.wait(self._closing, timeout=CLOSE_SECONDS + 1)
+        await self._listener.stop(CLOSE_SECONDS)
+
+    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        if self._is_paused:
+            return web.Response(status=503, text=NOT_LEADER)
+        remote = request.remote or "unknown"
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        claim = Claim(
+            namespace=request.headers.get(messages.HEADER_NAMESPACE, ""),
+            job=request.headers.get(messages.HEADER_JOB, ""),
+            job_uid=request.headers.get(messages.HEADER_JOB_UID, ""),
+            token=token.strip() if scheme.lower() == "bearer" else "",
+            remote=remote,
+        )
+        try:
+            peer = await self._admit(claim)
+        except Refused as refusal:
+            self._record_rejection(refusal)
+            return web.Response(status=refusal.status, text=str(refusal))
+        socket = web.WebSocketResponse(
+            timeout=CLOSE_SECONDS,
+            max_msg_size=messages.MAX_REPORT_BYTES,
+            compress=False,
+            autoping=False,
+        )
+        if not socket.can_prepare(request).ok:
+            return web.Response(status=400, text="this endpoint requires a WebSocket connection")
+        stream, now = Connection.of(request), time.monotonic()
+        is_rare = now - self._connected_at.get(peer.pod_uid, -math.inf) >= FREE_RECONNECT_SECONDS
+        if not stream.trust(peer.namespace, refunds_cpu=is_rare):
+            return web.Response(status=429, text=f"namespace {peer.namespace} has too many connections")
+        self._connected_at[peer.pod_uid] = now
+        await socket.prepare(request)
+        connection = _Connection(peer, socket)
+        self._register_connection(connection)
+        sender = spawn(self._send_changes(connection), name=f"directives to {peer}")
+        try:
+            await self._receive(connection, stream)
+        finally:
+            sender.cancel()
+            if self._connections.get(peer.pod_uid) is connection:
+                del self._connections[peer.pod_uid]
+                self._on_change(peer.job_uid, False)
+        return socket
+
+    def _register_connection(self, connection: _Connection) -> None:
+        """Register a pod's new connection and close its previous one, which is usually already dead."""
+        uid = connection.peer.pod_uid
+        previous = self._connections.get(uid)
+        self._connections[uid] = connection
+        if previous is not None:
+            self._close(previous, CLOSE_REPLACED_CONNECTION, "replaced by a newer connection from the same pod")
+        # The planner sees an agent only after its first report.
+        if uid in self._reports.get(connection.peer.job_uid, {}):
+            self._on_change(connection.peer.job_uid, False)
+
+    async def _receive(self, connection: _Connection, stream: Connection) -> None:
+        socket, peer = connection.socket, connection.peer
+        account = self._cpu.open(peer.namespace, peer.job_uid)
+        while True:
+            message = await socket.receive()
+            if message.type is aiohttp.WSMsgType.ERROR:
+                self._record_rejection(_build_frame_error(message.data, peer))
+            if message.type not in _OPEN_TYPES:
+                return
+            if account.must_wait:
+                connection.paused_handler = asyncio.current_task()
+                await account.wait()
+                connection.paused_handler = None
+            if self._connections.get(peer.pod_uid) is not connection:
+                return
+            data = message.data.encode() if isinstance(message.data, str) else message.data
+            stream.release_bytes(len(data) + FRAME_HEADER_BYTES)
+            started_at = time.perf_counter()
+            refusal = self._handle_report(connection, data) if message.type in _REPORT_TYPES else None
+            # Reading the CPU clock is a system call. The cap keeps a busy host or a garbage collection from being charged.
+            seconds = min(time.perf_counter() - started_at, MAX_DECODING_SECONDS_PER_BYTE * len(data))
+            account.charge(seconds + FRAME_CPU_SECONDS + BYTE_CPU_SECONDS * len(data))
+            if refusal is not None:
+                await self._reject(connection, refusal)
+                return
+            if connection.needs_answer:
+                await self._send_directive(connection)
+            if message.type is aiohttp.WSMsgType.PING:  # The library would answer any number of them for free.
+                await socket.pong(data)
+            if stream.buffered_bytes:
+                await asyncio.sleep(0)  # `receive` does not yield while messages are queued.
+
+    def _handle_report(self, connection: _Connection, data: bytes) -> Refused | None:
+        """Decode and store a report. Return a refusal if the connection must be closed."""
+        peer = connection.peer
+        try:
+            self._store_report(connection, messages.decode_report(data), _estimate_memory_bytes(data))
+        except UnknownMessageError as error:
+            self._record_rejection(Refused(400, "unknown-message", f"skipped a message: {error}", str(peer)))
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            return Refused(400, "malformed", f"invalid report: {error}", str(peer))
+        except Refused as refusal:
+            return refusal
+        return None
+
+    def _store_report(self, connection: _Connection, report: Report, memory_bytes: int) -> None:
+        peer = connection.peer
+        previous = self._reports.get(peer.job_uid, {}).get(peer.pod_uid)
+        now, is_routine, triggers = time.monotonic(), report.is_routine, extract_triggers(report)
+        has_changed = previous is None or previous.triggers != triggers
+        connection.needs_answer = not is_routine or now >= connection.answer_due_at
+        # Most reports in a large cluster have no effect. Their pod is checked again within KEEPALIVE_SECONDS.
+        if has_changed or connection.needs_answer or report.metrics is not None:
+            self._check(peer)
+        # Agents report their original incarnation, which is in the pod name. The label changes when a spare is promoted.
+        if not peer.pod_name.endswith(f"-{report.incarnation}"):
+            message = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
+            raise Refused(403, "wrong-incarnation", message, str(peer))
+        if previous is not None and previous.report.boot == report.boot and report.sequence <= previous.report.sequence:
+            return
+        self._reserve_memory(peer, memory_bytes - (previous.memory_bytes if previous else 0))
+        if previous is None or now - previous.received_at > MAX_REPORT_AGE_SECONDS:
+            received = _ReceivedReport(peer, report, triggers, now, now, memory_bytes)
+            self._reports.setdefault(peer.job_uid, {})[peer.pod_uid] = received
+        else:  # New objects that outlive each report would have to be scanned by the garbage collector.
+            previous.report, previous.received_at, previous.memory_bytes = report, now, memory_bytes
+            if has_changed:
+                previous.triggers = triggers
+        if report.metrics is not None:
+            self._on_metrics(peer.job_uid, report)
+        if has_changed:
+            self._on_change(peer.job_uid, not is_routine)
+
+    async def _send_changes(self, connection: _Connection) -> None:
+        while True:
+            await connection.send_requested.wait()
+            connection.send_requested.clear()
+            await self._send_directive(connection)
+
+    async def _send_directive(self, connection: _Connection) -> None:
+        """Send the latest directive to an agent, if it has one."""
+        peer = connection.peer
+        connection.needs_answer = False
+        current = self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
+        if current is None or not self._is_leader():
+            return
+        connection.answer_due_at = time.monotonic() + current.keepalive_seconds
+        try:
+            await connection.socket.send_bytes(current.encoded)
+        except (ConnectionError, aiohttp.ClientError) as error:
+            log.debug("directive to %s was not sent: %s", peer, error)
+
+    async def _reject(self, connection: _Connection, refusal: Refused) -> None:
+        self._record_rejection(refusal)
+        code = CLOSE_MALFORMED if refusal.status == 400 else CLOSE_REFUSED
+        await connection.socket.close(code=code, message=str(refusal).encode()[:120])
+
+    def _disconnect(self, pod_uid: str, reason: str) -> None:
+        connection = self._connections.pop(pod_uid, None)
+        if connection is not None:
+            self._close(connection, CLOSE_REFUSED, reason)
+
+    def _close(self, connection: _Connection, code: int, reason: str) -> None:
+        """Close a connection in the background, because a dead client never completes the closing handshake."""
+        if connection.paused_handler is not None:
+            connection.paused_handler.cancel()  # Otherwise a pod could pile up unread reports by reconnecting.
+            return
+        closing = connection.socket.close(code=code, message=reason.encode()[:120])
+        task = spawn(closing, name=f"closing the connection of {connection.peer}", critical=False)
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+    def _record_rejection(self, refusal: Refused) -> None:
+        """Count a rejected connection or report, and log it once per client and reason."""
+        self._on_rejection(refusal.code)
+        level = logging.INFO if refusal.code in ROUTINE_REJECTIONS else logging.WARNING
+        message = f"rejected agent {refusal.peer} ({refusal.code}): {refusal!s:.500}"
+        self._rejections.log(message, level=level, key=(refusal.peer, refusal.code))

@@ -1,0 +1,540 @@
+"""The operator's Kubernetes API calls, and the RBAC rules that they require.
+
+Invariants:
+
+- Each write first checks that this process still holds the leader Lease, so a replaced leader changes nothing.
+- Failures are raised as the errors of `core.errors`, never as those of the client library.
+- Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are limited to
+  objects with a job's label.
+- Every response is limited in bytes. A tenant chooses the size of its objects, so the pages of a list shrink to fit.
+- RULES lists every permission. Tests compare it with the calls in this module and with the chart's roles.
+"""
+
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal, Protocol
+
+import msgspec
+
+from ciuic_api import GROUP, PLURAL, VERSION
+from ciuic_api.names import LABEL_JOB, LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE, Resource
+from ciuic_api.records import RECORD_PLURAL
+from ciuic_api.schedulers import SCHEDULERS
+from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
+from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
+from ciuic_operator.runtime.errors import Forbidden, LeaseLost, NotFound, ResponseTooLarge
+
+from .objects import ASCEND_LABEL, STOP_DEADLINE_SECONDS, PodRecord, parse_pod
+from .transport import CALL_SECONDS, MAX_OBJECT_BYTES, Query, Transport
+
+JsonObject = dict[str, Any]
+PAGE_SIZE = 500
+MAX_PAGE_BYTES = 4 * 1024**2
+"""A larger page is requested again with fewer objects. This leaves 8 KiB for each object of a full page."""
+MAX_EVENT_LIST_BYTES = 1024**2
+ALL_NAMESPACES = ""
+WATCH_SECONDS = 290
+"""The API server closes a watch after this many seconds. The client then resumes from the last resourceVersion."""
+METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+
+
+JOBS = Resource(GROUP, VERSION, PLURAL)
+RECORDS = Resource(GROUP, VERSION, RECORD_PLURAL)
+PODS = Resource("", "v1", "pods")
+NODES = Resource("", "v1", "nodes")
+CONFIG_MAPS = Resource("", "v1", "configmaps")
+EVENTS = Resource("", "v1", "events")
+NAMESPACES = Resource("", "v1", "namespaces")
+SECRETS = Resource("", "v1", "secrets")
+LEASES = Resource("coordination.k8s.io", "v1", "leases")
+NETWORK_POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies")
+TOKEN_REVIEWS = Resource("authentication.k8s.io", "v1", "tokenreviews")
+WEBHOOKS = Resource("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations")
+GROUPS = tuple(scheduler.resource for scheduler in SCHEDULERS.values())
+"""The resources with which a job asks a scheduler to admit all of its pods together."""
+LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rule:
+    """The chart must grant this RBAC rule to the operator."""
+
+    group: str
+    resource: str
+    verbs: tuple[str, ...]
+    scope: Literal["cluster", "release", "lease"] = "cluster"
+    """The scope selects a ClusterRole, a Role in the release namespace, or a Role in the Lease's namespace."""
+    names: tuple[str, ...] = ()
+    """The rule is limited to these resourceNames. `<release>` stands for the name prefix that the chart sets."""
+    optional: bool = False
+    """Whether the chart grants the rule only if a feature that is off by default is turned on."""
+
+
+RULES = (
+    Rule(group=GROUP, resource=PLURAL, verbs=("get", "list", "watch", "patch", "delete")),
+    Rule(group=GROUP, resource=DEFAULTS.plural, verbs=("get",)),
+    Rule(group=GROUP, resource=f"{PLURAL}/status", verbs=("patch",)),
+    Rule(group=GROUP, resource=RECORD_PLURAL, verbs=("get", "create", "patch")),
+    Rule(group=GROUP, resource=NODE_RECORDS.plural, verbs=("create",)),
+    Rule(group=GROUP, resource=NODE_RECORDS.plural, verbs=("get", "update"), names=(NODE_RECORD_NAME,)),
+    Rule(group="", resource="pods", verbs=("get", "list", "watch", "create", "patch", "delete")),
+    Rule(group="", resource="nodes", verbs=("list", "watch")),
+    *(Rule(group=r.group, resource=r.plural, verbs=("list", "watch", "create", "patch", "delete")) for r in GROUPS),
+    *(
+        Rule(group=scheduler.resource.group, resource=f"{scheduler.resource.plural}/status", verbs=("patch",))
+        for scheduler in SCHEDULERS.values()
+        if scheduler.has_quota
+    ),
+    *(
+        Rule(group=resource.group, resource=resource.plural, verbs=("list",))
+        for scheduler in SCHEDULERS.values()
+        for resource in scheduler.listed_resources
+    ),
+    Rule(group="", resource="events", verbs=("create", "list")),
+    Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),
+    Rule(group="authentication.k8s.io", resource="tokenreviews", verbs=("create",)),
+    Rule(group=WEBHOOKS.group, resource=WEBHOOKS.plural, verbs=("get", "patch"), names=(LABEL_WEBHOOK_NAME,)),
+    # RBAC cannot restrict create by name, because the name is not known at authorization time.
+    Rule(group="coordination.k8s.io", resource="leases", verbs=("create",), scope="lease"),
+    Rule(group="coordination.k8s.io", resource="leases", verbs=("get", "update"), scope="lease", names=(LEASE_NAME,)),
+    Rule(group=NETWORK_POLICIES.group, resource=NETWORK_POLICIES.plural, verbs=("create",), optional=True),
+    # The ConfigMaps of Ascend's device plugin are in the Lease's namespace.
+    Rule(group="", resource=CONFIG_MAPS.plural, verbs=("list", "watch"), scope="lease", optional=True),
+    Rule(group="", resource="pods", verbs=("get", "list", "patch"), scope="release"),
+    Rule(group="", resource="secrets", verbs=("create",), scope="release"),
+    Rule(
+        group="",
+        resource="secrets",
+        verbs=("get", "update"),
+        scope="release",
+        names=("<release>-agent-server-ca", "<release>-agent-server-ca-state", "<release>-path-key"),
+    ),
+)
+
+
+class HttpTransport(Protocol):
+    """The Kubernetes client needs this subset of the HTTP transport."""
+
+    async def call(
+        self,
+        method: str,
+        path: str,
+        query: Query = (),
+        body: Any = None,
+        content_type: str = "application/json",
+        accept: str = "application/json",
+        seconds: float = CALL_SECONDS,
+        allow: Callable[[], None] = lambda: None,
+        max_bytes: int = MAX_OBJECT_BYTES,
+    ) -> bytes: ...
+
+    def lines(self, path: str, query: Query, idle_timeout_seconds: float) -> AsyncGenerator[bytes]: ...
+
+
+class ListMeta(msgspec.Struct, frozen=True, rename="camel"):
+    resource_version: str = ""
+    next_page: str = msgspec.field(default="", name="continue")
+
+
+class Page(msgspec.Struct, frozen=True):
+    metadata: ListMeta
+    items: list[msgspec.Raw] | None = None
+    """The API server returns null instead of an empty list of items."""
+
+
+class JobKey(msgspec.Struct, frozen=True, rename="camel"):
+    """A metadata-only list returns these identifying fields for each job."""
+
+    namespace: str
+    name: str
+    uid: str
+    resource_version: str
+
+
+class _JobItem(msgspec.Struct, frozen=True):
+    metadata: JobKey
+
+
+class _JobPage(msgspec.Struct, frozen=True):
+    metadata: ListMeta
+    items: tuple[_JobItem, ...] | None = None
+
+
+class PodEvent(msgspec.Struct, frozen=True, rename="camel"):
+    """These are the fields that the operator reads from a Kubernetes event about a pod."""
+
+    type: str = "Normal"
+    """The event type is Normal or Warning."""
+    reason: str = ""
+    message: str = ""
+    last_timestamp: datetime | None = None
+
+
+class _EventPage(msgspec.Struct, frozen=True):
+    items: tuple[PodEvent, ...] | None = None
+
+
+class _Review(msgspec.Struct, frozen=True):
+    status: "_ReviewStatus"
+
+
+class _ReviewStatus(msgspec.Struct, frozen=True):
+    authenticated: bool = False
+    audiences: tuple[str, ...] = ()
+    user: "_ReviewUser" = msgspec.field(default_factory=lambda: _ReviewUser())
+
+
+class _ReviewUser(msgspec.Struct, frozen=True):
+    extra: dict[str, tuple[str, ...]] = {}
+
+
+ADMISSION_SECONDS = 35.0
+"""The timeout for creating a pod allows for an admission webhook, which may take up to 30 s."""
+
+_decode_object = msgspec.json.Decoder(dict[str, Any]).decode
+_decode_page = msgspec.json.Decoder(Page).decode
+_decode_metadata_list = msgspec.json.Decoder(_JobPage).decode
+_decode_job_item = msgspec.json.Decoder(_JobItem).decode
+_decode_events = msgspec.json.Decoder(_EventPage).decode
+_decode_review = msgspec.json.Decoder(_Review).decode
+
+
+class Kube:
+    def __init__(
+        self,
+        transport: Transport | HttpTransport,
+        may_write: Callable[[], bool],
+        write_seconds: float,
+        namespaces: tuple[str, ...] = (),
+    ) -> None:
+        self.namespaces = namespaces or (ALL_NAMESPACES,)
+        """Namespaced resources are listed and watched once for each of these."""
+        self._transport = transport
+        self._may_write = may_write
+        self._write_seconds = write_seconds
+        """Writes other than pod creation time out after this long, so that none is in flight when a new leader takes over."""
+
+    async def _write(
+        self,
+        method: str,
+        path: str,
+        body: JsonObject | list[JsonObject],
+        content_type: str = "application/json",
+        seconds: float | None = None,
+        query: Query = (),
+    ) -> bytes:
+        return await self._transport.call(
+            method,
+            path,
+            query=query,
+            body=body,
+            content_type=content_type,
+            seconds=seconds or self._write_seconds,
+            allow=self._require_leadership,
+        )
+
+    def _require_leadership(self) -> None:
+        if not self._may_write():
+            raise LeaseLost("cannot write to the API server without holding the leader Lease")
+
+    # ---- jobs
+
+    async def get_job(self, namespace: str, name: str) -> JsonObject:
+        return _decode_object(await self.get_job_json(namespace, name))
+
+    async def get_job_json(self, namespace: str, name: str) -> bytes:
+        return await self._transport.call("GET", JOBS.path(namespace, name))
+
+    async def list_job_keys(self) -> tuple[int, tuple[JobKey, ...]]:
+        """List the metadata of all jobs. Return the oldest resourceVersion of the lists and the identity of each job."""
+        lists = []
+        for namespace in self.namespaces:
+            try:
+                lists.append(await self.list_job_keys_in(namespace))
+            except Forbidden:  # A watched namespace may have been deleted. Its pod watch logs the error.
+                if namespace == ALL_NAMESPACES:
+                    raise
+        return min((version for version, _ in lists), default=0), tuple(key for _, keys in lists for key in keys)
+
+    async def list_job_keys_in(self, namespace: str) -> tuple[int, tuple[JobKey, ...]]:
+        """List the metadata of the jobs in one namespace, or in ALL_NAMESPACES."""
+        version, keys = 0, list[JobKey]()
+        async for page in self.pages(JOBS, namespace, METADATA_LIST):
+            version = int(page.metadata.resource_version)
+            keys += [_decode_job_item(raw).metadata for raw in page.items or ()]
+        return version, tuple(keys)
+
+    async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject:
+        """Replace a job's status. Raises Conflict if the job no longer has the given resourceVersion."""
+        # A merge patch would keep removed fields. Including the resourceVersion makes it a precondition.
+        patch: list[JsonObject] = [
+            {"op": "replace", "path": "/metadata/resourceVersion", "value": version},
+            {"op": "add", "path": "/status", "value": status},
+        ]
+        path = JOBS.path(namespace, name, "status")
+        return _decode_object(await self._write("PATCH", path, patch, content_type="application/json-patch+json"))
+
+    async def get_defaults(self, namespace: str) -> JsonObject:
+        return _decode_object(await self._transport.call("GET", DEFAULTS.path(namespace, DEFAULTS_NAME)))
+
+    async def write_job_defaults(self, job: JsonObject) -> JsonObject:
+        """Merge the spec and annotations of `job` into the stored job. Raises Conflict if its resourceVersion is outdated."""
+        metadata = job["metadata"]
+        patch = {"metadata": {key: metadata[key] for key in ("resourceVersion", "annotations")}, "spec": job["spec"]}
+        path = JOBS.path(metadata["namespace"], metadata["name"])
+        return _decode_object(await self._write("PATCH", path, patch, content_type="application/merge-patch+json"))
+
+    async def delete_job(self, namespace: str, name: str, uid: str) -> None:
+        await self._write("DELETE", JOBS.path(namespace, name), _delete_options(uid))
+
+    async def get_record(self, namespace: str, name: str) -> JsonObject:
+        return _decode_object(await self._transport.call("GET", RECORDS.path(namespace, name)))
+
+    async def apply_record(self, body: JsonObject) -> None:
+        """Replace the data and the owner of a DeepSeekJobRecord, or create it."""
+        metadata = body["metadata"]
+        patch: list[JsonObject] = [
+            {"op": "add", "path": "/metadata/ownerReferences", "value": metadata["ownerReferences"]},
+            {"op": "add", "path": "/data", "value": body["data"]},
+        ]
+        path = RECORDS.path(metadata["namespace"], metadata["name"])
+        try:
+            await self._write("PATCH", path, patch, content_type="application/json-patch+json")
+        except NotFound:
+            await self._write("POST", RECORDS.path(metadata["namespace"]), body)
+
+    async def get_node_record(self) -> JsonObject:
+        """Return the cluster's DeepSeekNodeRecord, or an empty object if there is none."""
+        try:
+            return _decode_object(await self._transport.call("GET", NODE_RECORDS.path(name=NODE_RECORD_NAME)))
+        except NotFound:
+            return {}
+
+    async def write_node_record(self, body: JsonObject) -> None:
+        """Replace the record, or create it if the body has no resourceVersion. Raises Conflict if it has changed."""
+        if "resourceVersion" in body["metadata"]:
+            await self._write("PUT", NODE_RECORDS.path(name=NODE_RECORD_NAME), body)
+        else:
+            await self._write("POST", NODE_RECORDS.path(), body)
+
+    # ---- pods and nodes
+
+    async def pages(
+        self, resource: Resource, namespace: str = ALL_NAMESPACES, accept: str = "application/json"
+    ) -> AsyncIterator[Page]:
+        """List all objects of a resource. A page has at most MAX_PAGE_BYTES, or one object.
+
+        Its items are freed before the next page is read. Raises Gone if the continue token expires.
+        """
+        path, count, position = resource.path(namespace), PAGE_SIZE, list[tuple[str, str]]()
+        while True:
+            query = [("limit", str(count)), *position, *_selector(resource)]
+            max_bytes = MAX_PAGE_BYTES if count > 1 else MAX_OBJECT_BYTES
+            try:
+                content = await self._transport.call(
+                    "GET", path, query, accept=accept, seconds=60.0, max_bytes=max_bytes
+                )
+            except ResponseTooLarge:
+                if count == 1:
+                    raise
+                count = max(1, count // 8)
+                continue
+            page, page_bytes = _decode_page(content), len(content)
+            del content
+            yield page
+            if page.items:
+                page.items.clear()
+            if not page.metadata.next_page:
+                return
+            position = [("continue", page.metadata.next_page)]
+            if page_bytes < MAX_PAGE_BYTES // 3:
+                count = min(PAGE_SIZE, 2 * count)
+
+    def watch(
+        self, resource: Resource, version: str, idle_timeout_seconds: float, namespace: str = ALL_NAMESPACES
+    ) -> AsyncGenerator[bytes]:
+        query = [
+            ("watch", "true"),
+            ("allowWatchBookmarks", "true"),
+            ("resourceVersion", version),
+            ("timeoutSeconds", str(WATCH_SECONDS)),
+            *_selector(resource),
+        ]
+        return self._transport.lines(resource.path(namespace), query, idle_timeout_seconds)
+
+    async def get_pod(self, namespace: str, name: str) -> PodRecord:
+        return parse_pod(await self._transport.call("GET", PODS.path(namespace, name)))
+
+    async def is_pod_gone(self, namespace: str, name: str, uid: str) -> bool:
+        """Return whether the pod with this UID was deleted, even if a new pod has the same name."""
+        try:
+            return (await self.get_pod(namespace, name)).uid != uid
+        except NotFound:
+            return True
+
+    async def create_pod(self, namespace: str, body: JsonObject, wait_for_admission: bool) -> PodRecord:
+        """Create a pod. With `wait_for_admission`, the timeout is long enough for slow admission webhooks.
+
+        The request may then outlast this process's leadership. That is safe: the new leader creates a pod with a higher
+        incarnation and deletes this one.
+        """
+        seconds = ADMISSION_SECONDS if wait_for_admission else None
+        # By default the API server drops fields that its version does not know.
+        query = [("fieldValidation", "Strict")]
+        return parse_pod(await self._write("POST", PODS.path(namespace), body, seconds=seconds, query=query))
+
+    async def dry_run_pod(self, namespace: str, body: JsonObject) -> None:
+        """Raise the error that creating the pod would raise, without creating it."""
+        await self._write("POST", PODS.path(namespace), body, query=[("fieldValidation", "Strict"), ("dryRun", "All")])
+
+    async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord:
+        """Update existing labels of a pod. Raises Invalid if the pod with this name has a different UID."""
+        patch: list[JsonObject] = [{"op": "test", "path": "/metadata/uid", "value": uid}]
+        patch += [
+            {"op": "replace", "path": f"/metadata/labels/{label.replace('/', '~1')}", "value": value}
+            for label, value in labels.items()
+        ]
+        path, kind = PODS.path(namespace, name), "application/json-patch+json"
+        return parse_pod(await self._write("PATCH", path, patch, content_type=kind))
+
+    async def annotate_pod(self, namespace: str, name: str, uid: str, annotations: Mapping[str, str]) -> None:
+        """Set annotations of a pod. Raises KubeError if the pod with this name has a different UID."""
+        patch = {"metadata": {"uid": uid, "annotations": dict(annotations)}}
+        await self._write("PATCH", PODS.path(namespace, name), patch, content_type="application/merge-patch+json")
+
+    async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord:
+        """Make the kubelet stop a pod's containers. Raises Invalid if the pod with this name has a different UID."""
+        patch: list[JsonObject] = [
+            {"op": "test", "path": "/metadata/uid", "value": uid},
+            {"op": "add", "path": "/spec/activeDeadlineSeconds", "value": STOP_DEADLINE_SECONDS},
+        ]
+        path, kind = PODS.path(namespace, name), "application/json-patch+json"
+        return parse_pod(await self._write("PATCH", path, patch, content_type=kind))
+
+    async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None:
+        """Delete a pod. Raises Conflict if the pod with this name has a different UID."""
+        options = _delete_options(uid)
+        if grace_seconds is not None:
+            options["gracePeriodSeconds"] = grace_seconds
+        await self._write("DELETE", PODS.path(namespace, name), options)
+
+    async def pod_events(self, namespace: str, uid: str) -> tuple[PodEvent, ...]:
+        """Return the Kubernetes events of a pod in no particular order. Raises ResponseTooLarge if a tenant has added many."""
+        query = [("fieldSelector", f"involvedObject.uid={uid}"), ("limit", str(PAGE_SIZE))]
+        content = await self._transport.call("GET", EVENTS.path(namespace), query, max_bytes=MAX_EVENT_LIST_BYTES)
+        return _decode_events(content).items or ()
+
+    # ---- Workloads and PodGroups
+
+    async def create_group(self, resource: Resource, namespace: str, body: JsonObject) -> bytes:
+        # An older scheduler must reject a field that it does not know, such as the topology, instead of dropping it.
+        return await self._write("POST", resource.path(namespace), body, query=[("fieldValidation", "Strict")])
+
+    async def patch_group(
+        self, resource: Resource, namespace: str, name: str, version: int, patch: JsonObject
+    ) -> bytes:
+        """Merge a patch of either the spec or the status. Raises Conflict if the resourceVersion has changed."""
+        path = resource.path(namespace, name, "status" if "status" in patch else None)
+        body = {"metadata": {"resourceVersion": str(version)}, **patch}
+        return await self._write("PATCH", path, body, content_type="application/merge-patch+json")
+
+    async def delete_group(self, resource: Resource, namespace: str, name: str, uid: str) -> None:
+        await self._write("DELETE", resource.path(namespace, name), _delete_options(uid))
+
+    # ---- other resources
+
+    async def create_event(self, namespace: str, body: JsonObject) -> None:
+        await self._write("POST", EVENTS.path(namespace), body)
+
+    async def create_network_policy(self, namespace: str, body: JsonObject) -> None:
+        await self._write("POST", NETWORK_POLICIES.path(namespace), body)
+
+    async def label_leader(self, namespace: str, name: str) -> None:
+        """Move the leader label to the operator's pod with this name, which routes the Service to it."""
+        label, kind = f"/metadata/labels/{LABEL_LEADER.replace('/', '~1')}", "application/json-patch+json"
+        await self._write("PATCH", PODS.path(namespace, name), [{"op": "add", "path": label, "value": "true"}], kind)
+        query = [("labelSelector", LABEL_LEADER), ("fieldSelector", f"metadata.name!={name}")]
+        others = _decode_metadata_list(
+            await self._transport.call("GET", PODS.path(namespace), query, accept=METADATA_LIST)
+        )
+        for other in others.items or ():
+            with contextlib.suppress(NotFound):
+                await self._write(
+                    "PATCH", PODS.path(namespace, other.metadata.name), [{"op": "remove", "path": label}], kind
+                )
+
+    async def cluster_uid(self) -> str:
+        body = _decode_object(await self._transport.call("GET", NAMESPACES.path(name="kube-system")))
+        return str(body["metadata"]["uid"])
+
+    async def review_token(self, token: str, audience: str) -> dict[str, tuple[str, ...]] | None:
+        """Run a TokenReview. Return the user's extra fields, including the pod UID, or None if the token is invalid."""
+        body = {
+            "apiVersion": "authentication.k8s.io/v1",
+            "kind": "TokenReview",
+            "spec": {"token": token, "audiences": [audience]},
+        }
+        status = _decode_review(await self._transport.call("POST", TOKEN_REVIEWS.path(), body=body)).status
+        # An authenticator that ignores audiences returns an empty list, which does not prove that the token is for this job.
+        if not status.authenticated or audience not in status.audiences:
+            return None
+        return dict(status.user.extra)
+
+    async def get_secret(self, namespace: str, name: str) -> JsonObject | None:
+        try:
+            return _decode_object(await self._transport.call("GET", SECRETS.path(namespace, name)))
+        except NotFound:
+            return None
+
+    async def write_secret(self, namespace: str, body: JsonObject) -> None:
+        """Replace a Secret, or create it if the body has no resourceVersion. Raises Conflict if it has changed."""
+        if "resourceVersion" in body["metadata"]:
+            await self._write("PUT", SECRETS.path(namespace, body["metadata"]["name"]), body)
+        else:
+            await self._write("POST", SECRETS.path(namespace), body)
+
+    async def ensure_webhook_ca_bundle(self, ca_bundle: str) -> None:
+        """Set the label webhook's CA bundle (base64-encoded PEM) if it differs. Raises NotFound if it is not installed."""
+        path = WEBHOOKS.path(name=LABEL_WEBHOOK_NAME)
+        configuration = _decode_object(await self._transport.call("GET", path))
+        patch: list[JsonObject] = [
+            {"op": "add", "path": f"/webhooks/{index}/clientConfig/caBundle", "value": ca_bundle}
+            for index, webhook in enumerate(configuration.get("webhooks", ()))
+            if webhook["clientConfig"].get("caBundle") != ca_bundle
+        ]
+        if patch:
+            await self._write("PATCH", path, patch, content_type="application/json-patch+json")
+
+    # ---- Lease calls, which do not require leadership
+
+    async def get_lease(self, seconds: float) -> JsonObject | None:
+        try:
+            path = LEASES.path(LEASE_NAMESPACE, LEASE_NAME)
+            return _decode_object(await self._transport.call("GET", path, seconds=seconds))
+        except NotFound:
+            return None
+
+    async def create_lease(self, body: JsonObject, seconds: float) -> JsonObject:
+        path = LEASES.path(LEASE_NAMESPACE)
+        return _decode_object(await self._transport.call("POST", path, body=body, seconds=seconds))
+
+    async def update_lease(self, body: JsonObject, seconds: float) -> JsonObject:
+        path = LEASES.path(LEASE_NAMESPACE, LEASE_NAME)
+        return _decode_object(await self._transport.call("PUT", path, body=body, seconds=seconds))
+
+
+def _selector(resource: Resource) -> list[tuple[str, str]]:
+    if resource == CONFIG_MAPS:
+        return [("labelSelector", ASCEND_LABEL)]
+    return [("labelSelector", LABEL_JOB)] if resource in (PODS, *GROUPS) else []
+
+
+def _delete_options(uid: str) -> JsonObject:
+    return {
+        "apiVersion": "v1",
+        "kind": "DeleteOptions",
+        "preconditions": {"uid": uid},
+        "propagationPolicy": "Background",
+    }

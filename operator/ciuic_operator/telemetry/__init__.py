@@ -1,1 +1,0 @@
-"""Prometheus metrics and health probes of the operator."""
