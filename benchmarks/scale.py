@@ -36,7 +36,8 @@ from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observation, Observer
 from ciuic_operator.controller.reconcile import Reconciler
-from ciuic_operator.model.world import Plan, World
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.process import tune_garbage_collector
 from ciuic_operator.runtime.agent_server import certificates

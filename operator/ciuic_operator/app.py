@@ -15,7 +15,8 @@ from ciuic_operator.controller.observe import CreationErrors, Observer
 from ciuic_operator.controller.reconcile import Reconciler
 from ciuic_operator.controller.scheduling import GroupController
 from ciuic_operator.model.node_signals import Source
-from ciuic_operator.model.world import Job, PodBody, World
+from ciuic_operator.model.plan import PodBody
+from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.metrics import GpuSeries, Metrics, UnmanagedSeries, VerdictSeries

@@ -22,23 +22,10 @@ from ciuic_operator import planner
 from ciuic_operator.controller.observe import REJECTION_TTL_SECONDS
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.model.node_signals import Signal
+from ciuic_operator.model.plan import ChangeGroup, CreatePod, DeletePod, EmitEvent, Plan, PromoteSpare
 from ciuic_operator.model.revision import compute_revision
 from ciuic_operator.model.status import seconds_since
-from ciuic_operator.model.world import (
-    MAX_REPORT_AGE_SECONDS,
-    Agent,
-    ChangeGroup,
-    CreatePod,
-    DeletePod,
-    EmitEvent,
-    Job,
-    NamespaceHealth,
-    Node,
-    Plan,
-    Pod,
-    PromoteSpare,
-    World,
-)
+from ciuic_operator.model.world import MAX_REPORT_AGE_SECONDS, Agent, Job, NamespaceHealth, Node, Pod, World
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.builder import termination_grace_seconds

@@ -15,8 +15,9 @@ from ciuic_api.status.job import MAX_FAILURE_HISTORY, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, RetentionPolicy, RunState, StoreState, Tier
+from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.status import seconds_since
-from ciuic_operator.model.world import EmitEvent, Plan, World
+from ciuic_operator.model.world import World
 from tests.support.internal_terms import find_internal_term
 
 if TYPE_CHECKING:

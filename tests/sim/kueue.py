@@ -10,7 +10,8 @@ from ciuic_api.schedulers import encode_fixed_settings
 from ciuic_api.schedulers.adapter import AnyScheduler, Eviction, Group, GroupOperation
 from ciuic_api.schedulers.kueue import KUEUE, LABEL_QUEUE, Workload, count_pods
 from ciuic_api.schedulers.volcano import VOLCANO
-from ciuic_operator.model.world import ChangeGroup, CreatePod, Job, Pod, SchedulerState, World
+from ciuic_operator.model.plan import ChangeGroup, CreatePod
+from ciuic_operator.model.world import Job, Pod, SchedulerState, World
 from ciuic_operator.pods.builder import build_common_pod
 from tests.sim.cluster import Cluster, Operator
 from tests.sim.invariants import Violation

@@ -16,7 +16,8 @@ from ciuic_operator import planner
 from ciuic_operator.diagnosis import faults, heartbeats
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.diagnosis.heartbeats import PodOutage
-from ciuic_operator.model.world import Plan, Pod, World
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner import JobPhase
 from ciuic_operator.planner.checkpoints import selection
 from ciuic_operator.planner.checkpoints.selection import Selection, Verdict

@@ -25,8 +25,9 @@ from ciuic_api import records
 from ciuic_api.records import AcceptedSpec, Part
 from ciuic_api.spec import defaults
 from ciuic_api.spec.validation import find_size_error
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
-from ciuic_operator.model.world import Job, Plan
+from ciuic_operator.model.world import Job
 from ciuic_operator.runtime.errors import Conflict, Forbidden, Invalid, KubeError, NotFound, Unavailable
 from ciuic_operator.runtime.kube.client import JsonObject
 

@@ -17,20 +17,19 @@ from typing import Protocol, TypeVar
 from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, SPARE, pod_name, slot_label
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Directive
-from ciuic_operator.model.world import (
+from ciuic_operator.model.plan import (
     Action,
     ChangeGroup,
     CreatePod,
     DeleteJob,
     DeletePod,
     EmitEvent,
-    Job,
     Plan,
     PodBody,
     PromoteSpare,
     StopPod,
-    World,
 )
+from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.pods.default_requests import remove_default_requests
 from ciuic_operator.pods.security import build_network_policy, explain_privileges

@@ -29,7 +29,8 @@ from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.model.world import Job, Plan, World
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
 from ciuic_operator.runtime.cpu_budget import CpuAccount, CpuAccounts, ExcessMeter

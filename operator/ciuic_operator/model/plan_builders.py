@@ -15,8 +15,9 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.problems import MESSAGE_MAX, REMEDY_MAX, JobWarning, Problem
 from ciuic_api.status.waits import WaitKind
 
+from .plan import Action, CreatePod, DeletePod, EmitEvent, Plan, Waiting
 from .status import find_warning, replace_warning, set_state, timestamp, update_status
-from .world import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, Waiting, World
+from .world import Pod, World
 
 TRANSIENT_REASONS = frozenset(
     {Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.PREPARING_PODS, Reason.SELECTING_CHECKPOINT}

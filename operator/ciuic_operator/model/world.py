@@ -1,25 +1,22 @@
-"""These immutable types describe the planner's input, the observed state of a job (World), and its output (Plan)."""
+"""A World is the planner's input: the immutable, observed state of one job, with its pods, agents and nodes."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from operator import attrgetter
-from typing import Any
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import SPARE
-from ciuic_api.reasons import Reason, Severity
+from ciuic_api.reasons import Reason
 from ciuic_api.schedulers import select_schedulers
-from ciuic_api.schedulers.adapter import AnyScheduler, Group, GroupOperation, Request
+from ciuic_api.schedulers.adapter import AnyScheduler, Group, Request
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, ObservedCheckpoint, Revision
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, RankState, Report, Tier
-from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, RankState, Report, Tier
 
 from .node_signals import Signal
 from .phase_timeouts import compute_timeout_seconds
@@ -640,108 +637,3 @@ STATUS_INDEPENDENT_CACHES = (
     "log_reports",
 )
 PER_ATTEMPT_CACHES = ("attempt_reports", "ranks", "reported_step", "counts_steps", "inactive_seconds")
-
-
-@dataclass(frozen=True, kw_only=True)
-class CreatePod:
-    slot: int
-    """The new pod gets this index in the job, or names.SPARE if it is a spare."""
-    incarnation: int
-    quota_index: int | None = None
-    """The new pod's position in the job's quota."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class PromoteSpare:
-    """This action assigns a slot to a spare or surplus pod, with a new incarnation that supersedes the slot's earlier pods."""
-
-    name: str
-    uid: str
-    slot: int
-    incarnation: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class DeletePod:
-    name: str
-    uid: str
-    """The UID is a deletion precondition that protects a newer pod with the same name."""
-    grace_seconds: int | None = None
-    message: str = ""
-
-
-@dataclass(frozen=True, kw_only=True)
-class StopPod:
-    """This action stops all containers of a pod and releases its resources, but keeps the pod and its logs."""
-
-    name: str
-    uid: str
-
-
-@dataclass(frozen=True, kw_only=True)
-class EmitEvent:
-    """This action emits a Kubernetes event for the job. Repeats of the same reason and message are dropped."""
-
-    reason: Reason
-    message: str
-    is_problem: bool = False
-    """Whether the event reports a problem although its reason is part of normal operation."""
-
-    @property
-    def warning(self) -> bool:
-        """Whether the event has the type Warning instead of Normal."""
-        return self.is_problem or self.reason.entry.severity is not Severity.INFO
-
-
-@dataclass(frozen=True, kw_only=True)
-class DeleteJob:
-    """This action deletes a finished job whose time to live has expired."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class ChangeGroup:
-    """This action changes the job's group in a scheduler."""
-
-    scheduler: AnyScheduler
-    operation: GroupOperation
-
-
-Action = CreatePod | PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob | ChangeGroup
-
-
-@dataclass(frozen=True, kw_only=True)
-class Waiting:
-    """The event that a plan waits for."""
-
-    kind: WaitKind
-    pods: tuple[Pod, ...] = ()
-    """The pods that hold the job up."""
-    deadline: datetime | None = None
-    """This replaces the timeout of the kind."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Plan:
-    """A Plan is the planner's decision for one job: its new status, the actions to run and the directives for its agents."""
-
-    reason: Reason
-    message: str
-    status: JobStatus
-    """The complete desired job status is written before any action, with the observed resourceVersion as a precondition."""
-    urgent: bool = False
-    """If true, the status must be written before actions run and directives are sent. Otherwise the write may be delayed."""
-    actions: tuple[Action, ...] = ()
-    directives: Mapping[str, Directive] = field(default_factory=dict)
-    """The directives for agents are keyed by pod UID. Pods without an entry receive none."""
-    probes: Mapping[int, tuple[ProbeTarget, ...]] = field(default_factory=dict)
-    benchmarks: Mapping[int, BenchmarkRequest] = field(default_factory=dict)
-    """The preflight probes and benchmarks, keyed by slot, are added to the directives."""
-    recheck_after: float = 30.0
-    """The job is reconciled again after this many seconds, unless an event triggers it earlier."""
-    waiting: Waiting | None = None
-
-    def is_waiting_for(self, kind: WaitKind) -> bool:
-        return self.waiting is not None and self.waiting.kind is kind
-
-
-PodBody = dict[str, Any]

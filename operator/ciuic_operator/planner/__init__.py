@@ -36,8 +36,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ciuic_api.status.job import TERMINAL, State
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status_limits import fit_to_schema
-from ciuic_operator.model.world import Plan, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.lifecycle.directives import add_measurements, build_directives
 
 from . import stop, waits

@@ -20,6 +20,7 @@ from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State
 from ciuic_api.status.waits import Escalation, Wait, WaitKind
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import DeletePod, Plan, Waiting
 from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, make_plan, set_warning, starting_state
 from ciuic_operator.model.status import (
     find_warning,
@@ -30,7 +31,7 @@ from ciuic_operator.model.status import (
     timestamp,
     update_status,
 )
-from ciuic_operator.model.world import DeletePod, Plan, Pod, Waiting, World
+from ciuic_operator.model.world import Pod, World
 
 from .checkpoints.snapshots import would_lose_snapshot
 from .placement.node_exclusion import exclude_node

@@ -40,7 +40,8 @@ from ciuic_api.wire.agent_config import (
     StoreConfig,
 )
 from ciuic_operator.model.memoization import cache_per_instance
-from ciuic_operator.model.world import Job, PodBody
+from ciuic_operator.model.plan import PodBody
+from ciuic_operator.model.world import Job
 
 from . import extra_saves
 from .agent_injection import inject_agent

@@ -9,7 +9,8 @@ import re
 from typing import Any
 
 from ciuic_api import names
-from ciuic_operator.model.world import Job, PodBody
+from ciuic_operator.model.plan import PodBody
+from ciuic_operator.model.world import Job
 
 ANNOTATION = "ciuic.io/default-requests"
 """This annotation lists the resources whose requests the operator has estimated."""

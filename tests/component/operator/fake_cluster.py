@@ -15,7 +15,8 @@ from ciuic_api.wire.messages import Directive
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import CreationErrors
-from ciuic_operator.model.world import Action, Job, Plan, World
+from ciuic_operator.model.plan import Action, Plan
+from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.runtime.errors import AlreadyExists, Conflict, NotFound
 from ciuic_operator.runtime.kube.events import EventRecorder

@@ -16,8 +16,9 @@ from ciuic_operator.controller.accepted_specs import RETRY_SECONDS, AcceptedSpec
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.parse_job import ParsedJob, parse
 from ciuic_operator.controller.stored_fields import read_status
+from ciuic_operator.model.plan import ChangeGroup, CreatePod, DeletePod, Plan
 from ciuic_operator.model.status import update_last_failure, update_status
-from ciuic_operator.model.world import ChangeGroup, CreatePod, DeletePod, Plan, SchedulerState
+from ciuic_operator.model.world import SchedulerState
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
 from ciuic_operator.runtime.errors import Forbidden, NotFound, Unavailable
 from tests.support import builders

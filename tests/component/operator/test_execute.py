@@ -19,7 +19,8 @@ from ciuic_operator.controller.execute import (
     TRANSITION_SECONDS,
     StatusRejectedError,
 )
-from ciuic_operator.model.world import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
+from ciuic_operator.model.plan import CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
+from ciuic_operator.model.world import Agent
 from ciuic_operator.runtime.errors import (
     AlreadyExists,
     Conflict,

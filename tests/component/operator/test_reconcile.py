@@ -17,7 +17,8 @@ from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observation
 from ciuic_operator.controller.reconcile import Reconciler
-from ciuic_operator.model.world import Plan, World
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.runtime import cpu_budget, probes
 from ciuic_operator.runtime.cpu_budget import CpuAccounts

@@ -8,7 +8,8 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import Report
 from ciuic_operator import planner
-from ciuic_operator.model.world import CreatePod, DeletePod, Node, Plan, Pod, World
+from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
+from ciuic_operator.model.world import Node, Pod, World
 from tests.support.builders import (
     NOW,
     PODS,

@@ -22,7 +22,8 @@ from ciuic_operator.model.goodput import (
     record_step,
     start_accounting,
 )
-from ciuic_operator.model.world import Plan, Pod
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import Pod
 from tests.support.builders import (
     NOW,
     PODS,

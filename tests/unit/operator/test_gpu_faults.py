@@ -14,8 +14,9 @@ from ciuic_api.wire.messages import Diagnostics, GpuFault, RankState, Report
 from ciuic_operator import planner
 from ciuic_operator.diagnosis import gpu_faults
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import timestamp
-from ciuic_operator.model.world import Job, Node, Plan
+from ciuic_operator.model.world import Job, Node
 from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS
 from tests.support.builders import (
     NOW,

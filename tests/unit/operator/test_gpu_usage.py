@@ -8,7 +8,7 @@ from msgspec.structs import replace as changed
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import Diagnostics, GpuUsage, RankState, Stack, Throttle
-from ciuic_operator.model.world import Plan
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, training_report, world
 from tests.unit.operator.planner.test_custom_scripts_watchdog import ASLEEP, FAST_STEPS, WAITING

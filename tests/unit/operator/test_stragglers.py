@@ -15,7 +15,7 @@ from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.messages import RankState, Report, StepTiming
 from ciuic_operator import planner
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
-from ciuic_operator.model.world import CreatePod, EmitEvent, Plan
+from ciuic_operator.model.plan import CreatePod, EmitEvent, Plan
 from ciuic_operator.planner.placement.node_exclusion import exclude_node
 from tests.support.builders import NOW, PODS, JobStatus, get_warning_text, job, status, training_report, world
 

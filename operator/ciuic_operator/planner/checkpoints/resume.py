@@ -26,9 +26,10 @@ from ciuic_api.status.problems import REMEDY_MAX
 from ciuic_api.status.resume import CAUSE_MAX, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
 from ciuic_api.wire.messages import Finding, ResumeEvidence
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
 from ciuic_operator.model.status import follows_failure, seconds_since, timestamp, update_last_failure, update_status
-from ciuic_operator.model.world import Job, Plan, World
+from ciuic_operator.model.world import Job, World
 
 from .selection import Selection
 

@@ -23,6 +23,7 @@ from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import DeletePod, Plan, PromoteSpare
 from ciuic_operator.model.plan_builders import (
     keep_state,
     make_blocked_plan,
@@ -32,7 +33,7 @@ from ciuic_operator.model.plan_builders import (
     starting_state,
 )
 from ciuic_operator.model.status import has_started_before, parse_time, seconds_since, timestamp, update_status
-from ciuic_operator.model.world import RECONNECT_SECONDS, DeletePod, Job, Plan, Pod, PromoteSpare, World
+from ciuic_operator.model.world import RECONNECT_SECONDS, Job, Pod, World
 from ciuic_operator.planner.placement.spares import count_warm_spares
 from ciuic_operator.planner.recovery.drain import can_save_checkpoint
 from ciuic_operator.planner.stop import Obstacle, Outcome, assess_checkpoint, is_stopping_for, wait_for_checkpoint

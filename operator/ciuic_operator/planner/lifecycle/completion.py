@@ -11,6 +11,7 @@ from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.hang_detection import find_stall
 from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
 from ciuic_operator.model.messages import format_all_ranks, join_sentences
+from ciuic_operator.model.plan import Action, DeleteJob, DeletePod, Plan, StopPod
 from ciuic_operator.model.plan_builders import (
     Notice,
     clear_stall,
@@ -21,7 +22,7 @@ from ciuic_operator.model.plan_builders import (
     set_warning,
 )
 from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_status
-from ciuic_operator.model.world import Action, DeleteJob, DeletePod, Plan, StopPod, World, find_saved_checkpoint
+from ciuic_operator.model.world import World, find_saved_checkpoint
 from ciuic_operator.planner.checkpoints.resume import describe_finished_run
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail

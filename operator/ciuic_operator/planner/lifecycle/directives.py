@@ -14,7 +14,8 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Outcome, Owner, Peer, Restore, RetentionPolicy
 from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
-from ciuic_operator.model.world import Plan, World, get_counting_origin
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import World, get_counting_origin
 from ciuic_operator.planner.checkpoints.requests import get_pending_request, prefers_extra_save
 from ciuic_operator.planner.checkpoints.selection import list_holders, merge_attempts, select_tier
 from ciuic_operator.planner.checkpoints.snapshots import (

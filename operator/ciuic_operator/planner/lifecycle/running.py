@@ -7,9 +7,10 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES, may_still_be_stalled, seconds_until_stall
 from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_running_plan, make_wait_plan
 from ciuic_operator.model.status import seconds_since, update_status
-from ciuic_operator.model.world import Plan, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
 from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
 

@@ -10,6 +10,7 @@ from ciuic_api.training.compatibility import build_compatibility_key, describe_k
 from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, CheckpointId, collect_skips_since, select_run_id, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Preparation, Report, RunState, StoreState
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import DeletePod, Plan
 from ciuic_operator.model.plan_builders import (
     KEEP,
     Detection,
@@ -22,7 +23,7 @@ from ciuic_operator.model.plan_builders import (
     starting_state,
 )
 from ciuic_operator.model.status import append_lineage_link, update_status
-from ciuic_operator.model.world import DeletePod, Plan, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import begin_resume
 from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight

@@ -14,10 +14,11 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.model.goodput import record_suspension
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import Action, DeletePod, EmitEvent, Plan
 from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_plan, make_wait_plan, next_attempt
 from ciuic_operator.model.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
 from ciuic_operator.model.status import find_warning, parse_time, set_observed_generation, timestamp, update_status
-from ciuic_operator.model.world import Action, DeletePod, EmitEvent, Job, Plan, World
+from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.placement.pods import get_termination_deadline
 from ciuic_operator.planner.recovery.fault_rules import find_rollback_request, record_rollback

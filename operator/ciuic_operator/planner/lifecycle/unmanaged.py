@@ -12,10 +12,11 @@ from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import GroupOperation
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import Action, ChangeGroup, DeletePod, EmitEvent, Plan
 from ciuic_operator.model.plan_builders import Notice, keep_state, make_plan, set_warning
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.status_limits import fit_to_schema
-from ciuic_operator.model.world import Action, ChangeGroup, DeletePod, EmitEvent, Plan, World
+from ciuic_operator.model.world import World
 
 from .completion import enforce_deadlines
 

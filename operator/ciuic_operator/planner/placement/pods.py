@@ -19,6 +19,7 @@ from ciuic_operator.diagnosis.heartbeats import (
 )
 from ciuic_operator.diagnosis.pending_pods import ACTION_REQUIRED_REASONS, REASON_PRIORITY, explain_pending_pod
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import Action, CreatePod, DeletePod, Plan
 from ciuic_operator.model.plan_builders import (
     Notice,
     keep_state,
@@ -28,7 +29,7 @@ from ciuic_operator.model.plan_builders import (
     starting_state,
 )
 from ciuic_operator.model.status import update_status
-from ciuic_operator.model.world import STUCK_POD_SECONDS, Action, CreatePod, DeletePod, Plan, Pod, World
+from ciuic_operator.model.world import STUCK_POD_SECONDS, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import (
     find_terminating_agents,
     is_pod_unhealthy,

@@ -17,10 +17,11 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.model.memoization import cache_per_instance
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import Action, CreatePod, DeletePod, Plan, PromoteSpare
 from ciuic_operator.model.plan_builders import make_blocked_plan, make_wait_plan
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import update_status
-from ciuic_operator.model.world import Action, CreatePod, DeletePod, Job, Plan, Pod, PromoteSpare, World
+from ciuic_operator.model.world import Job, Pod, World
 from ciuic_operator.pods.builder import build_common_pod
 
 from .pods import get_termination_deadline

@@ -17,10 +17,11 @@ from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.pending_pods import ACTION_REQUIRED_REASONS, explain_pending_pod
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.node_signals import Signal
+from ciuic_operator.model.plan import Action, CreatePod, DeletePod, EmitEvent, Plan, PromoteSpare
 from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, make_plan, starting_state
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import find_warning, update_status
-from ciuic_operator.model.world import Action, CreatePod, DeletePod, EmitEvent, Plan, Pod, PromoteSpare, World
+from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import count_slow_drains, list_pods_to_move
 from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds
 

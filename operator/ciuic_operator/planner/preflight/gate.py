@@ -18,9 +18,10 @@ from ciuic_api.wire.preflight import Finding, GpuFact, Interface, Preflight, Pre
 from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import DeletePod, Plan
 from ciuic_operator.model.plan_builders import Notice, make_blocked_plan, make_plan, make_wait_plan, starting_state
 from ciuic_operator.model.status import has_started_before, update_status
-from ciuic_operator.model.world import DeletePod, Plan, Pod, World
+from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import is_store_stale, startup_wait_seconds
 from ciuic_operator.planner.placement.node_exclusion import (
     EXCLUSION_RETRY_SECONDS,

@@ -14,9 +14,10 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, BackoffCause, CorrelatedFailure, JobStatus, RestartBackoff, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS, Fault
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import make_wait_plan
 from ciuic_operator.model.status import has_made_progress, parse_time, seconds_since, timestamp, update_status
-from ciuic_operator.model.world import Job, NamespaceHealth, Plan, World
+from ciuic_operator.model.world import Job, NamespaceHealth, World
 
 MIN_FAILED_JOBS = 5
 MIN_FAILED_FRACTION = 0.1

@@ -27,9 +27,10 @@ from ciuic_api.signatures import NODE_OUT_OF_MEMORY, Scope
 from ciuic_api.status.job import Failure, JobStatus, Repair, RepairAction
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.faults import Fault, find_faults, find_gpu_faults
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import make_wait_plan
 from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_status
-from ciuic_operator.model.world import Plan, Pod, World
+from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 from ciuic_operator.planner.placement.pods import replace_idle_pods
 

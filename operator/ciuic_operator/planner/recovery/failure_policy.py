@@ -38,9 +38,10 @@ from ciuic_operator.diagnosis.peers import blame_peer
 from ciuic_operator.diagnosis.ray_actors import attribute_failure
 from ciuic_operator.model.goodput import format_timestamp
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import build_problem, fail_job, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_last_failure, update_status
-from ciuic_operator.model.world import RECONNECT_SECONDS, Plan, World
+from ciuic_operator.model.world import RECONNECT_SECONDS, World
 
 from .backoff import apply_backoff, apply_crash_loop_backoff, is_correlated, record_correlated_failure
 from .escalation import escalate, lacks_other_node

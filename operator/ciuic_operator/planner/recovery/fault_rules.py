@@ -23,9 +23,10 @@ from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost
 from ciuic_operator.diagnosis.log_rules import Finding, find_matches, find_missing_lines, requires_action
 from ciuic_operator.diagnosis.peers import blame_peer
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import DeletePod, Plan
 from ciuic_operator.model.plan_builders import build_problem, make_plan, next_attempt, starting_state
 from ciuic_operator.model.status import seconds_since, update_last_failure, update_status
-from ciuic_operator.model.world import DeletePod, Plan, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import (

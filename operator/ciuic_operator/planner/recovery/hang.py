@@ -26,6 +26,7 @@ from ciuic_operator.diagnosis.hang_detection import (
 )
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import Notice, make_wait_plan, set_warning
 from ciuic_operator.model.status import (
     find_warning,
@@ -33,7 +34,7 @@ from ciuic_operator.model.status import (
     timestamp,
     update_status,
 )
-from ciuic_operator.model.world import Plan, World
+from ciuic_operator.model.world import World
 
 from .failure_policy import restart_or_fail
 

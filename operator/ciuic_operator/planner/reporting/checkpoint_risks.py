@@ -14,9 +14,10 @@ from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import CheckpointUse, Report
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
 from ciuic_operator.model.status import find_warning, is_overdue, update_last_failure, update_status
-from ciuic_operator.model.world import EmitEvent, Plan, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, saves_on_request
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds

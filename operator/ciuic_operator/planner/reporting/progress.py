@@ -27,6 +27,7 @@ from ciuic_operator.model.phase_timeouts import (
     update_longest_pause,
     update_phase_durations,
 )
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import Notice, set_warning
 from ciuic_operator.model.status import (
     find_warning,
@@ -36,7 +37,7 @@ from ciuic_operator.model.status import (
     update_last_failure,
     update_status,
 )
-from ciuic_operator.model.world import RECONNECT_SECONDS, Plan, World, find_ray_leader, get_counting_origin
+from ciuic_operator.model.world import RECONNECT_SECONDS, World, find_ray_leader, get_counting_origin
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
 from ciuic_operator.planner.checkpoints.selection import (

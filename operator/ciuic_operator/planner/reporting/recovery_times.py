@@ -11,8 +11,9 @@ from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Report, Tier
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES
 from ciuic_operator.model import goodput
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import follows_failure, parse_time, update_last_failure, update_status
-from ciuic_operator.model.world import Plan, World, find_completed_step, get_counting_origin
+from ciuic_operator.model.world import World, find_completed_step, get_counting_origin
 from ciuic_operator.planner.checkpoints.selection import select_tier
 
 

@@ -26,8 +26,9 @@ from ciuic_api.wire.messages import (
     UploadState,
 )
 from ciuic_operator import planner
+from ciuic_operator.model.plan import EmitEvent
 from ciuic_operator.model.status import is_blocked
-from ciuic_operator.model.world import EmitEvent, Pod, World
+from ciuic_operator.model.world import Pod, World
 from ciuic_operator.outputs.alerts.model import Alert
 from ciuic_operator.outputs.alerts.triggers import detect_alerts, resolve_open_alerts
 from tests.support.builders import (

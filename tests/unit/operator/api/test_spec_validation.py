@@ -11,7 +11,7 @@ from ciuic_cli.commands import submit
 from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
 from ciuic_operator.controller.parse_job import PLACEHOLDER, parse
-from ciuic_operator.model.world import CreatePod
+from ciuic_operator.model.plan import CreatePod
 from ciuic_operator.pods.builder import build_rank_pod
 from tests.component.operator.test_parse_job import body
 from tests.support.builders import PATH, restarting, world

@@ -9,7 +9,8 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CorrelatedFailure, Failure
 from ciuic_operator import planner
-from ciuic_operator.model.world import NamespaceHealth, Node, Plan, World
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import NamespaceHealth, Node, World
 from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS, count_failing_jobs
 from tests.support.builders import (
     NOW,

@@ -10,8 +10,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MAX_FAILURE_HISTORY, Failure, Repair, RepairAction, RestartBudget
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator import planner
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import timestamp, update_status
-from ciuic_operator.model.world import Plan, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS
 from tests.support.builders import (
     NOW,

@@ -12,8 +12,8 @@ from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Diagnostics, PhaseTime, RankState, Stack
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import find_warning, update_status
-from ciuic_operator.model.world import Plan
 from ciuic_operator.planner import plan
 from tests.support.builders import NOW, PODS, committed, get_warning_text, job, status, training_report, world
 

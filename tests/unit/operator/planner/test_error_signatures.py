@@ -10,7 +10,7 @@ from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.messages import GpuUsage, Preflight, Report
 from ciuic_operator import planner
-from ciuic_operator.model.world import Plan
+from ciuic_operator.model.plan import Plan
 from tests.support.builders import PODS, JobStatus, State, exited_report, job, replace, status, training_report, world
 from tests.support.error_texts import ABORT, FULL_GPU, OWN_GPU, make_completion, make_nccl_traceback
 from tests.unit.operator.planner.test_node_exclusion import Job, node

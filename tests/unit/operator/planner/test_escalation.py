@@ -8,7 +8,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.signatures import SIGNATURES, Scope
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import AgentFailure, Report
-from ciuic_operator.model.world import Plan
+from ciuic_operator.model.plan import Plan
 from tests.support.builders import exited_report, pod, quiesced_report, status, training_report
 from tests.unit.operator.planner.test_node_exclusion import Job, deleted, node
 

@@ -10,7 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import ForkPoint, Listener, Report, RestoreFailure, Tier
 from ciuic_operator import planner
-from ciuic_operator.model.world import Plan
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner.checkpoints.snapshots import is_handoff_complete
 from tests.support.builders import (
     PODS,

@@ -7,7 +7,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator import planner
-from ciuic_operator.model.world import Plan, Pod
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import Pod
 from tests.support.builders import (
     NOW,
     JobStatus,

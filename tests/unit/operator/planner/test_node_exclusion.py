@@ -13,7 +13,8 @@ from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire.messages import GpuFault
 from ciuic_operator import planner
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.model.world import CreatePod, DeletePod, Node, Plan, Pod, World
+from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
+from ciuic_operator.model.world import Node, Pod, World
 from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS, UNSCHEDULABLE_SECONDS, decide_exclusion
 from tests.support.builders import (
     NOW,

@@ -14,8 +14,9 @@ from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.wire.messages import GpuFault
 from ciuic_api.wire.preflight import BenchmarkResult, Finding, Interface, Preflight, Probe
 from ciuic_operator.diagnosis.faults import find_gpu_faults
+from ciuic_operator.model.plan import DeletePod
 from ciuic_operator.model.status import update_status
-from ciuic_operator.model.world import DeletePod, Node, World
+from ciuic_operator.model.world import Node, World
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.preflight.interfaces import select_interface

@@ -20,8 +20,8 @@ from ciuic_api.wire.messages import (
     Report,
     Stack,
 )
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
-from ciuic_operator.model.world import Plan
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, report, status, world
 

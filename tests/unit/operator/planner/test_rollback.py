@@ -8,7 +8,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Quarantined
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_operator import planner
-from ciuic_operator.model.world import Plan
+from ciuic_operator.model.plan import Plan
 from tests.support.builders import (
     CLUSTER,
     PATH,

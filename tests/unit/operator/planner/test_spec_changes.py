@@ -10,8 +10,9 @@ from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
+from ciuic_operator.model.plan import CreatePod, DeletePod, StopPod
 from ciuic_operator.model.revision import compute_revision, normalize_template
-from ciuic_operator.model.world import CreatePod, DeletePod, Job, StopPod
+from ciuic_operator.model.world import Job
 from tests.support.builders import (
     PODS,
     JobStatus,

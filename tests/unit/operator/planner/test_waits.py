@@ -10,8 +10,9 @@ from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.waits import Escalation, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE
 from ciuic_operator import planner
+from ciuic_operator.model.plan import DeletePod, Plan
 from ciuic_operator.model.status import find_warning, is_blocked
-from ciuic_operator.model.world import DeletePod, Plan, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.stop import POLICIES, UPLOAD_LIMIT_SECONDS
 from ciuic_operator.planner.waits import SERIES_LIMIT_SECONDS
 from tests.support.builders import (

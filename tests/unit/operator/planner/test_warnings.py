@@ -10,8 +10,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, Revision
 from ciuic_api.wire.messages import Diagnostics, EntryScript, Metrics, PeerHealth, RankWarning, UploadState
 from ciuic_operator import planner
+from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.status import update_status
-from ciuic_operator.model.world import EmitEvent, Plan, World
+from ciuic_operator.model.world import World
 from tests.support.builders import (
     NOW,
     PODS,

@@ -9,7 +9,8 @@ from ciuic_api.schedulers.adapter import AnyScheduler, Eviction, GroupOperation
 from ciuic_api.schedulers.kueue import KUEUE, LABEL_PRIORITY_CLASS, LABEL_QUEUE, Readiness, Workload
 from ciuic_api.schedulers.volcano import VOLCANO
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.model.world import ChangeGroup, CreatePod, DeletePod, Node, Plan, SchedulerState, World
+from ciuic_operator.model.plan import ChangeGroup, CreatePod, DeletePod, Plan
+from ciuic_operator.model.world import Node, SchedulerState, World
 from ciuic_operator.pods.builder import build_common_pod
 from tests.support.builders import NOW, PODS, State, job, pod, replace, restarting, status, training_report, world
 from tests.unit.operator.planner_cases.fixtures import HEALTHY, NEW_STATUS, Case, Check, message_contains

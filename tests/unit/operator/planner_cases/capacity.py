@@ -6,7 +6,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
-from ciuic_operator.model.world import Pod, PromoteSpare, World
+from ciuic_operator.model.plan import PromoteSpare
+from ciuic_operator.model.world import Pod, World
 from tests.support.builders import (
     PODS,
     State,

@@ -6,7 +6,8 @@ from datetime import timedelta
 from ciuic_api.reasons import Reason
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.messages import RankState
-from ciuic_operator.model.world import DeleteJob, Node, World
+from ciuic_operator.model.plan import DeleteJob
+from ciuic_operator.model.world import Node, World
 from tests.support.builders import (
     NOW,
     PODS,

@@ -4,7 +4,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, PendingRollback
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import Report, Rollback
-from ciuic_operator.model.world import Plan, World
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.world import World
 from tests.support.builders import (
     PODS,
     AgentFailure,

@@ -4,7 +4,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason, Repair, RepairAction
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import RANKS_REMAIN
-from ciuic_operator.model.world import DeletePod, EmitEvent, World
+from ciuic_operator.model.plan import DeletePod, EmitEvent
+from ciuic_operator.model.world import World
 from tests.support.builders import (
     PODS,
     AgentFailure,

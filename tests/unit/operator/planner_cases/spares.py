@@ -6,7 +6,8 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import GpuFault, Report
 from ciuic_api.wire.preflight import Finding
-from ciuic_operator.model.world import CreatePod, DeletePod, Node, Plan, Pod, PromoteSpare, World
+from ciuic_operator.model.plan import CreatePod, DeletePod, Plan, PromoteSpare
+from ciuic_operator.model.world import Node, Pod, World
 from tests.support.builders import (
     NOW,
     AgentState,

@@ -2,8 +2,9 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import LogObservation
+from ciuic_operator.model.plan import CreatePod, EmitEvent
 from ciuic_operator.model.revision import compute_revision
-from ciuic_operator.model.world import CreatePod, EmitEvent, World
+from ciuic_operator.model.world import World
 from tests.support.builders import (
     PODS,
     State,
