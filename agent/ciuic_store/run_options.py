@@ -14,7 +14,7 @@ from ciuic_store.errors import ExportError
 from ciuic_store.manifest import Manifest
 from ciuic_store.pins import PinRefusedError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.selection import BEST, LATEST, Selection, select_checkpoint
+from ciuic_store.selection import BEST, LATEST, CheckpointSelector, select_checkpoint
 
 READER_PIN_DURATION = timedelta(hours=24)
 """The pin of a fork or an export expires after this time, in case its process is killed."""
@@ -59,7 +59,7 @@ def add_export_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
 
 
-def parse_checkpoint(text: str) -> Selection:
+def parse_checkpoint(text: str) -> CheckpointSelector:
     if text in (BEST, LATEST):
         return text
     checkpoint = int(text) if text.isdecimal() else CheckpointId.parse(text)
@@ -71,7 +71,7 @@ def parse_checkpoint(text: str) -> Selection:
 
 
 @contextmanager
-def hold_checkpoint(run: CheckpointRepository, requested: Selection, reason: str) -> Iterator[Manifest]:
+def hold_checkpoint(run: CheckpointRepository, requested: CheckpointSelector, reason: str) -> Iterator[Manifest]:
     """Select a checkpoint and pin it while it is read. A store that is full or read-only can still be read without a pin."""
     manifest, key = select_checkpoint(run, requested), None
     try:

@@ -10,7 +10,7 @@ from ciuic_store.retention import Traits, find_best
 BEST = "best"
 """Selects the checkpoint with the lowest evaluation loss."""
 LATEST = "latest"
-Selection = CheckpointId | int | str | None
+CheckpointSelector = CheckpointId | int | str | None
 
 
 def list_current_checkpoints(run: CheckpointRepository) -> list[CheckpointId]:
@@ -36,7 +36,7 @@ def find_best_checkpoint(run: CheckpointRepository) -> CheckpointId | None:
     return find_best(list_current_checkpoints(run), read_traits)
 
 
-def select_checkpoint(run: CheckpointRepository, requested: Selection) -> Manifest:
+def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) -> Manifest:
     """Return the manifest of the requested checkpoint. A step, or None for the newest, refers to the current lineage."""
     if requested == BEST:
         requested = find_best_checkpoint(run)

@@ -226,7 +226,7 @@ def test_oldest_job_that_can_never_fit_does_not_block_the_others() -> None:
 
 
 def assume_saved(world: World, cause: StopCause) -> stop.Assessment:
-    return replace(stop.assess_checkpoint(world, cause), outcome=stop.Outcome.SAVED)
+    return replace(stop.assess_checkpoint(world, cause), outcome=stop.StopResult.SAVED)
 
 
 def assume_saved_for_growth(world: World, cause: StopCause) -> stop.Assessment:

@@ -20,7 +20,7 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner import JobPhase
 from ciuic_operator.planner.checkpoints import selection
-from ciuic_operator.planner.checkpoints.selection import Selection, Verdict
+from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision
 from ciuic_operator.planner.lifecycle import startup, suspension
 from ciuic_operator.planner.lifecycle.directives import build_directives
 from ciuic_operator.planner.recovery import failure_policy, fault_rules, hang
@@ -30,10 +30,12 @@ SEEDS = 60
 """At most this many seeds are tried for each mutation."""
 
 Patch = pytest.MonkeyPatch
-Choose = Callable[[JobStatus, dict[int, Report], int, bool], Selection]
+Choose = Callable[[JobStatus, dict[int, Report], int, bool], CheckpointSelection]
 
 
-def patch_selection(patch: Patch, broken: Callable[[Choose, JobStatus, dict[int, Report], int], Selection]) -> None:
+def patch_selection(
+    patch: Patch, broken: Callable[[Choose, JobStatus, dict[int, Report], int], CheckpointSelection]
+) -> None:
     original = selection.select_checkpoint
     patch.setattr(
         startup, "select_checkpoint", lambda status, reports, nodes, *_: broken(original, status, reports, nodes)
@@ -47,24 +49,28 @@ def ignore_lineage(patch: Patch) -> None:
     patch.setattr(selection, "filter_by_lineage", everything)
 
 
-def instead_of_waiting(patch: Patch, choice: Selection) -> None:
-    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
+def instead_of_waiting(patch: Patch, choice: CheckpointSelection) -> None:
+    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> CheckpointSelection:
         chosen = original(status, reports, nodes, True)
-        return choice if chosen.verdict == Verdict.WAIT else chosen
+        return choice if chosen.verdict == StartDecision.WAIT else chosen
 
     patch_selection(patch, broken)
 
 
 def start_from_zero_during_outage(patch: Patch) -> None:
-    instead_of_waiting(patch, Selection(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=""))
+    instead_of_waiting(
+        patch, CheckpointSelection(verdict=StartDecision.START, reason=Reason.NO_CHECKPOINT_YET, message="")
+    )
 
 
 def fail_during_outage(patch: Patch) -> None:
-    instead_of_waiting(patch, Selection(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=""))
+    instead_of_waiting(
+        patch, CheckpointSelection(verdict=StartDecision.FAIL, reason=Reason.CHECKPOINTS_LOST, message="")
+    )
 
 
 def treat_outage_as_empty_store(patch: Patch) -> None:
-    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
+    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> CheckpointSelection:
         run = reports[0].run
         assert run is not None
         return original(status, reports | {0: changed(reports[0], run=changed(run, store=StoreState.OK))}, nodes, True)
@@ -73,7 +79,7 @@ def treat_outage_as_empty_store(patch: Patch) -> None:
 
 
 def restore_old_snapshot_during_outage(patch: Patch) -> None:
-    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
+    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> CheckpointSelection:
         run = reports[0].run
         if run is not None and run.store is not StoreState.OK:
             status = status.model_copy(update={"last_committed": None})
@@ -83,7 +89,7 @@ def restore_old_snapshot_during_outage(patch: Patch) -> None:
 
 
 def accept_incomplete_snapshot(patch: Patch) -> None:
-    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
+    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> CheckpointSelection:
         snapshots = {copy for report in reports.values() for copy in report.local_checkpoints}
         reports = {slot: changed(report, local_checkpoints=tuple(snapshots)) for slot, report in reports.items()}
         return original(status, reports, nodes, True)
@@ -92,7 +98,7 @@ def accept_incomplete_snapshot(patch: Patch) -> None:
 
 
 def ignore_snapshots(patch: Patch) -> None:
-    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
+    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> CheckpointSelection:
         return original(
             status, {slot: changed(report, local_checkpoints=()) for slot, report in reports.items()}, nodes, True
         )
@@ -101,7 +107,7 @@ def ignore_snapshots(patch: Patch) -> None:
 
 
 def omit_step_zero_warning(patch: Patch) -> None:
-    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
+    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> CheckpointSelection:
         chosen = original(status, reports, nodes, True)
         if chosen.reason is Reason.NO_CHECKPOINT_YET:
             return replace(chosen, reason=Reason.RESTORING)
@@ -111,7 +117,7 @@ def omit_step_zero_warning(patch: Patch) -> None:
 
 
 def ignore_rollback(patch: Patch) -> None:
-    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
+    def broken(original: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> CheckpointSelection:
         return original(status.model_copy(update={"rollback": None}), reports, nodes, True)
 
     patch_selection(patch, broken)

@@ -11,7 +11,7 @@ from ciuic_api.pod_log import Position
 from ciuic_api.spec.fingerprint import MAX_ARCHIVED_CHARACTERS, build_archived_spec, mask_secret_options
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_cli.client.job_log import Selection, read_archived_log
+from ciuic_cli.client.job_log import LogFilter, read_archived_log
 from ciuic_store import redaction, run_archive
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.run_archive import RunArchive, Segment
@@ -35,7 +35,7 @@ def test_limit_keeps_the_beginning_and_the_end(
     monkeypatch.setattr(run_archive, limit, 4 if limit == "MAX_SEGMENTS" else 4 * size_bytes)
     for _ in range(2):
         archive.trim_log()
-    first, gap, *last, notice = (line.text for line in read_archived_log(archive, Selection()))
+    first, gap, *last, notice = (line.text for line in read_archived_log(archive, LogFilter()))
     assert (first, last) == ("0", ["7", "8", "9"])
     assert gap.startswith("The store lacks 6 lines") and notice.startswith("The log reached its limit")
 
@@ -52,7 +52,7 @@ def test_damaged_objects_are_skipped(store: DirectoryStore, data: bytes) -> None
     assert (
         archive.read_summary() is None
         and not archive.read_history().samples
-        and not list(read_archived_log(archive, Selection()))
+        and not list(read_archived_log(archive, LogFilter()))
     )
 
 

@@ -20,8 +20,8 @@ from ciuic_trainer.optim.guards import (
     RECENT_STEPS,
     SKIPS_ALLOWED,
     GuardState,
+    StepHealth,
     StepStart,
-    Verdict,
     build_rollback,
     classify_step,
     find_bad_micro_batches,
@@ -44,7 +44,7 @@ class AnomalyMonitor:
         self._sender = sender
         self._log = log
 
-    def classify(self, state: GuardState, loss: float, norm: float) -> Verdict:
+    def classify(self, state: GuardState, loss: float, norm: float) -> StepHealth:
         return classify_step(self._config, state, loss, norm)
 
     def after_step(self, train: TrainState, order: SampleOrder, cursor: int, result: StepResult) -> GuardState:
@@ -131,7 +131,7 @@ class AnomalyMonitor:
             for rank, micro_step in bad_batches
             for position in split.get_positions(cursor, micro_step, rank)
         }
-        if result.verdict is Verdict.GRADIENT_NOT_FINITE:
+        if result.verdict is StepHealth.GRADIENT_NOT_FINITE:
             scale = stepper.engine.loss_scale
             scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
             return samples, f"the gradient of {result.bad_gradient}{scaled}"

@@ -24,10 +24,10 @@ from ciuic_trainer.data.sampler import SampleOrder
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.model.build import compute_loss_sum
 from ciuic_trainer.model.moe_balance import ExpertBalance, ExpertLoad
-from ciuic_trainer.optim.guards import Verdict
+from ciuic_trainer.optim.guards import StepHealth
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
 
-StepClassifier = Callable[[float, float], Verdict]
+StepClassifier = Callable[[float, float], StepHealth]
 """Classifies a training step, given its loss and gradient norm."""
 
 
@@ -37,7 +37,7 @@ class StepResult:
     """The language model loss, averaged over all labels of the step on all ranks."""
     gradient_norm: float
     """The global gradient norm before clipping."""
-    verdict: Verdict
+    verdict: StepHealth
     stop: bool
     """Whether any rank has received a stop request."""
     micro_steps: int
@@ -56,7 +56,7 @@ class StepResult:
     @property
     def applied(self) -> bool:
         """Whether the optimizer update was applied. If not, all ranks skipped it."""
-        return self.verdict is Verdict.GOOD
+        return self.verdict is StepHealth.GOOD
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,7 +141,7 @@ class Stepper:
         mean_loss = float(mean)
         self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / len(batches)))
         self.step_hook.step(lambda norm: classify(mean_loss, norm))
-        self.balance.update(applied=self.step_hook.verdict is Verdict.GOOD)
+        self.balance.update(applied=self.step_hook.verdict is StepHealth.GOOD)
         # This read must follow the update: DeepSpeed gathers the next weights on a stream that does not wait for it.
         stop = bool(sums[1])
         return StepResult(

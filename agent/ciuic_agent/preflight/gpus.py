@@ -22,7 +22,7 @@ from ciuic_api import signatures
 from ciuic_api.signatures import Scope, Signature
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import GpuFault
-from ciuic_api.wire.preflight import Finding, GpuFact, Severity
+from ciuic_api.wire.preflight import GpuFact, PreflightProblem, Severity
 
 PROBE_SCRIPT = Path(probes.__file__).with_name("gpu_probe.py")
 TIMEOUT_SECONDS = 60.0
@@ -83,7 +83,7 @@ class GpuCheck:
 
     facts: Mapping[str, str]
     fault: GpuFault | None = None
-    warnings: tuple[Finding, ...] = ()
+    warnings: tuple[PreflightProblem, ...] = ()
 
 
 def is_device_error(signature_name: str, faults: Iterable[GpuFault]) -> bool:
@@ -120,7 +120,7 @@ def describe_unknown(reason: str) -> GpuCheck:
     return GpuCheck(facts={fact.value: UNKNOWN for fact in GpuFact} | {GpuFact.TEST.value: f"{UNKNOWN}: {reason}"})
 
 
-def describe_as_warning(fault: GpuFault) -> Finding:
+def describe_as_warning(fault: GpuFault) -> PreflightProblem:
     """Return the finding that stands for a fault if `preflight.mode` is Warn."""
     signature = signatures.find_signature(fault.signature)
     assert signature is not None
@@ -195,7 +195,7 @@ def _judge_devices(gpus: Sequence[Gpu], expected: int) -> GpuFault | None:
     return None
 
 
-def _list_warnings(gpus: Sequence[Gpu], needed: int) -> tuple[Finding, ...]:
+def _list_warnings(gpus: Sequence[Gpu], needed: int) -> tuple[PreflightProblem, ...]:
     warnings = []
     if 0 < len(gpus) < needed:
         message = f"CUDA finds {len(gpus)} of the {needed} GPUs that ranksPerNode requests"
@@ -252,5 +252,5 @@ def _make_fault(signature: Signature, detail: str, gpu: int = 0) -> GpuFault:
     return GpuFault(gpu=gpu, signature=signature.name, detail=detail)
 
 
-def _warn(code: str, message: str, remedy: str) -> Finding:
-    return Finding(code=code, message=message, remedy=remedy, severity=Severity.WARNING)
+def _warn(code: str, message: str, remedy: str) -> PreflightProblem:
+    return PreflightProblem(code=code, message=message, remedy=remedy, severity=Severity.WARNING)

@@ -14,7 +14,15 @@ from ciuic_agent.ranks.launch import find_interface_name, get_pod_address
 from ciuic_agent.threads import Worker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, get_subnet, match_interfaces
-from ciuic_api.wire.preflight import MAX_INTERFACES, Finding, Interface, Preflight, Probe, ProbeTarget, Severity
+from ciuic_api.wire.preflight import (
+    MAX_INTERFACES,
+    Interface,
+    Preflight,
+    PreflightProblem,
+    Probe,
+    ProbeTarget,
+    Severity,
+)
 
 UPDATE_ADVICE = "apply the job again with"
 """Network and memory settings are immutable, so correcting one means recreating the job."""
@@ -104,31 +112,31 @@ def _join_names(interfaces: Sequence[Interface]) -> str:
     return ", ".join(entry.name for entry in interfaces[:MAX_INTERFACES]) or "none"
 
 
-def _explain_unusable(pattern: str, matched: Sequence[Interface], available: Sequence[Interface]) -> Finding:
+def _explain_unusable(pattern: str, matched: Sequence[Interface], available: Sequence[Interface]) -> PreflightProblem:
     advice = f"{UPDATE_ADVICE} another interface"
     if not matched:
-        return Finding(
+        return PreflightProblem(
             code="InterfaceMissing",
             message=f"network.interface {pattern} does not exist in the pod",
             remedy=f"available interfaces: {_join_names(available)}; {advice}, or with"
             " podTemplate.spec.hostNetwork: true to use an interface of the node",
         )
     if any(entry.up for entry in matched):
-        return Finding(
+        return PreflightProblem(
             code="InterfaceWithoutAddress",
             message=f"network.interface {pattern} has no IP address",
             remedy=f"assign an address, or {advice}",
         )
-    return Finding(
+    return PreflightProblem(
         code="InterfaceDown",
         message=f"network.interface {pattern} is down",
         remedy=f"interfaces that are up: {_join_names([entry for entry in available if entry.up])}; {advice}",
     )
 
 
-def _find_overrides(variables: Sequence[str], environ: Mapping[str, str]) -> Iterator[Finding]:
+def _find_overrides(variables: Sequence[str], environ: Mapping[str, str]) -> Iterator[PreflightProblem]:
     if overrides := [f"{name}={environ[name]}" for name in variables if name in environ]:
-        yield Finding(
+        yield PreflightProblem(
             code="InterfaceOverridden",
             message=f"network.interface is overridden by {' and '.join(overrides)}",
             remedy="unless this is intended, remove the variable from the pod template or the image",
@@ -136,11 +144,11 @@ def _find_overrides(variables: Sequence[str], environ: Mapping[str, str]) -> Ite
         )
 
 
-def _find_overlap(usable: Sequence[Interface], available: Sequence[Interface]) -> Iterator[Finding]:
+def _find_overlap(usable: Sequence[Interface], available: Sequence[Interface]) -> Iterator[PreflightProblem]:
     for subnet in (get_subnet(entry.address) for entry in usable):
         sharing = [entry for entry in available if entry.up and get_subnet(entry.address) == subnet]
         if len(sharing) > 1:
-            yield Finding(
+            yield PreflightProblem(
                 code="OverlappingSubnets",
                 message=f"interfaces {_join_names(sharing)} share the subnet {subnet}, so traffic may use the wrong one",
                 remedy="give each interface its own subnet, or configure source-based routing",

@@ -29,9 +29,9 @@ from ciuic_api.wire.preflight import (
     RDMA_UNAVAILABLE,
     BenchmarkRequest,
     BenchmarkResult,
-    Finding,
     Preflight,
     PreflightMode,
+    PreflightProblem,
     Probe,
     ProbeTarget,
     Severity,
@@ -51,7 +51,9 @@ def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Pref
         return Preflight()
     message = f"/dev/shm has {size // 2**20} MiB, but collective operations need at least 64 MiB"
     return Preflight(
-        findings=(Finding(code="SharedMemory", message=message, remedy=f"{UPDATE_ADVICE} a larger memory.shm"),)
+        findings=(
+            PreflightProblem(code="SharedMemory", message=message, remedy=f"{UPDATE_ADVICE} a larger memory.shm"),
+        )
     )
 
 
@@ -67,7 +69,7 @@ def describe_failed_check(error: Exception) -> Preflight:
     """Return the result of a check that raised an exception."""
     message = f"a preflight check could not run: {error!r}"
     remedy = "set preflight.mode: Warn to start without it"
-    return Preflight(findings=(Finding(code="CheckFailed", message=message, remedy=remedy),))
+    return Preflight(findings=(PreflightProblem(code="CheckFailed", message=message, remedy=remedy),))
 
 
 def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:

@@ -13,7 +13,7 @@ import msgspec
 
 from ciuic_agent.interpreter import find_trainer_python, is_python
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.preflight import Finding, Preflight, Severity
+from ciuic_api.wire.preflight import Preflight, PreflightProblem, Severity
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ def check_software(config: AgentConfig, environ: Mapping[str, str]) -> Preflight
         "driver": _search_file(Path("/proc/driver/nvidia/version"), r"\s(\d{3,}\.[\d.]+)\s"),
         "THP": _search_file(Path("/sys/kernel/mm/transparent_hugepage/enabled"), r"\[(\w+)\]"),
     }
-    findings: tuple[Finding, ...] = ()
+    findings: tuple[PreflightProblem, ...] = ()
     if (interpreter := _inspect_python(config, environ)) is not None:
         facts |= {"Python": interpreter.version, **_read_package_versions(interpreter.path)}
         severity = Severity.ERROR if has_known_environment(config, environ) else Severity.WARNING
@@ -123,7 +123,7 @@ def _read_package_versions(path: list[str]) -> dict[str, str]:
     return versions
 
 
-def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[Finding, ...]:
+def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[PreflightProblem, ...]:
     """Compare major versions only, because a driver also runs newer minor versions of CUDA."""
     needed, supported = int(cuda.partition(".")[0] or 0), driver_cuda // 1000
     if not supported or supported >= needed:
@@ -133,7 +133,7 @@ def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[Find
         f"PyTorch needs CUDA {cuda}, but the NVIDIA driver only supports CUDA {supported}.{driver_cuda % 1000 // 10}"
     )
     remedy = f"upgrade the driver{target}, or use an image built for CUDA {supported}"
-    return (Finding(code="DriverTooOld", message=message, remedy=remedy, severity=severity),)
+    return (PreflightProblem(code="DriverTooOld", message=message, remedy=remedy, severity=severity),)
 
 
 def _search_file(path: Path, pattern: str) -> str:

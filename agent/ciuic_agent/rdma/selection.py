@@ -19,7 +19,7 @@ from ciuic_agent.interpreter import find_trainer_python, is_python
 from ciuic_agent.rdma.ports import Port, list_ports
 from ciuic_agent.rdma.transport import has_detectable_transport
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity, Variable
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight, PreflightProblem, Severity, Variable
 
 PROBE_BYTES = 128 * 2**20
 """This much memory must be registrable. It exceeds the default memlock limits, which range from 64 KiB to 64 MiB."""
@@ -57,7 +57,7 @@ def select_ports(inventory: Inventory, require: bool) -> Preflight:
     if not usable:
         # Many nodes have an unconnected port, so any other problem is the likelier cause.
         cause = min(findings, key=lambda finding: finding.code == "RdmaPortDown")
-        summary = Finding(
+        summary = PreflightProblem(
             code=RDMA_UNAVAILABLE,
             message=f"the pod has no usable RDMA port: {cause.message}",
             remedy=cause.remedy,
@@ -100,7 +100,7 @@ def matches_hca(port: Port, pattern: str) -> bool:
     return excludes or not pattern
 
 
-def _check_port(port: Port, inventory: Inventory) -> Finding | None:
+def _check_port(port: Port, inventory: Inventory) -> PreflightProblem | None:
     if port.state != "ACTIVE":
         remedy = "start the subnet manager" if port.state == "INIT" else "check the cable and the switch"
         return _warn(
@@ -109,7 +109,7 @@ def _check_port(port: Port, inventory: Inventory) -> Finding | None:
     return _check_gids(port, inventory) or _check_registration(port, inventory)
 
 
-def _check_gids(port: Port, inventory: Inventory) -> Finding | None:
+def _check_gids(port: Port, inventory: Inventory) -> PreflightProblem | None:
     if port.link_layer != "Ethernet":
         return None
     index = inventory.settings.get("NCCL_IB_GID_INDEX", "")
@@ -154,7 +154,7 @@ def _choose_gid_index(ports: Sequence[Port], inventory: Inventory) -> Preflight:
     return Preflight(findings=(_warn("RdmaGidTableSparse", message, "use an image with NCCL 2.26 or later"),))
 
 
-def _check_registration(port: Port, inventory: Inventory) -> Finding | None:
+def _check_registration(port: Port, inventory: Inventory) -> PreflightProblem | None:
     code = 0 if inventory.registrations is None else inventory.registrations.get(port.device)
     if code == 0:
         return None
@@ -171,7 +171,7 @@ def _check_registration(port: Port, inventory: Inventory) -> Finding | None:
     return _warn("RdmaRegistrationFailed", message, "check the node's kernel log and RDMA driver")
 
 
-def _find_mismatches(ports: Sequence[Port]) -> dict[str, Finding]:
+def _find_mismatches(ports: Sequence[Port]) -> dict[str, PreflightProblem]:
     """Find management and storage ports. NCCL cannot connect different link layers, and a slow port delays all ranks."""
     if not ports:
         return {}
@@ -200,14 +200,14 @@ def _describe_link(port: Port) -> str:
     return f"{port.gigabits_per_second:g} Gb/s {port.link_layer}"
 
 
-def _group_problems(problems: Mapping[str, Finding]) -> list[Finding]:
-    ports: dict[Finding, list[str]] = {}
+def _group_problems(problems: Mapping[str, PreflightProblem]) -> list[PreflightProblem]:
+    ports: dict[PreflightProblem, list[str]] = {}
     for name, problem in problems.items():
         ports.setdefault(problem, []).append(name)
     return [replace(problem, message=f"{problem.message} ({', '.join(names)})") for problem, names in ports.items()]
 
 
-def _explain_no_device(inventory: Inventory, pattern: str) -> Finding:
+def _explain_no_device(inventory: Inventory, pattern: str) -> PreflightProblem:
     if inventory.ports:
         remedy = f"remove it, or choose from {', '.join(port.name for port in inventory.ports)}"
         return _warn("RdmaDeviceMissing", f"NCCL_IB_HCA is {pattern:.200}, which selects no port", remedy)
@@ -217,8 +217,8 @@ def _explain_no_device(inventory: Inventory, pattern: str) -> Finding:
     return _warn("RdmaDeviceMissing", "the container can open no device in /dev/infiniband", remedy)
 
 
-def _warn(code: str, message: str, remedy: str) -> Finding:
-    return Finding(code=code, message=message, remedy=remedy, severity=Severity.WARNING)
+def _warn(code: str, message: str, remedy: str) -> PreflightProblem:
+    return PreflightProblem(code=code, message=message, remedy=remedy, severity=Severity.WARNING)
 
 
 # --- The preflight check of a pod's RDMA devices ---
@@ -242,7 +242,9 @@ def check_rdma(
     except (OSError, subprocess.TimeoutExpired) as error:
         message = f"the RDMA memory registration test could not run: {error}"
         remedy = "put a Python with ctypes on the container's PATH, or test the adapters with ibv_rc_pingpong"
-        notes.append(Finding(code="RdmaNotVerified", message=message, remedy=remedy, severity=Severity.WARNING))
+        notes.append(
+            PreflightProblem(code="RdmaNotVerified", message=message, remedy=remedy, severity=Severity.WARNING)
+        )
     inventory = Inventory(
         ports=ports,
         addresses={entry.address for entries in psutil.net_if_addrs().values() for entry in entries},

@@ -777,7 +777,7 @@ class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
     every_steps: int = 0
 
 
-class Outcome(Message, frozen=True, kw_only=True, omit_defaults=True):
+class FinalState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The state, reason and message of a job that has finished or is being suspended."""
 
     state: str
@@ -853,7 +853,7 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The agent with this boot ID must exit with an error, so that the kubelet restarts its container."""
     finish: bool = False
     """Whether the job has finished and the agent must exit with code 0."""
-    outcome: Outcome | None = None
+    outcome: FinalState | None = None
     """The result that slot 0 writes to the run's archive."""
     step_origin: int = 0
     """The job's step at which the counted steps of this attempt begin."""

@@ -38,7 +38,7 @@ class GpuFact(enum.StrEnum):
     ROW_REMAPS = "GPU row remaps"
 
 
-class Finding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class PreflightProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A problem that a preflight check found. The message and the remedy are clauses without a final period."""
 
     code: Name
@@ -115,7 +115,7 @@ class BenchmarkResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 class Preflight(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The result of one or all preflight checks. While ranks run, reports only include the findings and addresses."""
 
-    findings: Annotated[tuple[Finding, ...], limit(32)] = ()
+    findings: Annotated[tuple[PreflightProblem, ...], limit(32)] = ()
     variables: Annotated[tuple[Variable, ...], limit(64)] = ()
     facts: Annotated[dict[Name, Name], limit(32)] = {}
     """Properties that should be the same in all pods, such as package versions."""
@@ -130,11 +130,11 @@ class Preflight(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     benchmarks: Annotated[tuple[BenchmarkResult, ...], limit(16, keeps_end=True)] = ()
 
     @property
-    def errors(self) -> list[Finding]:
+    def errors(self) -> list[PreflightProblem]:
         return [finding for finding in self.findings if finding.severity is Severity.ERROR]
 
 
-def apply_mode(findings: tuple[Finding, ...], mode: PreflightMode) -> tuple[Finding, ...]:
+def apply_mode(findings: tuple[PreflightProblem, ...], mode: PreflightMode) -> tuple[PreflightProblem, ...]:
     """Return the findings unchanged for Require, as warnings for Warn, and only the enforced ones for Off."""
     if mode is PreflightMode.REQUIRE:
         return findings

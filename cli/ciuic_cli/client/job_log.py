@@ -48,7 +48,7 @@ _Arrivals = queue.Queue[tuple[int, LogLine | CliError | None]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Selection:
+class LogFilter:
     """Selects log lines. None matches everything."""
 
     slots: frozenset[int] | None = None
@@ -60,7 +60,7 @@ class Selection:
     """If true, only structured JSON records are shown. If false, they are hidden."""
 
     @classmethod
-    def of_rank(cls, rank: int, ranks_per_node: int, *, agent: bool = False) -> "Selection":
+    def of_rank(cls, rank: int, ranks_per_node: int, *, agent: bool = False) -> "LogFilter":
         return cls(slots=frozenset({rank // max(ranks_per_node, 1)}), ranks=frozenset({rank}), agent=agent)
 
     def includes_slot(self, slot: int) -> bool:
@@ -83,7 +83,7 @@ class Selection:
         return not self.records
 
 
-def read_archived_log(archive: RunArchive, selection: Selection, tail: int | None = None) -> Iterator[LogLine]:
+def read_archived_log(archive: RunArchive, selection: LogFilter, tail: int | None = None) -> Iterator[LogLine]:
     """Yield the stored log of all jobs of a run, or its last `tail` lines. Raises StoreError."""
     pods = groupby(archive.list_segments(), lambda segment: (segment.job_uid, segment.incarnation))
     logs = [_read_stored(archive, list(segments), selection, tail) for _, segments in pods]
@@ -127,7 +127,7 @@ class _Cursor:
 class JobLog:
     """Reads the log of an existing job. `job` is the latest summary, or None once the job has been deleted."""
 
-    def __init__(self, cluster: Cluster, job: Json, selection: Selection, open_archive: ArchiveOpener | None) -> None:
+    def __init__(self, cluster: Cluster, job: Json, selection: LogFilter, open_archive: ArchiveOpener | None) -> None:
         self._cluster = cluster
         self._body = job
         self._selection = selection
@@ -393,7 +393,7 @@ def _decode_finite(texts: Sequence[str], slot: int) -> Iterator[LogLine]:
 
 
 def _read_stored(
-    archive: RunArchive, segments: Sequence[Segment], selection: Selection, tail: int | None
+    archive: RunArchive, segments: Sequence[Segment], selection: LogFilter, tail: int | None
 ) -> Iterator[LogLine]:
     """Yield the stored lines of one pod. With `tail`, older segments than those with that many lines are skipped."""
     wanted = [segment for segment in segments if selection.includes_segment(segment)]
@@ -426,7 +426,7 @@ def _join_sources(stored: Iterable[LogLine], live: Sequence[LogLine]) -> Iterato
         yield line
 
 
-def _finish(logs: Sequence[Iterable[LogLine]], selection: Selection, tail: int | None) -> Iterator[LogLine]:
+def _finish(logs: Sequence[Iterable[LogLine]], selection: LogFilter, tail: int | None) -> Iterator[LogLine]:
     selected = [_drop_replaced(filter(selection.includes, lines)) for lines in logs]
     merged = heapq.merge(*selected, key=lambda line: line.time)
     yield from merged if tail is None else deque(merged, tail)

@@ -30,7 +30,7 @@ from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import hold_checkpoint
-from ciuic_store.selection import Selection
+from ciuic_store.selection import CheckpointSelector
 from ciuic_store.shards import ShardReader
 
 CONCURRENT_FILES = 4
@@ -71,7 +71,7 @@ def _read(store: Store, entry: ObjectInfo) -> Iterator[bytes]:
 
 
 def download_checkpoint(
-    store: Store, location: RunLocation, requested: Selection, destination: Path, *, force: bool
+    store: Store, location: RunLocation, requested: CheckpointSelector, destination: Path, *, force: bool
 ) -> None:
     """Download and verify a checkpoint. Raises CliError, OSError or StoreError."""
     repository = CheckpointRepository(store, location.prefix, compatibility_key="")

@@ -13,7 +13,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import LogLine
 from ciuic_api.training.spec import TrackerKind
 from ciuic_cli.client import kube
-from ciuic_cli.client.job_log import JobLog, Selection, build_archive_opener, read_archived_log
+from ciuic_cli.client.job_log import JobLog, LogFilter, build_archive_opener, read_archived_log
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.store import RunLocation, locate_run, open_run_store
@@ -66,7 +66,7 @@ def show_logs(
         body = None
     if body is None:
         location = locate_run(cluster, name, store)
-        _print_archived(cluster, name, location, rank, Selection(attempt=attempt, records=json), tail, printer)
+        _print_archived(cluster, name, location, rank, LogFilter(attempt=attempt, records=json), tail, printer)
         return
     job = summarize_job(body, ())
     if json and TrackerKind.JSON_STDOUT not in (body["spec"].get("training") or {}).get("trackers", ()):
@@ -104,12 +104,12 @@ def follow_job(cluster: Cluster, name: str, on_poll: Callable[[JobSummary], str 
         if text := on_poll(job):
             printer.print_message(text)
 
-    log = _open_log(cluster, cluster.get_job(name), Selection.of_rank(0, 1))
+    log = _open_log(cluster, cluster.get_job(name), LogFilter.of_rank(0, 1))
     printer.print_lines(log.follow(on_poll=report))
     return log.job
 
 
-def _open_log(cluster: Cluster, job: Json, selection: Selection) -> JobLog:
+def _open_log(cluster: Cluster, job: Json, selection: LogFilter) -> JobLog:
     return JobLog(cluster, job, selection, build_archive_opener(cluster, RunLocation.from_job(job)))
 
 
@@ -118,7 +118,7 @@ def _print_archived(
     name: str,
     location: RunLocation,
     rank: str,
-    filters: Selection,
+    filters: LogFilter,
     tail: int | None,
     printer: "LinePrinter",
 ) -> None:
@@ -141,10 +141,10 @@ def _print_archived(
         printer.print_lines(read_archived_log(archive, selection, tail))
 
 
-def parse_rank(rank: str, name: str, nodes: int, ranks_per_node: int) -> Selection:
+def parse_rank(rank: str, name: str, nodes: int, ranks_per_node: int) -> LogFilter:
     """Parse the `--rank` option of the job `name` if it is a rank number or `all`. Raises CliError."""
     if rank == "all":
-        return Selection()
+        return LogFilter()
     if not rank.isdecimal():
         raise CliError(f"--rank is {rank!r}; use a number, all or failed")
     number, world = int(rank), nodes * ranks_per_node
@@ -153,21 +153,21 @@ def parse_rank(rank: str, name: str, nodes: int, ranks_per_node: int) -> Selecti
         raise CliError(
             f"--rank is {number} but job {name} has {format_count(world, 'rank')}; use {valid}, all or failed"
         )
-    return Selection.of_rank(number, ranks_per_node)
+    return LogFilter.of_rank(number, ranks_per_node)
 
 
-def _select_failed(job: JobSummary) -> Selection:
+def _select_failed(job: JobSummary) -> LogFilter:
     """Select the rank or the pod that failed last, and print why it failed."""
     failure = job.last_failure
     if failure is None:
         raise CliError(f"job {job.name} has had no failure; use --rank all")
-    selection, note = Selection(), f"{failure.reason}: {failure.cause}"
+    selection, note = LogFilter(), f"{failure.reason}: {failure.cause}"
     if failure.rank is not None:
         slot = failure.rank // job.ranks_per_node if failure.slot is None else failure.slot
-        selection = Selection(slots=frozenset({slot}), ranks=frozenset({failure.rank}), agent=False)
+        selection = LogFilter(slots=frozenset({slot}), ranks=frozenset({failure.rank}), agent=False)
         note = f"rank {failure.rank}, {note}"
     elif failure.slot is not None:
-        selection, note = Selection(slots=frozenset({failure.slot})), f"pod {failure.slot}, {note}"
+        selection, note = LogFilter(slots=frozenset({failure.slot})), f"pod {failure.slot}, {note}"
     err.print(Text(note, style="yellow"), soft_wrap=True)
     return selection
 

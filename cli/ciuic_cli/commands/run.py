@@ -43,7 +43,7 @@ from ciuic_cli.common.console import err, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.project.job import Options, build_job, find_accelerator, generate_name, parse_variables
-from ciuic_cli.project.snapshot import IGNORE_FILE, Selection, select_files, write_snapshot
+from ciuic_cli.project.snapshot import IGNORE_FILE, ProjectFiles, select_files, write_snapshot
 from ciuic_cli.views.status import render_job
 
 from . import logs, submit
@@ -169,7 +169,7 @@ def _read_template(file: Path) -> tuple[Json, list[Json]]:
     ]
 
 
-def _locate_requirements(selection: Selection, requested: Path | str | None) -> str | None:
+def _locate_requirements(selection: ProjectFiles, requested: Path | str | None) -> str | None:
     if requested is None:
         return DEFAULT_REQUIREMENTS if selection.includes(DEFAULT_REQUIREMENTS) else None
     path = Path(os.path.relpath(requested, selection.root)).as_posix()
@@ -204,7 +204,7 @@ def _complete_job(cluster: Cluster, job: Json) -> tuple[Json, RunLocation]:
     return job, location
 
 
-def _warn_about_omissions(selection: Selection, command: Sequence[str]) -> None:
+def _warn_about_omissions(selection: ProjectFiles, command: Sequence[str]) -> None:
     if selection.credentials:
         print_hint(f"Not uploaded, because they may hold credentials: {_format_files(selection.credentials)}")
     if selection.outside_links:
@@ -229,7 +229,7 @@ def _format_files(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_LISTED_FILES]) + remainder
 
 
-def _describe_job(job: Json, selection: Selection) -> str:
+def _describe_job(job: Json, selection: ProjectFiles) -> str:
     spec = job["spec"]
     hardware = (
         "without GPUs"
@@ -240,7 +240,7 @@ def _describe_job(job: Json, selection: Selection) -> str:
     return f"{format_count(spec['nodes'], 'pod')} {hardware}, {files} ({format_bytes(selection.size_bytes)})"
 
 
-def _print_plan(job: Json, selection: Selection, output: OutputFormat) -> None:
+def _print_plan(job: Json, selection: ProjectFiles, output: OutputFormat) -> None:
     if output is not OutputFormat.TABLE:
         print_data(job, output)
         print_hint("The files were not uploaded. To start this job, use `kubectl deepseek run -f FILE`.")

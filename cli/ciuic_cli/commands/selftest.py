@@ -16,13 +16,13 @@ from ciuic_cli.client import kube
 from ciuic_cli.client.liveness import warn_unless_operator_runs
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
-from ciuic_cli.selftest.checks import Outcome, Result, SelfTest
+from ciuic_cli.selftest.checks import CheckResult, Result, SelfTest
 from ciuic_cli.selftest.job import build_job
 
 from .options import Context, Kubeconfig, Namespace, format_options, read_file
 from .submit import explain_rejection, parse_submission
 
-STYLES = {Outcome.PASS: "green", Outcome.WARN: "yellow", Outcome.FAIL: "bold red", Outcome.SKIP: "dim"}
+STYLES = {CheckResult.PASS: "green", CheckResult.WARN: "yellow", CheckResult.FAIL: "bold red", CheckResult.SKIP: "dim"}
 DEADLINE_TIMEOUTS = 4
 """The test job ends by itself after this multiple of --timeout."""
 
@@ -74,9 +74,9 @@ def run_selftest(
         _print_report(job, results)
     finally:
         _clean_up(cluster, job, keep)
-    if results["preflight"].outcome is Outcome.FAIL:
+    if results["preflight"].outcome is CheckResult.FAIL:
         print_hint("To change the test job, use --image, --nodes, --accelerator or --from.")
-    if any(result.outcome is Outcome.FAIL for result in results.values()):
+    if any(result.outcome is CheckResult.FAIL for result in results.values()):
         raise CliError("the self-test failed" + ("" if keep else "; to inspect its job and logs, run it with --keep"))
 
 
@@ -98,8 +98,8 @@ def _print_report(job: kube.Json, results: dict[str, Result]) -> None:
     out.print(table)
     counts = Counter(result.outcome for result in results.values())
     out.print(
-        f"\n{counts[Outcome.PASS]} passed, {counts[Outcome.WARN]} with warnings, {counts[Outcome.FAIL]} failed,"
-        f" {counts[Outcome.SKIP]} skipped."
+        f"\n{counts[CheckResult.PASS]} passed, {counts[CheckResult.WARN]} with warnings, {counts[CheckResult.FAIL]} failed,"
+        f" {counts[CheckResult.SKIP]} skipped."
     )
     if job["spec"].get("accelerator") == Accelerator.CPU:
         out.print("This test ran on CPUs. GPUs, NCCL and RDMA were not tested.")

@@ -8,7 +8,7 @@ from ciuic_api.records import Incident, RankTable
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Json
 
-from .incidents import Outcome, find_outcome
+from .incidents import IncidentState, find_outcome
 
 
 def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
@@ -24,16 +24,16 @@ def suggest_for_incident(
     outcome, target = find_outcome(incident, job), f"-n {job.namespace}{options}"
     node = incident.problem.get("node")
     steps: list[Json | None] = [{"kind": outcome}]
-    if outcome is Outcome.STALLED:
+    if outcome is IncidentState.STALLED:
         steps.append({"kind": "restart", "command": f"kubectl deepseek restart {job.name} {target}"})
-    if outcome is Outcome.FATAL and job.reason != incident.reason:
+    if outcome is IncidentState.FATAL and job.reason != incident.reason:
         steps.append(_build_step("fix", job, job.reason, options, node, incident.rank))
     on_node = sum(each.problem.get("node") == node and each.is_failure for each in incidents)
     # Failures on the only node of a job say nothing about that node.
     has_other_nodes = ranks is not None and any(pod.node not in (None, node) for pod in ranks.pods)
     if node and NODE_NAME.fullmatch(node) and on_node > 1 and has_other_nodes and not job.is_finished:
         command = f"kubectl deepseek avoid-node {job.name} {node} {target}"
-        if outcome is Outcome.RECOVERED:
+        if outcome is IncidentState.RECOVERED:
             steps[0] = {"kind": "repeated"}
         steps.append({"kind": "avoid", "command": command, "node": node, "count": on_node})
     if incident is incidents[-1]:  # The commands show the latest failure.

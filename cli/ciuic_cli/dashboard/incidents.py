@@ -16,7 +16,7 @@ from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Json
 
 
-class Outcome(enum.StrEnum):
+class IncidentState(enum.StrEnum):
     STALLED = "stalled"
     RESUMED = "resumed"
     """The stall ended without a restart."""
@@ -49,18 +49,20 @@ def _to_seconds(time: str | None) -> float:
     return datetime.fromisoformat(time).timestamp() if time else 0.0
 
 
-def find_outcome(incident: Incident, job: JobSummary) -> Outcome:
+def find_outcome(incident: Incident, job: JobSummary) -> IncidentState:
     if not incident.is_failure:
         return (
-            Outcome.STALLED if (job.reason, job.attempt) == (Reason.NO_PROGRESS, incident.attempt) else Outcome.RESUMED
+            IncidentState.STALLED
+            if (job.reason, job.attempt) == (Reason.NO_PROGRESS, incident.attempt)
+            else IncidentState.RESUMED
         )
     if "recoveredSeconds" in incident.problem:
-        return Outcome.RECOVERED
+        return IncidentState.RECOVERED
     if job.state == State.FAILED and job.attempt == incident.attempt:
-        return Outcome.FATAL
+        return IncidentState.FATAL
     if job.attempt == incident.attempt + 1 and not job.is_finished and job.state != State.SUSPENDED:
-        return Outcome.RECOVERING
-    return Outcome.INTERRUPTED
+        return IncidentState.RECOVERING
+    return IncidentState.INTERRUPTED
 
 
 def get_stage_seconds(incident: Incident) -> dict[str, float]:

@@ -17,7 +17,7 @@ from ciuic_api.names import LABEL_JOB, LABEL_JOB_UID, LABEL_SLOT
 from ciuic_api.pod_log import LogLine, parse_line, parse_marker
 from ciuic_api.records import History, Incident
 from ciuic_cli.client import records
-from ciuic_cli.client.job_log import JobLog, Selection, read_archived_log
+from ciuic_cli.client.job_log import JobLog, LogFilter, read_archived_log
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.store import RunLocation
@@ -121,7 +121,7 @@ def read_complete_log(stores: Stores, cluster: Cluster, name: str, rank: str, pa
         with stores.open(cluster, location) as store:
             yield RunArchive(store, location.prefix)
 
-    selection = Selection.of_rank(int(rank), summarize_job(job, ()).ranks_per_node, agent=True)
+    selection = LogFilter.of_rank(int(rank), summarize_job(job, ()).ranks_per_node, agent=True)
     return _select_page(JobLog(cluster, job, selection, open_archive if location else None).read(), page)
 
 
@@ -159,7 +159,7 @@ def get_run_history(stores: Stores, cluster: Cluster, run: str) -> Json:
 def read_run_log(stores: Stores, cluster: Cluster, run: str, rank: str, page: str) -> Json:
     location, summary = _find_run(stores, cluster, run)
     with stores.open(cluster, location) as store:
-        selection = Selection.of_rank(int(rank), summary.ranks_per_node, agent=True)
+        selection = LogFilter.of_rank(int(rank), summary.ranks_per_node, agent=True)
         return _select_page(read_archived_log(RunArchive(store, location.prefix), selection), page)
 
 

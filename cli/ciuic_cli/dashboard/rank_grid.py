@@ -14,7 +14,7 @@ from ciuic_api.wire.messages import LOADING_PHASES, STOPPED_EXIT_CODE
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Json
 
-from .incidents import Outcome, find_outcome
+from .incidents import IncidentState, find_outcome
 
 STRAGGLER_RATIO = 1.3
 SILENT_SECONDS = 10
@@ -43,7 +43,11 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
     is_stalled = job.reason == Reason.NO_PROGRESS
     conditions = Counter(map(_get_condition, rows))
     suspect = None
-    if incidents and find_outcome(incidents[-1], job) in (Outcome.STALLED, Outcome.RECOVERING, Outcome.FATAL):
+    if incidents and find_outcome(incidents[-1], job) in (
+        IncidentState.STALLED,
+        IncidentState.RECOVERING,
+        IncidentState.FATAL,
+    ):
         suspect = incidents[-1].rank
 
     def build_cell(pod: PodRow, rank: int, row: RankRow | None) -> Json:

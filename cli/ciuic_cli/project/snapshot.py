@@ -51,7 +51,7 @@ KEY_SEARCH_BYTES = 1024
 
 
 @dataclass
-class Selection:
+class ProjectFiles:
     """All paths are relative to `root` and use slashes."""
 
     root: Path
@@ -95,10 +95,10 @@ def _is_valid_pattern(line: str) -> bool:
     return True
 
 
-def select_files(root: Path) -> Selection:
+def select_files(root: Path) -> ProjectFiles:
     """Return the files to upload. Raises CliError if they are too many or too large, and OSError if one cannot be read."""
     root = root.resolve()
-    selection = Selection(root)
+    selection = ProjectFiles(root)
     own_rules = _Rules.read(root / IGNORE_FILE, root)
     named = {line[1:].strip("/ ") for line in _read_lines(root / IGNORE_FILE) if line.startswith("!")}
     credentials = _Rules(root, GitIgnoreSpec.from_lines(CREDENTIAL_PATTERNS))
@@ -164,7 +164,7 @@ def _has_private_key(path: Path) -> bool:
         return PRIVATE_KEY.search(file.read(KEY_SEARCH_BYTES)) is not None
 
 
-def _explain_size(selection: Selection, has_too_many_files: bool) -> str:
+def _explain_size(selection: ProjectFiles, has_too_many_files: bool) -> str:
     sizes, counts = Counter[str](), Counter[str]()
     for name, size_bytes in selection.sizes.items():
         top, slash, _ = name.partition("/")
@@ -190,7 +190,7 @@ class _HashingWriter(io.RawIOBase):
         return self._target.write(data)
 
 
-def write_snapshot(selection: Selection, target: IO[bytes]) -> str:
+def write_snapshot(selection: ProjectFiles, target: IO[bytes]) -> str:
     """Write the files as a compressed tar archive, and return the digest of the uncompressed archive. Raises OSError."""
     with gzip.GzipFile("", "wb", compresslevel=3, fileobj=target, mtime=0) as compressed:
         writer = _HashingWriter(compressed)

@@ -29,7 +29,7 @@ os.kill(ProgressReader(pathlib.Path(sys.argv[1])).read().pid, signal.Signals[sys
 """
 
 
-class Outcome(enum.StrEnum):
+class CheckResult(enum.StrEnum):
     PASS = "PASS"
     WARN = "WARN"
     FAIL = "FAIL"
@@ -38,7 +38,7 @@ class Outcome(enum.StrEnum):
 
 @dataclass(frozen=True)
 class Result:
-    outcome: Outcome
+    outcome: CheckResult
     detail: str
 
 
@@ -67,9 +67,9 @@ class SelfTest:
         failed = ""
         for name, check in checks.items():
             try:
-                result = Result(Outcome.SKIP, f"The {failed} check failed.") if failed else check()
+                result = Result(CheckResult.SKIP, f"The {failed} check failed.") if failed else check()
             except CliError as error:
-                failed, result = name, Result(Outcome.FAIL, str(error))
+                failed, result = name, Result(CheckResult.FAIL, str(error))
             yield name, result
 
     def _check_preflight(self) -> Result:
@@ -81,29 +81,33 @@ class SelfTest:
         facts = self._job["status"].get("preflight", {}).get("facts", ())
         gpu_tests = [fact for fact in facts if fact["name"] == GpuFact.TEST]
         lines += [f"GPU test in {format_count(fact['pods'], 'pod')}: {fact['value']}." for fact in gpu_tests]
-        return Result(Outcome.WARN if findings else Outcome.PASS, "\n".join(lines))
+        return Result(CheckResult.WARN if findings else CheckResult.PASS, "\n".join(lines))
 
     def _check_bandwidth(self) -> Result:
         job = self._refresh()
         if job.nodes == 1:
-            return Result(Outcome.SKIP, "This needs at least 2 pods.")
+            return Result(CheckResult.SKIP, "This needs at least 2 pods.")
         preflight = self._job["status"].get("preflight", {})
         megabits = preflight.get("benchmark", {}).get("allReduceMegabitsPerSecond")
         if not megabits:
-            return Result(Outcome.FAIL, "The all-reduce benchmark has no result. See the preflight findings.")
+            return Result(CheckResult.FAIL, "The all-reduce benchmark has no result. See the preflight findings.")
         detail = f"All-reduce between two pods reaches {megabits / 1000:.2f} Gbit/s."
         if interface := preflight.get("interface"):
             detail += f" The interface is {interface}."
         if len({pod.node for pod in _list_pods(job)}) < job.nodes:
-            return Result(Outcome.WARN, f"{detail} Some pods share a node, so their traffic does not use the network.")
+            return Result(
+                CheckResult.WARN, f"{detail} Some pods share a node, so their traffic does not use the network."
+            )
         port_megabits = preflight["benchmark"].get("portMegabitsPerSecond")
         if not port_megabits:
-            return Result(Outcome.PASS, f"{detail} There are no RDMA port rates to compare it with.")
+            return Result(CheckResult.PASS, f"{detail} There are no RDMA port rates to compare it with.")
         fraction = megabits / port_megabits
         detail += f" That is {fraction:.0%} of the {port_megabits / 1000:g} Gbit/s of a pod's RDMA ports."
         if fraction < MIN_PORT_FRACTION:
-            return Result(Outcome.WARN, f"{detail} Check GPUDirect RDMA, PCIe and the switches. See docs/network.md.")
-        return Result(Outcome.PASS, detail)
+            return Result(
+                CheckResult.WARN, f"{detail} Check GPUDirect RDMA, PCIe and the switches. See docs/network.md."
+            )
+        return Result(CheckResult.PASS, detail)
 
     def _check_training(self) -> Result:
         job = self._wait(
@@ -111,23 +115,23 @@ class SelfTest:
         )
         if not float(job.loss or "nan") < MAX_TRAINED_LOSS:
             return Result(
-                Outcome.FAIL, f"The loss is {job.loss} at step {job.step}, but should be below {MAX_TRAINED_LOSS}."
+                CheckResult.FAIL, f"The loss is {job.loss} at step {job.step}, but should be below {MAX_TRAINED_LOSS}."
             )
-        return Result(Outcome.PASS, f"The loss is {job.loss} at step {job.step} (untrained: {UNTRAINED_LOSS}).")
+        return Result(CheckResult.PASS, f"The loss is {job.loss} at step {job.step} (untrained: {UNTRAINED_LOSS}).")
 
     def _check_transport(self) -> Result:
         spec, deadline = self._job["spec"], time.monotonic() + TRANSPORT_WAIT_SECONDS
         if spec["nodes"] == 1:
-            return Result(Outcome.SKIP, "This needs at least 2 pods.")
+            return Result(CheckResult.SKIP, "This needs at least 2 pods.")
         self._wait("the transport", lambda _: "transport" in self._job["status"] or time.monotonic() > deadline)
         transport = self._job["status"].get("transport")
         if transport is None:
-            return Result(Outcome.WARN, "The collective library did not report its transport.")
+            return Result(CheckResult.WARN, "The collective library did not report its transport.")
         if transport == "RDMA":
             return _judge_gpu_direct(self._job["status"].get("gpuDirectRdma"))
         if spec.get("network", {}).get("rdma", {}).get("mode", "None") != "None":
-            return Result(Outcome.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/network.md.")
-        return Result(Outcome.PASS, "Collectives use TCP sockets. RDMA was not requested.")
+            return Result(CheckResult.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/network.md.")
+        return Result(CheckResult.PASS, "Collectives use TCP sockets. RDMA was not requested.")
 
     def _check_kill(self) -> Result:
         job = self._refresh()
@@ -149,11 +153,12 @@ class SelfTest:
         failure = self._job["status"]["failureHistory"][-1]
         if (failure["reason"], failure.get("rank")) != (expected, rank):
             return Result(
-                Outcome.FAIL, f"Expected {expected} for rank {rank}, but got {failure['reason']}: {failure['cause']}"
+                CheckResult.FAIL,
+                f"Expected {expected} for rank {rank}, but got {failure['reason']}: {failure['cause']}",
             )
         seconds = failure.get("recoveredSeconds", "?")
         return Result(
-            Outcome.PASS,
+            CheckResult.PASS,
             f"{signal} to rank {rank} was reported as {expected}. Resumed from step {step} after {seconds} s.",
         )
 
@@ -162,7 +167,7 @@ class SelfTest:
         self._cluster.suspend(self._job, True)
         before = self._wait("the job to be suspended", lambda job: job.state == State.SUSPENDED)
         self._cluster.suspend(self._job, False)
-        return Result(Outcome.PASS, f"New pods resumed from step {self._wait_until_resumed(before)} in {path}.")
+        return Result(CheckResult.PASS, f"New pods resumed from step {self._wait_until_resumed(before)} in {path}.")
 
     def _wait_until_resumed(self, before: JobSummary) -> int:
         """Wait until a later attempt has trained and saved, and return the step that it restored."""
@@ -209,11 +214,11 @@ class SelfTest:
 
 def _judge_gpu_direct(is_used: bool | None) -> Result:
     if is_used is None:
-        return Result(Outcome.PASS, "Collectives use RDMA. The log does not show whether they use GPUDirect RDMA.")
+        return Result(CheckResult.PASS, "Collectives use RDMA. The log does not show whether they use GPUDirect RDMA.")
     if is_used:
-        return Result(Outcome.PASS, "Collectives use GPUDirect RDMA.")
+        return Result(CheckResult.PASS, "Collectives use GPUDirect RDMA.")
     return Result(
-        Outcome.WARN,
+        CheckResult.WARN,
         "Collectives use RDMA without GPUDirect, so data is copied through host memory. Load nvidia-peermem or use the open"
         " kernel modules, and give each GPU an adapter on the same PCIe switch.",
     )

@@ -5,7 +5,7 @@ A wrong restart destroys more work than a late one, so a hang is established in 
 1. Stall: every running rank has exceeded the timeout of its phase, according to fresh reports. One slow rank is not a
    stall, and neither is a pod that stops reporting.
 2. Evidence: the planner asks the agents for stack traces, in which `hang_attribution` looks for a suspect rank.
-3. Verdict: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is infinite if
+3. StallAssessment: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is infinite if
    the job may be doing legitimate work that nothing reports.
 
 CPU usage only delays a restart and never prevents one, because hung ranks can spin.
@@ -161,7 +161,7 @@ def seconds_until_stall(world: World) -> float:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class StallAssessment:
     """The suspect of a stall, and the duration at which the stall is a hang. It is infinite if that cannot be proved."""
 
     suspect: Suspect | None
@@ -170,46 +170,52 @@ class Verdict:
     """The reason why `hang_seconds` can be shorter than the timeout, as a clause that follows "because"."""
 
 
-def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> Verdict:
+def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAssessment:
     """Weigh the stack traces and GPU metrics of a stalled job. The first rule that applies decides."""
     if world.uses_ray:
         suspect = ray_actors.find_suspect_actor(stacks)
         if any(map(is_stopped, stacks)):
-            return Verdict(suspect, 0.0, _STOPPED)
+            return StallAssessment(suspect, 0.0, _STOPPED)
         if suspect is None and not ray_actors.has_reliable_timeout(world):
-            return Verdict(None, math.inf)
-        return Verdict(suspect, stall.limit_seconds * (UNATTRIBUTED_TIMEOUT_FACTOR if suspect is None else 1))
+            return StallAssessment(None, math.inf)
+        return StallAssessment(suspect, stall.limit_seconds * (UNATTRIBUTED_TIMEOUT_FACTOR if suspect is None else 1))
     suspect = find_suspect(stacks, {rank.rank: (rank.step, rank.micro_step) for rank in world.ranks})
     longest_seconds = UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds
-    usual = Verdict(suspect, longest_seconds if suspect is None else stall.limit_seconds)
+    usual = StallAssessment(suspect, longest_seconds if suspect is None else stall.limit_seconds)
     if suspect is None and (idle := find_idle_suspect(world.attempt_reports, stall.seconds)) is not None:
-        usual = Verdict(idle, stall.limit_seconds)  # Utilization is too weak a signal for any of the shortcuts below.
+        usual = StallAssessment(
+            idle, stall.limit_seconds
+        )  # Utilization is too weak a signal for any of the shortcuts below.
     if world.job.capabilities.has_phases:
         return usual
     if any(map(is_stopped, stacks)):
-        return Verdict(suspect, 0.0, _STOPPED)
+        return StallAssessment(suspect, 0.0, _STOPPED)
 
     running = [rank for rank in world.ranks if rank.exit_code is None]
     on_defaults = [rank for rank in running if find_configured_timeout(world, rank) is None]
     if any(is_phase_unknown(rank) and not rank.instrumented for rank in on_defaults):
-        return Verdict(None, math.inf)  # The script may be training quietly, in which case its stacks are arbitrary.
+        return StallAssessment(
+            None, math.inf
+        )  # The script may be training quietly, in which case its stacks are arbitrary.
     if (exited := _find_awaited_exit(world, stacks)) is not None:
         # Outside of the training loop, a shell script may be about to start that rank again for its next stage.
         is_training = all(rank.instrumented and not is_phase_unknown(rank) for rank in running)
-        return Verdict(exited, 0.0 if is_training else stall.limit_seconds, "a rank that has exited cannot respond")
+        return StallAssessment(
+            exited, 0.0 if is_training else stall.limit_seconds, "a rank that has exited cannot respond"
+        )
 
     candidates = [rank for rank in on_defaults if suspect is None or suspect.rank in (None, rank.rank)]
     if any(rank.instrumented and rank.printing for rank in candidates):
-        return Verdict(suspect, math.inf)
+        return StallAssessment(suspect, math.inf)
     if any(map(is_phase_unknown, on_defaults)):
-        return Verdict(suspect, math.inf if suspect is None else longest_seconds)
+        return StallAssessment(suspect, math.inf if suspect is None else longest_seconds)
     if _is_working_outside_steps(world, running, stacks):
-        return Verdict(suspect, max(usual.hang_seconds, MIN_SCRIPT_TIMEOUT_SECONDS))
+        return StallAssessment(suspect, max(usual.hang_seconds, MIN_SCRIPT_TIMEOUT_SECONDS))
     if suspect is not None and may_be_computing(world.attempt_reports, suspect.rank):
         return usual
     if suspect is not None and _is_blocked_in_step(suspect, running, stacks) and not _is_repeat(world, suspect):
         evidence = "that rank is asleep in the middle of training"
-        return Verdict(suspect, min(usual.hang_seconds, _get_short_timeout_seconds(world)), evidence)
+        return StallAssessment(suspect, min(usual.hang_seconds, _get_short_timeout_seconds(world)), evidence)
     return usual
 
 

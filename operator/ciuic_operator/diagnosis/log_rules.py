@@ -24,7 +24,7 @@ The window exceeds the minimum stall time because collecting stack traces can pr
 
 
 @dataclass(frozen=True, kw_only=True)
-class Finding:
+class LogMatch:
     rule: LogRule
     message: str
     slot: int | None
@@ -48,14 +48,14 @@ def get_active_rules(job: Job) -> tuple[LogRule, ...]:
     return custom + tuple(rule for rule in BUILTIN_RULES if rule.name not in {item.name for item in custom})
 
 
-def requires_action(job: Job, finding: Finding) -> bool:
+def requires_action(job: Job, finding: LogMatch) -> bool:
     """Return whether a triggered log rule restarts or fails the job instead of only producing a warning."""
     if finding.rule.action is LogAction.RESTART:
         return job.watchdog_config.restarts_on(Detector.LOG_RULE)
     return finding.rule.action is LogAction.FAIL
 
 
-def find_matches(world: World) -> Iterator[Finding]:
+def find_matches(world: World) -> Iterator[LogMatch]:
     """Yield one matching log line per rule: the one already reported in the job's warning, or else the oldest."""
     reports = _select_reports(world, AgentState.RUNNING, AgentState.EXITED)
     warning = find_warning(world.job.status, Reason.LOG_RULE_TRIGGERED)
@@ -67,7 +67,7 @@ def find_matches(world: World) -> Iterator[Finding]:
         has_metrics = rule.action is LogAction.RESTART and list_group_names(rule.pattern)
         hint = " (to only record its metrics, set action: Record)" if has_metrics else ""
         findings = [
-            Finding(
+            LogMatch(
                 rule=rule,
                 message=f"rank {observation.rank} triggered log rule {rule.name}{hint}: {observation.line}",
                 slot=slot,
@@ -86,7 +86,7 @@ def find_matches(world: World) -> Iterator[Finding]:
             yield max(findings, key=lambda item: (item.key in reported, item.seconds_ago))
 
 
-def find_missing_lines(world: World) -> Iterator[Finding]:
+def find_missing_lines(world: World) -> Iterator[LogMatch]:
     """Yield a finding for each log rule whose expected line was not printed in time."""
     reports = _select_reports(world, AgentState.RUNNING)
     if len(reports) < world.job.nodes:
@@ -106,13 +106,13 @@ def find_missing_lines(world: World) -> Iterator[Finding]:
                 f"no rank printed a line matching log rule {rule.name} within {rule.expect_within_seconds} s"
                 " (expectWithinSeconds) of starting"
             )
-            yield Finding(rule=rule, message=message, slot=None, rank=None, seconds_ago=watched)
+            yield LogMatch(rule=rule, message=message, slot=None, rank=None, seconds_ago=watched)
         if newest is not None and rule.recur_every_seconds is not None and newest > rule.recur_every_seconds:
             message = (
                 f"no rank printed a line matching log rule {rule.name} for more than {rule.recur_every_seconds} s"
                 " (recurEverySeconds)"
             )
-            yield Finding(rule=rule, message=message, slot=None, rank=None, seconds_ago=newest)
+            yield LogMatch(rule=rule, message=message, slot=None, rank=None, seconds_ago=newest)
 
 
 def _matches_rule(rule: LogRule, observation: LogObservation) -> bool:

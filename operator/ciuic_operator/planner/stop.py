@@ -72,7 +72,7 @@ STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)
 STATES_WITH_RANKS = (AgentState.RUNNING, AgentState.STOPPING, AgentState.KILLING)
 
 
-class Outcome(enum.Enum):
+class StopResult(enum.Enum):
     SAVED = enum.auto()
     """Nothing more can be saved by waiting, and nothing that was saved is lost with the pods that leave."""
     PENDING = enum.auto()
@@ -93,7 +93,7 @@ class Obstacle(enum.Enum):
 class Assessment:
     stop: Stop
     """The record to persist if the rule waits."""
-    outcome: Outcome
+    outcome: StopResult
     message: str
     """A sentence that says what is awaited, or why the checkpoint is impossible."""
     obstacle: Obstacle | None = None
@@ -199,17 +199,17 @@ def assess_checkpoint(world: World, cause: StopCause, leaving: Collection[Pod] =
     pods = list_attempt_pods(world)
     stop = _renew_record(world, cause, timeouts, pods)
     if cause is StopCause.REPLACEMENT and not would_lose_snapshot(world, leaving):
-        return Assessment(stop, Outcome.SAVED, "The latest checkpoint can be restored without these pods.")
+        return Assessment(stop, StopResult.SAVED, "The latest checkpoint can be restored without these pods.")
     if cause is StopCause.DRAIN and is_handoff_complete(world):
-        return Assessment(stop, Outcome.SAVED, "Other pods have the final checkpoint.")
+        return Assessment(stop, StopResult.SAVED, "Other pods have the final checkpoint.")
     if cause is StopCause.DRAIN and (problem := _find_problem_with_ranks(world, pods, timeouts)) is not None:
-        return Assessment(stop, Outcome.IMPOSSIBLE, problem, Obstacle.RANKS_CANNOT_SAVE)
+        return Assessment(stop, StopResult.IMPOSSIBLE, problem, Obstacle.RANKS_CANNOT_SAVE)
     if _is_reconnecting(world, pods):
-        return Assessment(stop, Outcome.PENDING, "Waiting for all agents to reconnect.")
+        return Assessment(stop, StopResult.PENDING, "Waiting for all agents to reconnect.")
     assessment = _assess_ranks(world, stop, pods, timeouts) or _assess_uploads(world, stop, pods)
-    if assessment.outcome is Outcome.PENDING and world.now >= parse_time(stop.deadline):
+    if assessment.outcome is StopResult.PENDING and world.now >= parse_time(stop.deadline):
         message = f"The final checkpoint was not saved within {int(seconds_since(stop.since, world.now))} s."
-        return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.DEADLINE)
+        return Assessment(stop, StopResult.IMPOSSIBLE, message, Obstacle.DEADLINE)
     return assessment
 
 
@@ -340,18 +340,18 @@ def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts)
         return None
     if world.other_operator_pods:  # They get no directives. SIGTERM makes them save instead.
         message = "The pods are bound to another installation of the operator."
-        return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
+        return Assessment(stop, StopResult.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
     # Without a report, ranks are assumed to be gone by the time at which their agent would have killed them.
     is_in_time = seconds_since(stop.since, world.now) <= timeouts.ranks
     if not any(_should_wait_for_ranks(world, pod, is_in_time) for pod in pods):
         return None
     if job.capabilities.saves_on_request or can_save_before_stop(world):
-        return Assessment(stop, Outcome.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
+        return Assessment(stop, StopResult.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
     message = (
         f"The program of each rank gets SIGTERM and {timeouts.ranks} s to exit. A shell that started it, such as sh -c, gets"
         " the signal only if it has a trap."
     )
-    return Assessment(stop, Outcome.PENDING, message)
+    return Assessment(stop, StopResult.PENDING, message)
 
 
 def _should_wait_for_ranks(world: World, pod: Pod, is_in_time: bool) -> bool:
@@ -382,25 +382,25 @@ def _assess_uploads(world: World, stop: Stop, pods: list[Pod]) -> Assessment:
     """Wait until the store has the newest snapshot, and everything else that could still become a checkpoint."""
     job = world.job
     if not job.has_store and not job.capabilities.has_checkpoint_directory:
-        return Assessment(stop, Outcome.SAVED, "No ranks are running.")
+        return Assessment(stop, StopResult.SAVED, "No ranks are running.")
     agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
     has_all_shards = job.status.ranks_started and len(agents) == job.nodes
     is_busy = any(_has_useful_upload(world, agent, has_all_shards) for agent in agents)
     snapshot = find_snapshot_to_save(world)
     if not is_busy and snapshot is not None and find_final_snapshot(world) is None:
         message = f"Checkpoint {snapshot.step} cannot be uploaded because some of its shards are unavailable."
-        return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.SHARDS_MISSING)
+        return Assessment(stop, StopResult.IMPOSSIBLE, message, Obstacle.SHARDS_MISSING)
     if not is_busy and snapshot is None:
         unknown = [pod for pod in pods if pod.active and pod.uid not in world.agents and may_have_ranks(world, pod)]
         if unknown and job.status.ranks_started:
             message = f"The agent of pod {unknown[0].name} is unreachable."
-            return Assessment(stop, Outcome.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
-        return Assessment(stop, Outcome.SAVED, "No ranks are running.")
+            return Assessment(stop, StopResult.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
+        return Assessment(stop, StopResult.SAVED, "No ranks are running.")
     if POLICIES[stop.cause].can_keep_pods and are_uploads_failing(world):
-        return Assessment(stop, Outcome.IMPOSSIBLE, "Uploads to the store are failing.", Obstacle.STORE_FAILING)
+        return Assessment(stop, StopResult.IMPOSSIBLE, "Uploads to the store are failing.", Obstacle.STORE_FAILING)
     if snapshot is None:
-        return Assessment(stop, Outcome.PENDING, "Waiting for uploads to finish.")
-    return Assessment(stop, Outcome.PENDING, f"Uploading checkpoint {snapshot.step}, which exists only in the pods.")
+        return Assessment(stop, StopResult.PENDING, "Waiting for uploads to finish.")
+    return Assessment(stop, StopResult.PENDING, f"Uploading checkpoint {snapshot.step}, which exists only in the pods.")
 
 
 def _has_useful_upload(world: World, agent: Agent, has_all_shards: bool) -> bool:

@@ -11,7 +11,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
-from ciuic_operator.planner.checkpoints.selection import Selection, Verdict, select_checkpoint
+from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision, select_checkpoint
 from tests.component.agent.conftest import NewAgent
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, attempt_link, quiesce_directive, rank_command, start_directive
@@ -76,7 +76,7 @@ class Job:
         """Return additional fields for the directives of an attempt."""
         return {}
 
-    async def quiesce(self, attempt: int) -> Selection:
+    async def quiesce(self, attempt: int) -> CheckpointSelection:
         """Stop the previous attempt, and return the checkpoint that the planner selects from the agents' reports."""
         parent = self.lineage[-1].attempt if self.lineage else None
 
@@ -135,7 +135,7 @@ async def test_shards_of_different_attempts_are_not_combined(
     """One pod has step 16 from attempt 2 and the other from attempt 3, which does not make a checkpoint."""
     job = Job(agent_server, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.start_pods()
-    assert (await job.quiesce(2)).verdict == Verdict.START
+    assert (await job.quiesce(2)).verdict == StartDecision.START
     await job.start_attempt(2, None)
     await job.train_to(15, 15)
     await job.train_to(16, 15)
@@ -203,7 +203,7 @@ async def test_shards_without_a_manifest_are_not_restored(
     """The previous checkpoint is restored from S3, because all snapshots are lost too."""
     job = Job(agent_server, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
     job.start_pods()
-    assert (await job.quiesce(1)).verdict == Verdict.START
+    assert (await job.quiesce(1)).verdict == StartDecision.START
     await job.start_attempt(1, None)
     job.set_target_steps(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())

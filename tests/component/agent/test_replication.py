@@ -18,7 +18,7 @@ from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer
-from ciuic_operator.planner.checkpoints.selection import Verdict, select_tier
+from ciuic_operator.planner.checkpoints.selection import StartDecision, select_tier
 from ciuic_store.backends.base import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
@@ -65,7 +65,7 @@ async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
     job = ReplicatedJob(agent_server, new_agent, tmp_path, s3, settings=settings)
     job.start_pods()
     await job.wait_for_listeners()
-    assert (await job.quiesce(1)).verdict == Verdict.START
+    assert (await job.quiesce(1)).verdict == StartDecision.START
     await job.start_attempt(1, None)
     job.set_target_steps(4, 4)
     await eventually("step 4 is committed", lambda: "manifests/4.a1.json" in s3.objects())

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_operator.planner.checkpoints.selection import Verdict
+from ciuic_operator.planner.checkpoints.selection import StartDecision
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import Job
 from tests.support.fakes.agent_server import FakeAgentServer
@@ -32,7 +32,7 @@ async def test_training_continues_during_an_s3_outage(
 ) -> None:
     job = Job(agent_server, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2, "memory_every_steps": 1})
     job.start_pods()
-    assert (await job.quiesce(1)).verdict == Verdict.START
+    assert (await job.quiesce(1)).verdict == StartDecision.START
     await job.start_attempt(1, None)
     job.set_target_steps(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())

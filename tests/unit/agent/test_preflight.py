@@ -9,7 +9,7 @@ from ciuic_agent.preflight import runner
 from ciuic_agent.preflight.network import resolve_interfaces, run_probe, start_probe_server
 from ciuic_agent.preflight.software import check_software, read_nccl_version
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_api.wire.preflight import Finding, Interface, PreflightMode, ProbeTarget, Severity, apply_mode
+from ciuic_api.wire.preflight import Interface, PreflightMode, PreflightProblem, ProbeTarget, Severity, apply_mode
 from tests.support import c_library
 from tests.support.builders import agent_config
 
@@ -103,7 +103,7 @@ def test_image_without_python_passes(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", PreflightMode)
 def test_enforced_finding_ignores_the_mode(mode: PreflightMode) -> None:
-    findings = (Finding(code="A", message="a", remedy="b", enforced=True),)
+    findings = (PreflightProblem(code="A", message="a", remedy="b", enforced=True),)
     assert apply_mode(findings, mode) == findings
 
 

@@ -15,7 +15,7 @@ from ciuic_agent import archiver, log
 from ciuic_api.pod_log import LogLine
 from ciuic_api.wire.agent_config import ArchivedJob, StoreConfig
 from ciuic_cli.client import job_log
-from ciuic_cli.client.job_log import JobLog, Selection, read_archived_log
+from ciuic_cli.client.job_log import JobLog, LogFilter, read_archived_log
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.commands import logs
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
@@ -24,7 +24,7 @@ from ciuic_store.run_archive import RunArchive
 from tests.support.builders import agent_config
 from tests.unit.cli.recordings import load_summary
 
-RANK_0 = Selection.of_rank(0, 2)
+RANK_0 = LogFilter.of_rank(0, 2)
 
 
 class Container:
@@ -93,10 +93,10 @@ class FakeCluster:
         self.store_reads += 1
         return RunArchive(DirectoryStore(self.store), self.store.prefix)
 
-    def open_log(self, selection: Selection = RANK_0) -> JobLog:
+    def open_log(self, selection: LogFilter = RANK_0) -> JobLog:
         return JobLog(cast(Cluster, self), self.get_job("tiny"), selection, lambda: nullcontext(self.archive))
 
-    def read(self, selection: Selection = RANK_0, tail: int | None = None) -> list[str]:
+    def read(self, selection: LogFilter = RANK_0, tail: int | None = None) -> list[str]:
         return [line.text for line in self.open_log(selection).read(tail)]
 
 
@@ -113,7 +113,7 @@ def test_complete_pods_are_read_without_the_store(cluster: FakeCluster) -> None:
     cluster.start().print("[rank 0] one", "[rank 1] a [rank 0] b", "[rank 0] two")
     cluster.start(slot=1).print("[rank 2] other")
     assert cluster.read() == ["one", "two"]
-    assert cluster.read(Selection(slots=frozenset({1}))) == ["[agent] started", "other"]
+    assert cluster.read(LogFilter(slots=frozenset({1}))) == ["[agent] started", "other"]
     assert (cluster.read(tail=1), cluster.read(tail=0), cluster.store_reads) == (["two"], [], 0)
 
 
@@ -140,7 +140,7 @@ def test_deleted_pods_and_old_containers_come_from_the_store(cluster: FakeCluste
     expected = [f"{attempt}.{line}" for attempt in range(1, 5) for line in range(20)]
     assert cluster.read() == expected
     assert cluster.read(tail=70) == expected[-70:]
-    assert cluster.read(Selection(attempt=2, agent=False)) == expected[20:40]
+    assert cluster.read(LogFilter(attempt=2, agent=False)) == expected[20:40]
     for tail in (None, 3, 25):
         assert [line.text for line in read_archived_log(cluster.archive, RANK_0, tail)] == expected[-(tail or 0) :]
 
@@ -179,7 +179,7 @@ def test_forbidden_log_access_is_reported(cluster: FakeCluster, monkeypatch: pyt
 def test_json_records_are_only_shown_on_request(cluster: FakeCluster) -> None:
     record, custom = '{"kind": "step", "time": 1.5, "attempt": 1, "rank": 0, "step": 1}', '{"kind": "mine"}'
     cluster.start().print(f"[rank 0] {record}", f"[rank 0] {custom}")
-    assert (cluster.read(), cluster.read(Selection(records=True))) == ([custom], [record])
+    assert (cluster.read(), cluster.read(LogFilter(records=True))) == ([custom], [record])
 
 
 def test_only_the_last_state_of_a_progress_bar_is_read(cluster: FakeCluster) -> None:
@@ -232,10 +232,10 @@ def test_terminal_shows_bars_in_place_and_attempt_boundaries(
 
 
 def test_failed_selects_the_failed_rank_or_pod(capsys: pytest.CaptureFixture[str]) -> None:
-    assert logs._select_failed(load_summary("crash-loop")) == Selection.of_rank(1, 1)
+    assert logs._select_failed(load_summary("crash-loop")) == LogFilter.of_rank(1, 1)
     assert capsys.readouterr().err.startswith("rank 1, RankFailed: I am rank 1. Rank 1 exited")
     failure = {"reason": "PodDeleted", "cause": "gone", "slot": 1, "at": "2026-11-30T23:34:42Z"}
-    assert logs._select_failed(load_summary("complete", failureHistory=[failure])) == Selection(slots=frozenset({1}))
+    assert logs._select_failed(load_summary("complete", failureHistory=[failure])) == LogFilter(slots=frozenset({1}))
     with pytest.raises(CliError, match="has had no failure; use --rank all"):
         logs._select_failed(load_summary("running"))
 

@@ -22,7 +22,7 @@ from ciuic_cli.client import records
 from ciuic_cli.client.store import RunLocation
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.dashboard import queries, runs
-from ciuic_cli.dashboard.incidents import Outcome
+from ciuic_cli.dashboard.incidents import IncidentState
 from ciuic_cli.dashboard.rank_grid import Health
 from ciuic_cli.dashboard.server import STATIC, Dashboard, start_server
 from ciuic_store.backends.base import StoreError
@@ -260,6 +260,6 @@ def test_every_text_exists_in_both_languages() -> None:
     for key, (english, chinese) in texts.items():
         assert {*re.findall(r"\{\w+\}", english)} == {*re.findall(r"\{\w+\}", chinese)}, key
     used = {key for file in STATIC.glob("*.js") for key in re.findall(r'\bt\("([\w.]+)"', file.read_text())}
-    values: dict[str, Any] = {"state": State, "health": Health, "outcome": Outcome, "next": Outcome}
+    values: dict[str, Any] = {"state": State, "health": Health, "outcome": IncidentState, "next": IncidentState}
     values |= {"stage": STAGES, "tier": Tier, "throttle": Throttle}
     assert used | {f"{prefix}.{value}" for prefix, members in values.items() for value in members} <= set(texts)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import Transport, TransportUse
-from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight, PreflightProblem, Severity
 from ciuic_operator import planner
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.model.status import find_warning
@@ -135,7 +135,7 @@ def test_required_rdma_fails_only_a_job_that_runs_over_sockets() -> None:
 
 
 def test_pod_without_rdma_blocks_the_start_only_if_others_have_it() -> None:
-    finding = Finding(code=RDMA_UNAVAILABLE, message="no port", remedy="repair it", severity=Severity.WARNING)
+    finding = PreflightProblem(code=RDMA_UNAVAILABLE, message="no port", remedy="repair it", severity=Severity.WARNING)
     broken = Preflight(findings=(finding,))
     assert planner.plan(build_world([broken, broken])).status.ranks_started
     mixed = planner.plan(build_world([Preflight(), broken])).status

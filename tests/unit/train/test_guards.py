@@ -14,8 +14,8 @@ from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.optim.guards import (
     RECENT_STEPS,
     GuardState,
+    StepHealth,
     StepStart,
-    Verdict,
     advance_past_skips,
     apply_rollbacks,
     build_rollback,
@@ -66,7 +66,7 @@ def test_verdict(state: GuardState, loss: float, norm: float, verdict: str) -> N
 
 
 def test_spikes_can_be_turned_off() -> None:
-    assert classify_step(Guards(spike_sigma=0), BASELINE, 100.0, 100.0) is Verdict.GOOD
+    assert classify_step(Guards(spike_sigma=0), BASELINE, 100.0, 100.0) is StepHealth.GOOD
 
 
 def test_normal_noise_is_not_a_spike() -> None:
@@ -75,7 +75,7 @@ def test_normal_noise_is_not_a_spike() -> None:
     for step in range(1, 1501):
         loss, norm = 2 + 8 / (1 + step / 50) + rng.gauss(0, 0.05), rng.lognormvariate(0, 0.5)
         verdict = classify_step(config, state, loss, norm)
-        bad += verdict is not Verdict.GOOD
+        bad += verdict is not StepHealth.GOOD
         state = update_guard_state(config, state, step, 0, verdict, loss, norm, {})
     assert bad == 0 and len(state.losses) == 128
 
@@ -85,28 +85,31 @@ def test_baseline_adapts_to_a_lasting_change() -> None:
     for step in range(8):
         verdicts.append(classify_step(CONFIG, state, 4.0, 1.0))
         state = update_guard_state(CONFIG, state, step, 0, verdicts[-1], 4.0, 1.0, {})
-    assert verdicts[0] is Verdict.LOSS_SPIKE and set(verdicts[2:]) == {Verdict.GOOD}
+    assert verdicts[0] is StepHealth.LOSS_SPIKE and set(verdicts[2:]) == {StepHealth.GOOD}
 
 
 def test_fp16_overflow_leaves_the_state_unchanged() -> None:
     """In particular, an overflow must not become the suspect step of a rollback."""
-    assert update_guard_state(CONFIG, BASELINE, 9, 64, Verdict.OVERFLOW, 2.0, math.inf, {}) == BASELINE
-    assert not Verdict.OVERFLOW.bad and Verdict.LOSS_SPIKE.bad
+    assert update_guard_state(CONFIG, BASELINE, 9, 64, StepHealth.OVERFLOW, 2.0, math.inf, {}) == BASELINE
+    assert not StepHealth.OVERFLOW.bad and StepHealth.LOSS_SPIKE.bad
 
 
 def test_non_finite_values_are_not_added_to_the_baseline() -> None:
     assert (
-        update_guard_state(CONFIG, BASELINE, 9, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, {}).losses
+        update_guard_state(CONFIG, BASELINE, 9, 0, StepHealth.LOSS_NOT_FINITE, math.nan, math.nan, {}).losses
         == BASELINE.losses
     )
-    assert update_guard_state(CONFIG, BASELINE, 9, 0, Verdict.GOOD, 3.0, 1.5, {}).losses == (*BASELINE.losses[1:], 3.0)
+    assert update_guard_state(CONFIG, BASELINE, 9, 0, StepHealth.GOOD, 3.0, 1.5, {}).losses == (
+        *BASELINE.losses[1:],
+        3.0,
+    )
 
 
 def collect_lr_factors(bad_steps: set[int], last: int) -> dict[int, float]:
     """Return the learning rate factor at each step where it changed."""
     state, changes = GuardState(), {}
     for step in range(1, last + 1):
-        verdict = Verdict.GRADIENT_NOT_FINITE if step in bad_steps else Verdict.GOOD
+        verdict = StepHealth.GRADIENT_NOT_FINITE if step in bad_steps else StepHealth.GOOD
         before, state = state, update_guard_state(Guards(spike_sigma=0), state, step, 0, verdict, 2.0, 1.0, {})
         if state.lr_factor != before.lr_factor:
             changes[step] = state.lr_factor
@@ -141,7 +144,7 @@ def test_consecutive_bad_steps_are_counted(verdicts: list[str], bad_samples: dic
     state = GuardState()
     for step, verdict in enumerate(verdicts):
         state = update_guard_state(
-            CONFIG, state, step, 0, Verdict(verdict), 2.0, 1.0, bad_samples if verdict != "Good" else {}
+            CONFIG, state, step, 0, StepHealth(verdict), 2.0, 1.0, bad_samples if verdict != "Good" else {}
         )
     assert state.consecutive_bad_steps == in_a_row
 
@@ -150,7 +153,7 @@ def test_bad_samples_are_remembered_and_do_not_lower_the_rate() -> None:
     state = GuardState()
     for step, samples in enumerate(((7, 3), (3, 5), (9,))):
         state = update_guard_state(
-            CONFIG, state, step, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, dict.fromkeys(samples, 0)
+            CONFIG, state, step, 0, StepHealth.LOSS_NOT_FINITE, math.nan, math.nan, dict.fromkeys(samples, 0)
         )
     assert (state.excluded_samples, state.lr_factor) == ((3, 5, 7, 9), 1.0)
 
@@ -167,7 +170,7 @@ def test_bad_samples_are_remembered_and_do_not_lower_the_rate() -> None:
 def test_bad_samples_of_one_rank_alone_are_counted(ranks: list[set[int]], expected: tuple[int | None, int]) -> None:
     state = GuardState()
     for step, bad in enumerate(ranks):
-        verdict = Verdict.LOSS_NOT_FINITE if bad else Verdict.GOOD
+        verdict = StepHealth.LOSS_NOT_FINITE if bad else StepHealth.GOOD
         state = update_guard_state(CONFIG, state, step, 0, verdict, 2.0, 1.0, {10 * step + rank: rank for rank in bad})
     assert (state.bad_rank, state.bad_rank_steps) == expected
 
@@ -207,7 +210,7 @@ def test_sampling_terminates_if_all_samples_are_excluded() -> None:
 def test_rollback_targets_the_step_before_the_bad_ones() -> None:
     state = GuardState()
     for step, verdict in enumerate(("Good", "Good", "LossNotFinite", "LossNotFinite", "LossNotFinite"), 1):
-        state = update_guard_state(CONFIG, state, step, 16 * (step - 1), Verdict(verdict), math.nan, math.nan, {})
+        state = update_guard_state(CONFIG, state, step, 16 * (step - 1), StepHealth(verdict), math.nan, math.nan, {})
     assert (state.consecutive_bad_steps, state.suspect_step) == (3, StepStart(completed_steps=1, cursor=16))
     rollback = build_rollback(state.suspect_step, 80, "why")
     assert (rollback.to_step, rollback.skip) == (1, Skip(start=16, end=80, lr_factor=0.5))
@@ -222,7 +225,7 @@ def test_data_change_restores_the_previous_learning_rate() -> None:
     for step, verdict in enumerate(("Good", "Good", "Good", "LossSpike", "LossSpike", "LossSpike"), 1):
         loss = 2.0 if verdict == "Good" else 4.0
         state = update_guard_state(
-            CONFIG, state, step, 16 * (step - 1), Verdict(verdict), loss, 1.0, {}, micro_steps=step
+            CONFIG, state, step, 16 * (step - 1), StepHealth(verdict), loss, 1.0, {}, micro_steps=step
         )
     assert (state.consecutive_bad_steps, state.lr_factor) == (3, 0.125)
     assert state.last_good_step == StepStart(completed_steps=1, cursor=16, micro_steps=2) and is_normal_loss(

@@ -41,7 +41,7 @@ BAD_MICRO_BATCHES = 16
 """The limit on excluded samples covers at least this many micro-batches, because a bad sample excludes its whole micro-batch."""
 
 
-class Verdict(enum.StrEnum):
+class StepHealth(enum.StrEnum):
     GOOD = "Good"
     LOSS_NOT_FINITE = "LossNotFinite"
     GRADIENT_NOT_FINITE = "GradientNotFinite"
@@ -52,16 +52,16 @@ class Verdict(enum.StrEnum):
 
     @property
     def finite(self) -> bool:
-        return self not in (Verdict.LOSS_NOT_FINITE, Verdict.GRADIENT_NOT_FINITE)
+        return self not in (StepHealth.LOSS_NOT_FINITE, StepHealth.GRADIENT_NOT_FINITE)
 
     @property
     def bad(self) -> bool:
-        return self not in (Verdict.GOOD, Verdict.OVERFLOW)
+        return self not in (StepHealth.GOOD, StepHealth.OVERFLOW)
 
     @property
     def suggests_divergence(self) -> bool:
         """Whether repeated steps with this verdict indicate a diverged model. Gradient spikes alone are transient."""
-        return self.bad and self is not Verdict.GRADIENT_SPIKE
+        return self.bad and self is not StepHealth.GRADIENT_SPIKE
 
 
 class StepStart(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,18 +112,18 @@ class GuardState(msgspec.Struct, frozen=True, kw_only=True):
     """The sample ranges to skip after a rollback. Ranges behind the data cursor are dropped."""
 
 
-def classify_step(config: Guards, state: GuardState, loss: float, norm: float) -> Verdict:
+def classify_step(config: Guards, state: GuardState, loss: float, norm: float) -> StepHealth:
     """Classify a step as good, non-finite or a spike from its loss and gradient norm, before the update is applied."""
     if not math.isfinite(loss):
-        return Verdict.LOSS_NOT_FINITE
+        return StepHealth.LOSS_NOT_FINITE
     if not math.isfinite(norm):
-        return Verdict.GRADIENT_NOT_FINITE
+        return StepHealth.GRADIENT_NOT_FINITE
     if config.spike_sigma and len(state.losses) >= config.spike_window_steps // 2:
         if loss > _spike_threshold(config.spike_sigma, state.losses):
-            return Verdict.LOSS_SPIKE
+            return StepHealth.LOSS_SPIKE
         if norm > _log_spike_threshold(config.spike_sigma, state.gradient_norms):
-            return Verdict.GRADIENT_SPIKE
-    return Verdict.GOOD
+            return StepHealth.GRADIENT_SPIKE
+    return StepHealth.GOOD
 
 
 def update_guard_state(
@@ -131,14 +131,14 @@ def update_guard_state(
     state: GuardState,
     step: int,
     cursor: int,
-    verdict: Verdict,
+    verdict: StepHealth,
     loss: float,
     norm: float,
     bad_samples: Mapping[int, int],
     micro_steps: int = 1,
 ) -> GuardState:
     """Return the guard state after an applied or skipped step. `bad_samples` maps samples with a non-finite loss to their ranks."""
-    if verdict is Verdict.OVERFLOW:
+    if verdict is StepHealth.OVERFLOW:
         return state
     newest = StepStart(completed_steps=step - 1, cursor=cursor, micro_steps=micro_steps)
     changes: dict[str, object] = {"latest_step": newest, "previous_step": state.latest_step}

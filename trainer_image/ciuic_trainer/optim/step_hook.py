@@ -8,7 +8,7 @@ import torch
 from ciuic.engine.adapter import Engine
 from ciuic_trainer.optim.nonfinite import find_nonfinite_gradient
 
-from .guards import Verdict
+from .guards import StepHealth
 
 
 class OptimizerStepHook:
@@ -17,10 +17,10 @@ class OptimizerStepHook:
     def __init__(self, engine: Engine, device: torch.device) -> None:
         self._engine = engine
         self._device = device
-        self._classify: Callable[[float], Verdict] = lambda _: Verdict.GOOD
+        self._classify: Callable[[float], StepHealth] = lambda _: StepHealth.GOOD
         self.norm = math.nan
         """The gradient norm before clipping."""
-        self.verdict = Verdict.GOOD
+        self.verdict = StepHealth.GOOD
         self.bad_gradient: str | None = None
         """The first parameter whose gradient was not finite."""
         engine.install_step_hooks(
@@ -29,23 +29,23 @@ class OptimizerStepHook:
             on_scale_update=self._lower_scale_after_overflow,
         )
 
-    def step(self, classify: Callable[[float], Verdict]) -> None:
+    def step(self, classify: Callable[[float], StepHealth]) -> None:
         """Run an optimizer step. The update is applied only if `classify` accepts the gradient norm."""
         self._classify = classify
-        self.verdict, self.norm, self.bad_gradient = Verdict.OVERFLOW, math.inf, None
+        self.verdict, self.norm, self.bad_gradient = StepHealth.OVERFLOW, math.inf, None
         self._engine.step()
-        if self.verdict is Verdict.OVERFLOW and (verdict := classify(1.0)) is Verdict.LOSS_NOT_FINITE:
+        if self.verdict is StepHealth.OVERFLOW and (verdict := classify(1.0)) is StepHealth.LOSS_NOT_FINITE:
             self.verdict = verdict
-        if self.verdict is Verdict.GOOD:
+        if self.verdict is StepHealth.GOOD:
             # DeepSpeed would raise the scale before unscaling the gradients, which would halve them.
             self._engine.update_loss_scale(overflow=False)
         applied = self._engine.was_step_applied()
-        if applied != (self.verdict is Verdict.GOOD):
+        if applied != (self.verdict is StepHealth.GOOD):
             raise RuntimeError(f"DeepSpeed {'applied' if applied else 'skipped'} a step that is {self.verdict}")
 
     def _lower_scale_after_overflow(self) -> None:
         """Lower the loss scale after a real overflow. A step that the guards rejected leaves it unchanged."""
-        if self.verdict is Verdict.OVERFLOW:
+        if self.verdict is StepHealth.OVERFLOW:
             self._engine.update_loss_scale(overflow=True)
 
     def _check_norm(self, norm: float) -> bool:
@@ -53,4 +53,4 @@ class OptimizerStepHook:
         self.norm, self.verdict = norm, self._classify(norm)
         if not math.isfinite(norm):
             self.bad_gradient = find_nonfinite_gradient(self._engine, self._device)
-        return self.verdict is Verdict.GOOD
+        return self.verdict is StepHealth.GOOD

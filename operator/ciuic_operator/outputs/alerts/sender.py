@@ -13,7 +13,7 @@ import aiohttp
 
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.model.receivers import Receiver
-from ciuic_operator.outputs.alerts.formats.http import DeliveryResult, Outcome, Request, Response
+from ciuic_operator.outputs.alerts.formats.http import DeliveryResult, DeliveryStatus, Request, Response
 from ciuic_operator.outputs.metrics import Metrics
 
 from .formats import FORMATS
@@ -79,12 +79,12 @@ class AlertSender:
                 self._queue.mark_failed(batch, time.monotonic())
                 raise
             match result.outcome:
-                case Outcome.SENT:
+                case DeliveryStatus.SENT:
                     self._queue.mark_sent(batch, time.monotonic())
                     self._metrics.alerts_sent(self.receiver.name, len(batch.entries))
-                case Outcome.RETRY:
+                case DeliveryStatus.RETRY:
                     self._queue.mark_failed(batch, time.monotonic(), retry_after_seconds)
-                case Outcome.REJECTED:
+                case DeliveryStatus.REJECTED:
                     self._queue.mark_rejected(batch, time.monotonic())
             self._report_result(result)
         self._metrics.alerts_dropped(self.receiver.name, self._queue.dropped - self._dropped)
@@ -93,27 +93,27 @@ class AlertSender:
     async def _send(self, session: aiohttp.ClientSession, message: Message) -> tuple[DeliveryResult, float]:
         secrets = Secrets(*(_read_secret(self._secret_dir / name) for name in ("url", "secret")))
         if problem_text := validate_secrets(secrets):
-            return DeliveryResult(Outcome.RETRY, problem_text), 0.0
+            return DeliveryResult(DeliveryStatus.RETRY, problem_text), 0.0
         receiver_format = FORMATS[self.receiver.type]
         try:
             response = await _post(session, receiver_format.build_request(message, secrets, self._now()))
             result = receiver_format.check_response(response)
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
             description = f"{type(error).__name__}: {error}".removesuffix(": ")
-            return DeliveryResult(Outcome.RETRY, redact(description, secrets)), 0.0
+            return DeliveryResult(DeliveryStatus.RETRY, redact(description, secrets)), 0.0
         except Exception:  # noqa: BLE001 - a bug must only lose this message; the redacted traceback is logged
-            return DeliveryResult(Outcome.REJECTED, redact(traceback.format_exc(), secrets)), 0.0
+            return DeliveryResult(DeliveryStatus.REJECTED, redact(traceback.format_exc(), secrets)), 0.0
         return DeliveryResult(
             result.outcome, redact(result.error, secrets)[:MAX_ERROR_CHARACTERS]
         ), response.retry_after_seconds
 
     def _report_result(self, result: DeliveryResult) -> None:
         """Count a failed delivery, and log each new error and the recovery."""
-        if result.outcome is Outcome.SENT:
+        if result.outcome is DeliveryStatus.SENT:
             self._errors.reset(f"alert delivery to receiver {self.receiver.name} has recovered")
             return
         self._metrics.alert_failed(self.receiver.name)
-        action = "will retry" if result.outcome is Outcome.RETRY else "will not retry"
+        action = "will retry" if result.outcome is DeliveryStatus.RETRY else "will not retry"
         self._errors.log(f"alert delivery to receiver {self.receiver.name} failed, {action}: {result.error}")
 
 

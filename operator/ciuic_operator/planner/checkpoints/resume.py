@@ -31,7 +31,7 @@ from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
 from ciuic_operator.model.status import follows_failure, seconds_since, timestamp, update_last_failure, update_status
 from ciuic_operator.model.world import Job, World
 
-from .selection import Selection
+from .selection import CheckpointSelection
 
 SETTLE_SECONDS = 10.0
 """Once the script has continued in one pod, the others get this long to report their evidence."""
@@ -145,7 +145,7 @@ def _describe_remedy(job: Job) -> str:
 # The resume in the status
 
 
-def begin_resume(job: Job, status: JobStatus, selection: Selection) -> JobStatus:
+def begin_resume(job: Job, status: JobStatus, selection: CheckpointSelection) -> JobStatus:
     """Record the resume of the attempt whose ranks are being started. A first start at step 0 has none."""
     if (
         selection.checkpoint is None

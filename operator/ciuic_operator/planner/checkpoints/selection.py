@@ -19,17 +19,17 @@ from ciuic_api.wire.messages import Holder, Report, RunState, StoreState, Tier
 from ciuic_operator.model.messages import join_sentences
 
 
-class Verdict(enum.StrEnum):
+class StartDecision(enum.StrEnum):
     START = enum.auto()
     WAIT = enum.auto()
     FAIL = enum.auto()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Selection:
+class CheckpointSelection:
     """The result of checkpoint selection: start, wait or fail. A start without `checkpoint` begins at step 0."""
 
-    verdict: Verdict
+    verdict: StartDecision
     reason: Reason
     message: str
     checkpoint: CheckpointId | None = None
@@ -111,7 +111,7 @@ def _find_slot_snapshots(reports: Mapping[int, Report], nodes: int, slot: int) -
 
 def select_checkpoint(
     status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool, local_tier: Tier = Tier.MEMORY
-) -> Selection:
+) -> CheckpointSelection:
     """Select the checkpoint to restore, or decide that the job must wait for the store or fail.
 
     `reports` must contain one report per slot, sent after the ranks of the previous attempt exited.
@@ -130,7 +130,9 @@ def select_checkpoint(
     committed = status.last_committed
     extras = find_extras(reports)
 
-    def start_from(checkpoint: CheckpointId, source: str, refused: tuple[str, ...], note: str = "") -> Selection:
+    def start_from(
+        checkpoint: CheckpointId, source: str, refused: tuple[str, ...], note: str = ""
+    ) -> CheckpointSelection:
         if checkpoint not in extras:
             return _start_from(local_tier, checkpoint, source, refused, note)
         base = next((item for item in candidates if item < checkpoint and item not in extras), None)
@@ -145,7 +147,7 @@ def select_checkpoint(
         cause = run.message if run is not None and run.message else "pod 0 has not connected to it yet"
         reason = Reason.STORE_REFUSED if store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
         message = join_sentences(f"Training cannot resume until checkpoint storage is available: {cause}")
-        return Selection(verdict=Verdict.WAIT, reason=reason, message=message)
+        return CheckpointSelection(verdict=StartDecision.WAIT, reason=reason, message=message)
     newest = newest or next(reversed(candidates), None)
     refused = run.refused if run is not None else ()
     if newest is not None:
@@ -167,21 +169,23 @@ def select_checkpoint(
         summary = _describe_lost_checkpoints(status, run)
         details = _describe_restore_errors(status, run)
         message = f"{summary}, but no checkpoint can be restored. Details: {details}."
-        return Selection(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
+        return CheckpointSelection(verdict=StartDecision.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
     if (lost := status.last_checkpoint) is not None and not has_store:
         message = (
             f"Checkpoint {lost.step} is no longer in the checkpoint directory of every pod, and there is no"
             " checkpoint.path to restore it from. The script starts as its first attempt did."
         )
-        return Selection(verdict=Verdict.START, reason=Reason.CHECKPOINT_NOT_KEPT, message=message)
+        return CheckpointSelection(verdict=StartDecision.START, reason=Reason.CHECKPOINT_NOT_KEPT, message=message)
     if not has_store and local_tier is not Tier.DIRECTORY:
         verb = "Restarting" if status.parent is not None else "Starting"
         message = f"{verb} the custom script. The operator does not manage its checkpoints."
-        return Selection(verdict=Verdict.START, reason=Reason.STARTED, message=message)
+        return CheckpointSelection(verdict=StartDecision.START, reason=Reason.STARTED, message=message)
     if status.parent is not None:
         message = "No checkpoint is available yet. Restarting from step 0."
-        return Selection(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
-    return Selection(verdict=Verdict.START, reason=Reason.STARTED, message="Starting a new run from step 0.")
+        return CheckpointSelection(verdict=StartDecision.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
+    return CheckpointSelection(
+        verdict=StartDecision.START, reason=Reason.STARTED, message="Starting a new run from step 0."
+    )
 
 
 def _is_on_lineage(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
@@ -232,7 +236,7 @@ def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], no
 
 def _start_from(
     local_tier: Tier, checkpoint: CheckpointId, source: str, refused: tuple[str, ...], note: str = ""
-) -> Selection:
+) -> CheckpointSelection:
     if refused:
         note = f"Skipped unusable checkpoints: {'; '.join(refused)}"
     summary = f"Resuming from step {checkpoint.step} (from {source})."
@@ -241,4 +245,6 @@ def _start_from(
     elif local_tier is Tier.EXTRA:
         summary = f"Restoring the automatic save {checkpoint.step} from {source}."
     message = join_sentences(summary, note)
-    return Selection(verdict=Verdict.START, reason=Reason.RESTORING, message=message, checkpoint=checkpoint)
+    return CheckpointSelection(
+        verdict=StartDecision.START, reason=Reason.RESTORING, message=message, checkpoint=checkpoint
+    )

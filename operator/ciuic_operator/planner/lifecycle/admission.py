@@ -21,7 +21,7 @@ from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, is_outdated, list_quota_holders
-from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS, Outcome, assess_checkpoint
+from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS, StopResult, assess_checkpoint
 from ciuic_operator.pods.builder import termination_grace_seconds
 
 from .suspension import must_defer_change, release_pods
@@ -59,7 +59,7 @@ def handle_eviction(world: World) -> Plan | None:
 
 def _delete_remaining_pods(world: World, holders: list[Pod], reason: Reason, summary: str) -> Plan:
     """Delete the pods that a cleanup policy or a finalizer keeps running. The job's result does not change."""
-    if not world.job.deleting and assess_checkpoint(world, StopCause.FINISH).outcome is Outcome.PENDING:
+    if not world.job.deleting and assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING:
         return keep_state(world)
     actions: list[Action] = [
         DeletePod(name=pod.name, uid=pod.uid, message="the job is evicted") for pod in holders if not pod.deleting

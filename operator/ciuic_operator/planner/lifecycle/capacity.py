@@ -36,7 +36,7 @@ from ciuic_operator.model.status import has_started_before, parse_time, seconds_
 from ciuic_operator.model.world import RECONNECT_SECONDS, Job, Pod, World
 from ciuic_operator.planner.placement.spares import count_warm_spares
 from ciuic_operator.planner.recovery.drain import can_save_checkpoint
-from ciuic_operator.planner.stop import Obstacle, Outcome, assess_checkpoint, is_stopping_for, wait_for_checkpoint
+from ciuic_operator.planner.stop import Obstacle, StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
 RETRY_BACKOFF_SECONDS = (30.0, 600.0)
 MAX_JITTER = 0.5
@@ -103,11 +103,11 @@ def end_capacity_wait(world: World) -> Plan | None:
     if not is_shrink_due and not _is_release_due(world, wait):
         return None
     assessment = assess_checkpoint(world, StopCause.SHORTAGE)
-    if assessment.outcome is Outcome.SAVED:
+    if assessment.outcome is StopResult.SAVED:
         return _shrink_job(world, nodes) if nodes is not None else _release_pods(world, wait)
     if world.stale_agents or assessment.obstacle is Obstacle.SHARDS_MISSING:
         return None  # Other rules replace an unreachable pod, after which its shards no longer count.
-    if assessment.outcome is Outcome.PENDING:
+    if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(
             world, assessment, "The job lacks capacity and is about to shrink or release its pods."
         )
@@ -345,8 +345,8 @@ def finish_growth(world: World) -> Plan | None:
     message = f"Growing from {job.nodes} to {nodes} nodes."
     if nodes == job.nodes:
         message = f"Continuing on {nodes} nodes because the new pods are no longer ready."
-    if assessment.outcome is Outcome.PENDING:
+    if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, message)
-    if assessment.outcome is Outcome.IMPOSSIBLE:
+    if assessment.outcome is StopResult.IMPOSSIBLE:
         nodes, message = job.nodes, f"{assessment.message} Continuing on {job.nodes} nodes."
     return make_plan(world, _resize(world, nodes), State.RESTARTING, Reason.GROWING, message, urgent=True)

@@ -26,7 +26,7 @@ from ciuic_operator.model.world import World, find_saved_checkpoint
 from ciuic_operator.planner.checkpoints.resume import describe_finished_run
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
-from ciuic_operator.planner.stop import Outcome, assess_checkpoint
+from ciuic_operator.planner.stop import StopResult, assess_checkpoint
 
 EXIT_TIMEOUT_SECONDS = 30.0
 """An agent has this long to exit after its job finishes. Then its pod is deleted. Sidecars are stopped after this time."""
@@ -47,7 +47,7 @@ def clean_up_finished_job(world: World) -> Plan:
     job, status = world.job, world.job.status
     elapsed_seconds = seconds_since(status.completion_time, world.now)
     ttl, policy = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
-    is_uploading = assess_checkpoint(world, StopCause.FINISH).outcome is Outcome.PENDING
+    is_uploading = assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING
     actions: list[Action] = []
     if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
         actions.append(DeleteJob())

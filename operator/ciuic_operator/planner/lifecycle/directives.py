@@ -11,7 +11,7 @@ from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Outcome, Owner, Peer, Restore, RetentionPolicy
+from ciuic_api.wire.messages import AgentState, Directive, FinalState, LogPattern, Owner, Peer, Restore, RetentionPolicy
 from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.model.plan import Plan
@@ -214,7 +214,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         preflight_mode=job.spec.preflight.mode,
         interface=get_selected_interface(status),
         finish=finish,
-        outcome=Outcome(state=status.state, reason=status.reason or "", message=status.message or "")
+        outcome=FinalState(state=status.state, reason=status.reason or "", message=status.message or "")
         if job.has_store and (is_finished or status.state in (State.SUSPENDING, State.SUSPENDED))
         else None,
         step_origin=get_counting_origin(status),

@@ -25,7 +25,7 @@ from ciuic_operator.model.plan_builders import (
 from ciuic_operator.model.status import append_lineage_link, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import begin_resume
-from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint
+from ciuic_operator.planner.checkpoints.selection import StartDecision, merge_attempts, select_checkpoint
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
 from ciuic_operator.planner.recovery.warm_restart import choose_start
 
@@ -271,9 +271,9 @@ def _start_checked_ranks(world: World) -> Plan:
     if run is not None and run.store is StoreState.OK:
         status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
     selection = select_checkpoint(status, dict(reports), job.nodes, job.has_store, job.local_tier)
-    if selection.verdict == Verdict.FAIL:
+    if selection.verdict == StartDecision.FAIL:
         return fail_job(world, status, selection.reason, Notice(selection.message))
-    if selection.verdict == Verdict.WAIT:
+    if selection.verdict == StartDecision.WAIT:
         return make_blocked_plan(world, selection.reason, selection.message)
     restored = selection.checkpoint
     if selection.reason in (Reason.NO_CHECKPOINT_YET, Reason.CHECKPOINT_NOT_KEPT):

@@ -22,7 +22,7 @@ from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.placement.pods import get_termination_deadline
 from ciuic_operator.planner.recovery.fault_rules import find_rollback_request, record_rollback
-from ciuic_operator.planner.stop import POLICIES, Outcome, assess_checkpoint, wait_for_checkpoint
+from ciuic_operator.planner.stop import POLICIES, StopResult, assess_checkpoint, wait_for_checkpoint
 
 from .validation import find_spec_problem
 
@@ -59,13 +59,13 @@ def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | 
     world = world.with_status(clear_stall(world, status))
     assessment = assess_checkpoint(world, cause)
     remaining = [pod for pod in pods if not pod.deleting]
-    if remaining and assessment.outcome is Outcome.PENDING:
+    if remaining and assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, summary, state=State.SUSPENDING, reason=reason)
     message = join_sentences(summary, assessment.message, "Deleting the pods.")
     actions: tuple[Action, ...] = tuple(
         DeletePod(name=pod.name, uid=pod.uid, message=f"the job releases its pods ({cause})") for pod in remaining
     )
-    if remaining and assessment.outcome is Outcome.IMPOSSIBLE:
+    if remaining and assessment.outcome is StopResult.IMPOSSIBLE:
         actions += (EmitEvent(reason=reason, message=message, is_problem=True),)
     if not remaining:
         message = join_sentences(summary, f"Waiting for pod {pods[0].name} to terminate.")
@@ -87,7 +87,7 @@ def resume_job(world: World, cause: str = "") -> Plan:
     if status.state is State.SUSPENDING and status.ranks_started and len(world.current_pods) < world.job.nodes:
         # Some pods are already terminating, so what remains of the stop is a drain.
         assessment = assess_checkpoint(world, StopCause.DRAIN)
-        if assessment.outcome is Outcome.PENDING:
+        if assessment.outcome is StopResult.PENDING:
             return wait_for_checkpoint(world, assessment, "A pod is terminating.", reason=Reason.SUSPENDING)
     if status.attempt > 0:
         status = next_attempt(world, status)
@@ -121,7 +121,7 @@ def retry_failed_job(world: World) -> Plan | None:
     job, status = world.job, world.job.status
     if not _is_retry_pending(job):
         return None
-    if assess_checkpoint(world, StopCause.FINISH).outcome is Outcome.PENDING:
+    if assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING:
         return None
     # The job stays Failed until its pods are gone. In any other state, they could upload a snapshot of a diverged model.
     if not all(map(world.is_gone, world.pods)):

@@ -41,7 +41,7 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 from ciuic_operator.planner.stop import (
     Assessment,
     Obstacle,
-    Outcome,
+    StopResult,
     assess_checkpoint,
     wait_for_checkpoint,
 )
@@ -111,7 +111,7 @@ def flush_terminating_pods(world: World) -> Plan | None:
 
 def _delay_replacement(world: World, assessment: Assessment, pods: Sequence[Pod]) -> Plan | None:
     """Return a plan that waits for an upload before `pods` are replaced, or None if waiting cannot help."""
-    if assessment.outcome is Outcome.PENDING:
+    if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, f"Pod {pods[0].name} is about to be replaced.")
     unhealthy = next((pod for pod in pods if is_pod_unhealthy(world, pod)), None)
     if assessment.obstacle is not Obstacle.STORE_FAILING or unhealthy is None:
@@ -155,7 +155,7 @@ def replace_idle_pods(world: World, pods: Sequence[Pod], cause: str) -> Plan | N
     assessment = assess_checkpoint(world, StopCause.REPLACEMENT, pods)
     if (plan := _delay_replacement(world, assessment, pods)) is not None:
         return plan
-    if assessment.outcome is Outcome.IMPOSSIBLE:  # Pods that can still run ranks are kept for one more attempt.
+    if assessment.outcome is StopResult.IMPOSSIBLE:  # Pods that can still run ranks are kept for one more attempt.
         pods = [pod for pod in pods if pod.node is None or is_pod_unhealthy(world, pod)]
     if not pods:
         return None

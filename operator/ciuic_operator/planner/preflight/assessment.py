@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from ciuic_api.status.preflight import MAX_ENTRIES, MAX_TABLE_ROWS, PreflightFinding, PreflightStatus, RankVariable
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables
-from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Finding, Preflight, Severity, apply_mode
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight, PreflightProblem, Severity, apply_mode
 from ciuic_operator.model.world import World
 
-from .benchmark import Outcome, evaluate_benchmark
+from .benchmark import BenchmarkProgress, evaluate_benchmark
 from .facts import compare_facts, describe_pods
-from .interfaces import Selection, select_interface
+from .interfaces import NetworkSelection, select_interface
 
 DEGRADED_RATIO = 0.25
 """A replacement pod causes a warning if it reduces the throughput to less than this fraction."""
@@ -23,10 +23,10 @@ class Assessment:
     """The preflight results so far, and the measurements that are still needed."""
 
     status: PreflightStatus
-    selection: Selection
-    benchmark: Outcome
-    errors: Sequence[Finding]
-    node_errors: Mapping[int, Finding]
+    selection: NetworkSelection
+    benchmark: BenchmarkProgress
+    errors: Sequence[PreflightProblem]
+    node_errors: Mapping[int, PreflightProblem]
 
 
 def assess_pods(world: World) -> Assessment:
@@ -37,7 +37,7 @@ def assess_pods(world: World) -> Assessment:
     for slot, error in rdma_errors.items():
         others = [finding for finding in results[slot].findings if finding.code != error.code]
         results[slot] = replace(results[slot], findings=(error, *others))
-    selection, findings = Selection(), _merge_pod_findings(world, results)
+    selection, findings = NetworkSelection(), _merge_pod_findings(world, results)
     if spec.network.interface == AUTO:
         selection = select_interface(results, [report.boot for report in world.reports.values()], previous.interface)
         findings += _check_selection(selection, previous)
@@ -47,7 +47,7 @@ def assess_pods(world: World) -> Assessment:
     findings = list(apply_mode((*findings, *comparison.findings), spec.preflight.mode))
     errors = [finding for finding in findings if finding.severity is Severity.ERROR]
     interface = selection.members[0].name if selection.members else None
-    benchmark = Outcome()
+    benchmark = BenchmarkProgress()
     if spec.preflight.benchmark and not errors and not selection.pending:
         benchmark = evaluate_benchmark(world, results, interface or "")
     findings = [*benchmark.slow.values(), *benchmark.failures, *findings]
@@ -78,7 +78,7 @@ def assess_pods(world: World) -> Assessment:
     )
 
 
-def _find_mixed_transports(results: Sequence[Preflight]) -> dict[int, Finding]:
+def _find_mixed_transports(results: Sequence[Preflight]) -> dict[int, PreflightProblem]:
     """Return an error for each slot without RDMA if other slots have it, because NCCL could not connect them."""
     errors = {
         slot: replace(finding, severity=Severity.ERROR)
@@ -89,9 +89,9 @@ def _find_mixed_transports(results: Sequence[Preflight]) -> dict[int, Finding]:
     return errors if len(errors) < len(results) else {}
 
 
-def _merge_pod_findings(world: World, results: Sequence[Preflight]) -> list[Finding]:
+def _merge_pod_findings(world: World, results: Sequence[Preflight]) -> list[PreflightProblem]:
     """Return one finding for each code and severity, which names the pods that reported it."""
-    groups: dict[tuple[str, Severity], dict[int, Finding]] = {}
+    groups: dict[tuple[str, Severity], dict[int, PreflightProblem]] = {}
     for slot, result in enumerate(results):
         for finding in result.findings[:MAX_TABLE_ROWS]:
             groups.setdefault((finding.code, finding.severity), {}).setdefault(slot, finding)
@@ -102,7 +102,7 @@ def _merge_pod_findings(world: World, results: Sequence[Preflight]) -> list[Find
     return merged
 
 
-def _check_selection(selection: Selection, previous: PreflightStatus) -> list[Finding]:
+def _check_selection(selection: NetworkSelection, previous: PreflightStatus) -> list[PreflightProblem]:
     if selection.pending:
         return []
     reasons = "; ".join(f"{entry.name}: {entry.reason}" for entry in selection.candidates)
@@ -111,12 +111,12 @@ def _check_selection(selection: Selection, previous: PreflightStatus) -> list[Fi
         remedy = "allow TCP on all ports between the job's pods in firewalls and NetworkPolicies"
         # If earlier pods were connected, a node is at fault. Partition detection finds it once the ranks have started.
         severity = Severity.WARNING if previous.peak_megabits_per_second else Severity.ERROR
-        return [Finding(code="InterfaceUnreachable", message=message, remedy=remedy, severity=severity)]
+        return [PreflightProblem(code="InterfaceUnreachable", message=message, remedy=remedy, severity=severity)]
     speed, peak = selection.candidates[0].megabits_per_second, previous.peak_megabits_per_second
     if speed < DEGRADED_RATIO * peak:
         message = f"the best network reaches {speed} Mbit/s, but earlier pods reached {peak} Mbit/s ({reasons})"
         remedy = "repair the network of the newest pod's node, or exclude it with `kubectl deepseek avoid-node`"
-        return [Finding(code="InterfaceDegraded", message=message, remedy=remedy, severity=Severity.WARNING)]
+        return [PreflightProblem(code="InterfaceDegraded", message=message, remedy=remedy, severity=Severity.WARNING)]
     return []
 
 

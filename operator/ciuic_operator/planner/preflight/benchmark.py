@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from statistics import median_high
 
 from ciuic_api.status.preflight import MAX_ENTRIES, BenchmarkSummary, NodeSpeed
-from ciuic_api.wire.preflight import BenchmarkRequest, BenchmarkResult, Finding, Preflight, Severity
+from ciuic_api.wire.preflight import BenchmarkRequest, BenchmarkResult, Preflight, PreflightProblem, Severity
 from ciuic_operator.model.world import World
 
 from .facts import describe_pods
@@ -21,13 +21,13 @@ _REMEDY = "repair the node, or exclude it with `kubectl deepseek avoid-node`"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class BenchmarkProgress:
     """Either the benchmarks that must run next, by slot, or the evaluation of all results."""
 
     requests: Mapping[int, BenchmarkRequest] = field(default_factory=dict)
     summary: BenchmarkSummary | None = None
-    slow: Mapping[int, Finding] = field(default_factory=dict)
-    failures: tuple[Finding, ...] = ()
+    slow: Mapping[int, PreflightProblem] = field(default_factory=dict)
+    failures: tuple[PreflightProblem, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -45,14 +45,14 @@ class _Pair:
         return min(result.megabits_per_second for result in self.results.values())
 
 
-def evaluate_benchmark(world: World, results: Sequence[Preflight], interface: str) -> Outcome:
+def evaluate_benchmark(world: World, results: Sequence[Preflight], interface: str) -> BenchmarkProgress:
     """Return the next benchmark of each idle pod, or the slow pods once all pairs have finished."""
     pairs = _list_pairs(world, results, interface)
     if requests := _schedule_pairs(world, results, pairs):
-        return Outcome(requests=requests)
+        return BenchmarkProgress(requests=requests)
     pods = world.current_pods
     failures = tuple(
-        Finding(
+        PreflightProblem(
             code="BenchmarkFailed",
             message=f"the benchmark failed in {describe_pods([pods[slot] for slot in pair.slots])}: {pair.error}",
             remedy="check that the image's Python can import torch, and that the pods can reach each other",
@@ -63,7 +63,7 @@ def evaluate_benchmark(world: World, results: Sequence[Preflight], interface: st
     )[:2]
     succeeded = [pair for pair in pairs if not pair.error]
     if not succeeded:
-        return Outcome(failures=failures)
+        return BenchmarkProgress(failures=failures)
     gigaflops: dict[int, float] = {}
     bandwidths: dict[int, int] = {}
     for pair in succeeded:
@@ -88,7 +88,7 @@ def evaluate_benchmark(world: World, results: Sequence[Preflight], interface: st
             for slot in slowest
         ),
     )
-    return Outcome(summary=summary, slow=slow, failures=failures)
+    return BenchmarkProgress(summary=summary, slow=slow, failures=failures)
 
 
 def _sum_port_rates(results: Sequence[Preflight], ranks: int) -> int:
@@ -129,7 +129,7 @@ def _schedule_pairs(world: World, results: Sequence[Preflight], pairs: list[_Pai
     return requests
 
 
-def _find_slow_devices(world: World, gigaflops: Mapping[int, float]) -> dict[int, Finding]:
+def _find_slow_devices(world: World, gigaflops: Mapping[int, float]) -> dict[int, PreflightProblem]:
     training = world.job.spec.training
     if training is not None and training.rank_weights is not None:
         return {}  # The job expects devices of different speeds.
@@ -143,7 +143,7 @@ def _find_slow_devices(world: World, gigaflops: Mapping[int, float]) -> dict[int
     }
 
 
-def _find_slow_links(world: World, pairs: Sequence[_Pair]) -> dict[int, Finding]:
+def _find_slow_links(world: World, pairs: Sequence[_Pair]) -> dict[int, PreflightProblem]:
     """Return the pods that are slow with both partners. A failed benchmark has a bandwidth of 0."""
     count, pods = len(pairs), world.current_pods
     if count < 3:
@@ -168,6 +168,6 @@ def _find_slow_links(world: World, pairs: Sequence[_Pair]) -> dict[int, Finding]
     }
 
 
-def _build_finding(world: World, slot: int, code: str, problem: str) -> Finding:
+def _build_finding(world: World, slot: int, code: str, problem: str) -> PreflightProblem:
     message = f"pod {describe_pods([world.current_pods[slot]])} {problem}"
-    return Finding(code=code, message=message, remedy=_REMEDY, severity=Severity.WARNING)
+    return PreflightProblem(code=code, message=message, remedy=_REMEDY, severity=Severity.WARNING)

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from ciuic_api.plurals import format_count
 from ciuic_api.status.preflight import ComparedFact
-from ciuic_api.wire.preflight import Finding, GpuFact, Severity
+from ciuic_api.wire.preflight import GpuFact, PreflightProblem, Severity
 from ciuic_operator.model.status import has_started_before
 from ciuic_operator.model.world import Pod, World
 
@@ -27,8 +27,8 @@ _RULES = {
 
 class Comparison(NamedTuple):
     rows: tuple[ComparedFact, ...]
-    findings: tuple[Finding, ...]
-    node_errors: Mapping[int, Finding]
+    findings: tuple[PreflightProblem, ...]
+    node_errors: Mapping[int, PreflightProblem]
     """The errors that moving a pod to another node can fix, by slot."""
 
 
@@ -65,7 +65,7 @@ def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Compa
             severity, remedy = Severity.WARNING, _PIN
         differences = " and ".join(f"{value} in {describe_pods(pods)}" for value, pods in others)
         message = f"{name} is {differences}, but {common} in {format_count(len(majority), 'other pod')}"
-        findings.append(Finding(code=code, message=message, remedy=remedy, severity=severity))
+        findings.append(PreflightProblem(code=code, message=message, remedy=remedy, severity=severity))
         if name == "MTU" and severity is Severity.ERROR:
             node_errors = {pod.slot: findings[-1] for _, pods in others for pod in pods}
     return Comparison(tuple(rows), tuple(findings), node_errors)

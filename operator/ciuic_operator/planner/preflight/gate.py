@@ -14,7 +14,7 @@ from ciuic_api.status.job import ExclusionReason, JobStatus
 from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_api.wire.preflight import Finding, GpuFact, Interface, Preflight, PreflightMode, Severity
+from ciuic_api.wire.preflight import GpuFact, Interface, Preflight, PreflightMode, PreflightProblem, Severity
 from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.messages import join_sentences
@@ -30,7 +30,7 @@ from ciuic_operator.planner.placement.node_exclusion import (
 )
 from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.recovery.escalation import escalate, is_on_every_node
-from ciuic_operator.planner.stop import Outcome, assess_checkpoint, wait_for_checkpoint
+from ciuic_operator.planner.stop import StopResult, assess_checkpoint, wait_for_checkpoint
 
 from .assessment import Assessment, assess_pods
 
@@ -149,7 +149,7 @@ def handle_unhealthy_pods(world: World) -> Plan | None:
     return handle_failed_checks(world, failed) if failed else _handle_broken_gpu(world)
 
 
-def handle_failed_checks(world: World, failed: Mapping[int, Finding]) -> Plan:
+def handle_failed_checks(world: World, failed: Mapping[int, PreflightProblem]) -> Plan:
     """Move the first of the failed slots to another node, or wait for the user if the spec may be the cause."""
     slot, problem = next(iter(failed.items()))
     is_image_mismatch = problem.code == DRIVER_TOO_OLD.name
@@ -198,9 +198,9 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
         return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, message)
     assessment = assess_checkpoint(world, StopCause.REPLACEMENT, (pod,))
     message = f"{summary} The pod is not replaced yet because it holds a newer checkpoint than the store."
-    if assessment.outcome is Outcome.PENDING:
+    if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, message, reason=Reason.PREFLIGHT_FAILED)
-    if assessment.outcome is Outcome.IMPOSSIBLE and is_store_stale(world):
+    if assessment.outcome is StopResult.IMPOSSIBLE and is_store_stale(world):
         return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, message)
     failed = list_recent_exclusions(world, startup_wait_seconds(world), ExclusionReason.PREFLIGHT_FAILED)
     if len(failed) >= MAX_NODE_CHANGES and pod_age_seconds(world, pod) < startup_wait_seconds(world):

@@ -15,7 +15,7 @@ CPU_BOUND_MEGABITS_PER_SECOND = 8000
 
 
 @dataclass(frozen=True, kw_only=True)
-class Selection:
+class NetworkSelection:
     """The selected network and the probes on which the selection is based."""
 
     probes: Mapping[int, tuple[ProbeTarget, ...]] = field(default_factory=dict)
@@ -38,7 +38,9 @@ class _Network:
         return min(member.link_megabits_per_second for member in self.members)
 
 
-def select_interface(results: Sequence[Preflight], boots: Sequence[str], previous: str | None = None) -> Selection:
+def select_interface(
+    results: Sequence[Preflight], boots: Sequence[str], previous: str | None = None
+) -> NetworkSelection:
     """Select the fastest network that connects all pods. The sequences are indexed by slot, and `previous` wins a tie."""
     networks = _list_networks(results)
     probes: dict[int, tuple[ProbeTarget, ...]] = {}
@@ -57,7 +59,7 @@ def select_interface(results: Sequence[Preflight], boots: Sequence[str], previou
                 network.rejection = f"pod {slot} cannot reach pod {peer} at {host}"
         network.megabits_per_second = min(speeds)
     if any(target not in measured for targets in probes.values() for target in targets):
-        return Selection(probes=probes, pending=True)
+        return NetworkSelection(probes=probes, pending=True)
     best = _choose_network([network for network in networks if not network.rejection], previous)
     reason = "the fastest network that connects all pods" if len(results) > 1 else "the job has only one pod"
     candidates = tuple(
@@ -70,7 +72,7 @@ def select_interface(results: Sequence[Preflight], boots: Sequence[str], previou
         )
         for network in sorted(networks, key=lambda network: network is not best)
     )
-    return Selection(probes=probes, members=tuple(best.members) if best else (), candidates=candidates)
+    return NetworkSelection(probes=probes, members=tuple(best.members) if best else (), candidates=candidates)
 
 
 def _list_networks(results: Sequence[Preflight]) -> list[_Network]:

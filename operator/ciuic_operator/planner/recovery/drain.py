@@ -30,7 +30,7 @@ from ciuic_operator.planner.placement.spares import (
 )
 from ciuic_operator.planner.stop import (
     STARTUP_PHASES,
-    Outcome,
+    StopResult,
     assess_checkpoint,
     get_step_seconds,
     list_attempt_pods,
@@ -52,7 +52,7 @@ def drain_pods(world: World) -> Plan | None:
     if pod is None:
         return None
     assessment = assess_checkpoint(world, StopCause.DRAIN)
-    if assessment.outcome is Outcome.PENDING:
+    if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, pod.describe(with_remedy=False), pod=pod)
     if recorded is None:
         return None  # There was never anything to wait for, so this is an ordinary failure.

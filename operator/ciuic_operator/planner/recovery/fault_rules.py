@@ -20,7 +20,7 @@ from ciuic_api.status.job import JobStatus, PendingRollback, State
 from ciuic_api.wire.messages import Launch, Rollback
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
-from ciuic_operator.diagnosis.log_rules import Finding, find_matches, find_missing_lines, requires_action
+from ciuic_operator.diagnosis.log_rules import LogMatch, find_matches, find_missing_lines, requires_action
 from ciuic_operator.diagnosis.peers import blame_peer
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan import DeletePod, Plan
@@ -201,7 +201,7 @@ def apply_log_rules(world: World) -> Plan | None:
     return _apply_action(world, missing) if missing is not None else None
 
 
-def _apply_action(world: World, finding: Finding) -> Plan:
+def _apply_action(world: World, finding: LogMatch) -> Plan:
     status, uri, known_seconds = world.job.status, None, 0.0
     if finding.rule.expects_line or finding.rule in BUILTIN_RULES:
         status, diagnostics = collect_diagnostics(world)

@@ -18,7 +18,7 @@ from ciuic_operator.diagnosis import gpu_faults, gpu_usage, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
 from ciuic_operator.diagnosis.hang_detection import (
     Stall,
-    Verdict,
+    StallAssessment,
     assess_stall,
     describe_ended_rank,
     find_stall,
@@ -192,7 +192,7 @@ def _describe_stall(world: World, stall: Stall) -> str:
     return " ".join(filter(None, sentences))
 
 
-def _describe_verdict(verdict: Verdict) -> str:
+def _describe_verdict(verdict: StallAssessment) -> str:
     """Explain why a stall is not treated as a hang yet."""
     suspect, evidence = verdict.suspect, "Stack traces show no suspect rank."
     if suspect is not None and suspect.rank is not None:

@@ -23,7 +23,7 @@ from ciuic_api.signatures import GPU_ACCESS_LOST
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.model.receivers import ReceiverType
 from ciuic_operator.outputs.alerts.formats import FORMATS
-from ciuic_operator.outputs.alerts.formats.http import Outcome, Request, Response
+from ciuic_operator.outputs.alerts.formats.http import DeliveryStatus, Request, Response
 from ciuic_operator.outputs.alerts.formats.truncation import escape_markdown, truncate_utf8
 from ciuic_operator.outputs.alerts.model import Message
 from ciuic_operator.outputs.alerts.redaction import Secrets, redact, validate_secrets
@@ -229,38 +229,38 @@ class TestAlertmanager:
 
 
 RESPONSES = [
-    (ReceiverType.WECOM, 200, '{"errcode":0,"errmsg":"ok"}', Outcome.SENT),
-    (ReceiverType.WECOM, 200, '{"errcode":45009,"errmsg":"api freq out of limit"}', Outcome.RETRY),
-    (ReceiverType.WECOM, 200, '{"errcode":93000,"errmsg":"invalid webhook url"}', Outcome.REJECTED),
-    (ReceiverType.WECOM, 200, "<html>please log in</html>", Outcome.RETRY),
-    (ReceiverType.WECOM, 200, "", Outcome.RETRY),
-    (ReceiverType.WECOM, 200, "[" * 4096, Outcome.RETRY),
-    (ReceiverType.WECOM, 502, "bad gateway", Outcome.RETRY),
-    (ReceiverType.WECOM, 502, '{"errcode":50000,"errmsg":"bad gateway"}', Outcome.RETRY),
-    (ReceiverType.DINGTALK, 200, '{"errcode":0}', Outcome.SENT),
-    (ReceiverType.DINGTALK, 200, '{"errcode":130101,"errmsg":"send too fast"}', Outcome.RETRY),
-    (ReceiverType.DINGTALK, 200, '{"errcode":310000,"errmsg":"sign not match"}', Outcome.REJECTED),
-    (ReceiverType.FEISHU, 200, '{"code":0,"msg":"success"}', Outcome.SENT),
-    (ReceiverType.FEISHU, 200, '{"StatusCode":0,"StatusMessage":"success"}', Outcome.SENT),
-    (ReceiverType.FEISHU, 200, '{"code":11232,"msg":"frequency"}', Outcome.RETRY),
-    (ReceiverType.FEISHU, 400, '{"code":19021,"msg":"sign match fail"}', Outcome.REJECTED),
-    (ReceiverType.FEISHU, 429, '{"code":99991400,"msg":"request trigger frequency limit"}', Outcome.RETRY),
-    (ReceiverType.SLACK, 200, "ok", Outcome.SENT),
-    (ReceiverType.SLACK, 429, "rate_limited", Outcome.RETRY),
-    (ReceiverType.SLACK, 403, "invalid_token", Outcome.REJECTED),
-    (ReceiverType.WEBHOOK, 204, "", Outcome.SENT),
-    (ReceiverType.WEBHOOK, 302, "", Outcome.REJECTED),
-    (ReceiverType.WEBHOOK, 408, "", Outcome.RETRY),
-    (ReceiverType.ALERTMANAGER, 200, "", Outcome.SENT),
-    (ReceiverType.ALERTMANAGER, 400, "start time must be before end time", Outcome.REJECTED),
-    (ReceiverType.ALERTMANAGER, 500, "", Outcome.RETRY),
+    (ReceiverType.WECOM, 200, '{"errcode":0,"errmsg":"ok"}', DeliveryStatus.SENT),
+    (ReceiverType.WECOM, 200, '{"errcode":45009,"errmsg":"api freq out of limit"}', DeliveryStatus.RETRY),
+    (ReceiverType.WECOM, 200, '{"errcode":93000,"errmsg":"invalid webhook url"}', DeliveryStatus.REJECTED),
+    (ReceiverType.WECOM, 200, "<html>please log in</html>", DeliveryStatus.RETRY),
+    (ReceiverType.WECOM, 200, "", DeliveryStatus.RETRY),
+    (ReceiverType.WECOM, 200, "[" * 4096, DeliveryStatus.RETRY),
+    (ReceiverType.WECOM, 502, "bad gateway", DeliveryStatus.RETRY),
+    (ReceiverType.WECOM, 502, '{"errcode":50000,"errmsg":"bad gateway"}', DeliveryStatus.RETRY),
+    (ReceiverType.DINGTALK, 200, '{"errcode":0}', DeliveryStatus.SENT),
+    (ReceiverType.DINGTALK, 200, '{"errcode":130101,"errmsg":"send too fast"}', DeliveryStatus.RETRY),
+    (ReceiverType.DINGTALK, 200, '{"errcode":310000,"errmsg":"sign not match"}', DeliveryStatus.REJECTED),
+    (ReceiverType.FEISHU, 200, '{"code":0,"msg":"success"}', DeliveryStatus.SENT),
+    (ReceiverType.FEISHU, 200, '{"StatusCode":0,"StatusMessage":"success"}', DeliveryStatus.SENT),
+    (ReceiverType.FEISHU, 200, '{"code":11232,"msg":"frequency"}', DeliveryStatus.RETRY),
+    (ReceiverType.FEISHU, 400, '{"code":19021,"msg":"sign match fail"}', DeliveryStatus.REJECTED),
+    (ReceiverType.FEISHU, 429, '{"code":99991400,"msg":"request trigger frequency limit"}', DeliveryStatus.RETRY),
+    (ReceiverType.SLACK, 200, "ok", DeliveryStatus.SENT),
+    (ReceiverType.SLACK, 429, "rate_limited", DeliveryStatus.RETRY),
+    (ReceiverType.SLACK, 403, "invalid_token", DeliveryStatus.REJECTED),
+    (ReceiverType.WEBHOOK, 204, "", DeliveryStatus.SENT),
+    (ReceiverType.WEBHOOK, 302, "", DeliveryStatus.REJECTED),
+    (ReceiverType.WEBHOOK, 408, "", DeliveryStatus.RETRY),
+    (ReceiverType.ALERTMANAGER, 200, "", DeliveryStatus.SENT),
+    (ReceiverType.ALERTMANAGER, 400, "start time must be before end time", DeliveryStatus.REJECTED),
+    (ReceiverType.ALERTMANAGER, 500, "", DeliveryStatus.RETRY),
 ]
 
 
 @pytest.mark.parametrize(("kind", "status", "text", "outcome"), RESPONSES)
-def test_response_is_classified(kind: ReceiverType, status: int, text: str, outcome: Outcome) -> None:
+def test_response_is_classified(kind: ReceiverType, status: int, text: str, outcome: DeliveryStatus) -> None:
     result = FORMATS[kind].check_response(Response(status=status, body=text))
-    assert result.outcome is outcome and bool(result.error) is (outcome is not Outcome.SENT)
+    assert result.outcome is outcome and bool(result.error) is (outcome is not DeliveryStatus.SENT)
 
 
 class TestLocales:

@@ -12,7 +12,7 @@ from ciuic_api.signatures import FABRIC_MANAGER_DOWN
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.wire.messages import GpuFault
-from ciuic_api.wire.preflight import BenchmarkResult, Finding, Interface, Preflight, Probe
+from ciuic_api.wire.preflight import BenchmarkResult, Interface, Preflight, PreflightProblem, Probe
 from ciuic_operator.diagnosis.faults import find_gpu_faults
 from ciuic_operator.model.plan import DeletePod
 from ciuic_operator.model.status import update_status
@@ -105,7 +105,7 @@ def test_moved_tag_blocks_recovery_only_if_training_libraries_differ(fact: str, 
 
 def test_oversized_results_are_truncated() -> None:
     texts = [f"{index}" * 3000 for index in range(50)]
-    findings = tuple(Finding(code=text, message=text, remedy=text) for text in texts)
+    findings = tuple(PreflightProblem(code=text, message=text, remedy=text) for text in texts)
     result = plan(build_world([Preflight(findings=findings, facts=dict.fromkeys(texts, "x" * 999))] * 2)).status
     assert len(list_codes(result)) == 8 and len(result.model_dump_json(exclude_none=True)) < 20_000
 

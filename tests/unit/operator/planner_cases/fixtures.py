@@ -11,7 +11,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, Quarantined, RestartCounts
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import LogObservation, PeerHealth, Report, Tier
-from ciuic_api.wire.preflight import Finding
+from ciuic_api.wire.preflight import PreflightProblem
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.model.plan import CreatePod, DeletePod, EmitEvent, Plan
 from ciuic_operator.model.world import Node, Pod, World
@@ -191,7 +191,7 @@ def preflight_world(
 ) -> World:
     """Build a world in which `slots` fail preflight. `free` adds a free node, and `new` makes the pods newly created."""
     advice = "available interfaces: eth0, lo; apply the job again with another"
-    down = Finding(code=code, message="network.interface ib0 is down", remedy=advice)
+    down = PreflightProblem(code=code, message="network.interface ib0 is down", remedy=advice)
     reports = {slot: quiesced_report(slot, 2, **fields) for slot in (0, 1)}
     reports |= {slot: quiesced_report(slot, 2, preflight=Preflight(findings=(down,)), **fields) for slot in slots}
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}

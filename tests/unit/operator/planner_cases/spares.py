@@ -5,7 +5,7 @@ from typing import Any
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import GpuFault, Report
-from ciuic_api.wire.preflight import Finding
+from ciuic_api.wire.preflight import PreflightProblem
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan, PromoteSpare
 from ciuic_operator.model.world import Node, Pod, World
 from tests.support.builders import (
@@ -37,7 +37,7 @@ from tests.unit.operator.planner_cases.fixtures import (
 
 LOST = pod(1, 1, deleting=True)
 GPU_LOST = GpuFault(gpu=0, xid=79)
-FAILED_PREFLIGHT = Preflight(findings=(Finding(code="Shm", message="/dev/shm is full", remedy=""),))
+FAILED_PREFLIGHT = Preflight(findings=(PreflightProblem(code="Shm", message="/dev/shm is full", remedy=""),))
 
 
 def spare(incarnation: int, **fields: Any) -> Pod:

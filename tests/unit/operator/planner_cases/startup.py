@@ -5,7 +5,7 @@ from dataclasses import replace
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import UploadState
-from ciuic_api.wire.preflight import Finding
+from ciuic_api.wire.preflight import PreflightProblem
 from tests.support.builders import (
     PODS,
     Owner,
@@ -352,7 +352,11 @@ CASES: tuple[Case, ...] = (
                     1,
                     1,
                     preflight=Preflight(
-                        findings=(Finding(code="Interface", message="ib0 does not exist", remedy="there are eth0, lo"),)
+                        findings=(
+                            PreflightProblem(
+                                code="Interface", message="ib0 does not exist", remedy="there are eth0, lo"
+                            ),
+                        )
                     ),
                 ),
             },

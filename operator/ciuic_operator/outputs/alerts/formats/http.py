@@ -21,7 +21,7 @@ class Response:
     retry_after_seconds: float = 0.0
 
 
-class Outcome(Enum):
+class DeliveryStatus(Enum):
     SENT = "sent"
     RETRY = "later"
     REJECTED = "refused"
@@ -29,12 +29,12 @@ class Outcome(Enum):
 
 @dataclass(frozen=True)
 class DeliveryResult:
-    outcome: Outcome
+    outcome: DeliveryStatus
     error: str = ""
     """The error text includes the untruncated response, because truncation could hide a secret from redaction."""
 
 
-SENT = DeliveryResult(Outcome.SENT)
+SENT = DeliveryResult(DeliveryStatus.SENT)
 
 
 def encode_json(body: Any) -> bytes:
@@ -47,7 +47,8 @@ def check_http_status(response: Response) -> DeliveryResult:
         return SENT
     error = f"HTTP {response.status}: {' '.join(response.body.split())}".rstrip(": ")
     return DeliveryResult(
-        Outcome.RETRY if response.status in (408, 429) or response.status >= 500 else Outcome.REJECTED, error
+        DeliveryStatus.RETRY if response.status in (408, 429) or response.status >= 500 else DeliveryStatus.REJECTED,
+        error,
     )
 
 
@@ -64,12 +65,12 @@ def check_error_code(
     if not isinstance(code, int):
         # A 200 from a proxy or login page does not prove delivery.
         missing_code = DeliveryResult(
-            Outcome.RETRY, f"no {code_names[0]} in the response: {' '.join(response.body.split())}"
+            DeliveryStatus.RETRY, f"no {code_names[0]} in the response: {' '.join(response.body.split())}"
         )
-        return by_status if by_status.outcome is not Outcome.SENT else missing_code
+        return by_status if by_status.outcome is not DeliveryStatus.SENT else missing_code
     if code == 0:
         return by_status
     error = f"{code_names[0]} {code}: {' '.join(response.body.split())}"
     # A gateway in front of the bot may return its own error codes.
-    retryable = code in retryable_codes or by_status.outcome is Outcome.RETRY
-    return DeliveryResult(Outcome.RETRY if retryable else Outcome.REJECTED, error)
+    retryable = code in retryable_codes or by_status.outcome is DeliveryStatus.RETRY
+    return DeliveryResult(DeliveryStatus.RETRY if retryable else DeliveryStatus.REJECTED, error)
