@@ -1770,7 +1770,7 @@ spec:
                     - Warn
                   automaticSaves:
                     type: object
-                    description: Extra saves between those of a `command`, which limit the work that a crash loses. They stay
+                    description: Automatic saves between those of a `command`, which limit the work that a crash loses. They stay
                       in the memory or on the disk of the pods, and need a supported framework.
                     properties:
                       enabled:
@@ -3078,7 +3078,7 @@ spec:
                       attempt:
                         type: integer
                         description: The attempt that wrote the checkpoint.
-                  isExtra:
+                  isAutomatic:
                     type: boolean
                     description: Whether that checkpoint is an automatic save, which is outside the script's directory.
                   base:
@@ -3745,7 +3745,7 @@ spec:
                             maxLength: 512
                       automatic:
                         type: object
-                        description: The extra saves between the script's own. Absent if they are turned off or no step has
+                        description: The automatic saves between the script's own. Absent if they are turned off or no step has
                           completed yet.
                         properties:
                           intervalSeconds:
@@ -3849,7 +3849,7 @@ spec:
                           type: string
                           description: The error that prevented the checkpoint from being restored.
                           maxLength: 512
-                        isExtra:
+                        isAutomatic:
                           type: boolean
                           description: Whether it is an automatic save of a script.
                   storeLimitation:

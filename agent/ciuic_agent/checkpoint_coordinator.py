@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
+from ciuic_agent.automatic_saves.source import AutomaticSaveSource
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.outputs import OutputUploader
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
@@ -20,8 +22,6 @@ from ciuic_agent.checkpoints.snapshots import PeerReader, SnapshotSource, TierLa
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending, UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.directories.requests import SaveRequester
-from ciuic_agent.extra_saves.source import ExtraSource
-from ciuic_agent.extra_saves.storage import ExtraStorage
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.handoff import HandoffReceiver
 from ciuic_agent.peers.heartbeat import PeerMonitor
@@ -103,14 +103,14 @@ class CheckpointCoordinator:
                 locate_peer=self._locate_peer,
             )
             return snapshots, pod.launcher
-        # Even without automatic saves, the store may have an extra save from before they were turned off.
-        storage = ExtraStorage(pod.config, pod.launcher.memory_dir, pod.launcher.disk_dir)
+        # Even without automatic saves, the store may have an automatic save from before they were turned off.
+        storage = AutomaticSaveStorage(pod.config, pod.launcher.memory_dir, pod.launcher.disk_dir)
         loop = asyncio.get_running_loop()
 
         def handle_packed() -> None:
             loop.call_soon_threadsafe(self.handle_checkpoint_written)
 
-        files = ExtraSource(
+        files = AutomaticSaveSource(
             pod.config,
             self.store,
             storage,
@@ -201,10 +201,10 @@ class CheckpointCoordinator:
         """Return the checkpoints of which this pod has its own part, without verifying them."""
         return self._source.list_local()
 
-    def list_extras(self) -> tuple[CheckpointId, ...]:
-        """Return the extra saves of which this pod holds any part. A script with a directory hands off nothing else."""
+    def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
+        """Return the automatic saves of which this pod holds any part. A script with a directory hands off nothing else."""
         received = self.handoff.received if self._pod.config.capabilities.has_checkpoint_directory else ()
-        return tuple(dict.fromkeys((*self._source.list_extras(), *received)))
+        return tuple(dict.fromkeys((*self._source.list_automatic_saves(), *received)))
 
     def is_settled(self) -> bool:
         """Return whether `list_local` covers everything that the ranks have written."""

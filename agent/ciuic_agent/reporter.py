@@ -67,7 +67,7 @@ class Reporter:
             command_idle_seconds=ranks.measure_command_idle_seconds(now),
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),
-            extra_checkpoints=checkpoints.list_extras(),
+            automatic_checkpoints=checkpoints.list_automatic_saves(),
             is_collecting=is_collecting,
             nodes=pod.launcher.nodes if pod.config.min_nodes else 0,
             handoff_slot=checkpoints.handoff.slot,

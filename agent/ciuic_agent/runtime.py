@@ -39,10 +39,10 @@ from ciuic.ipc import messages
 from ciuic_agent import log, supervisor
 from ciuic_agent.archiver import Archiver
 from ciuic_agent.attempt_runner import AttemptRunner
+from ciuic_agent.automatic_saves.storage import record_ordered_restart
 from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.container import TERMINATION_LOG, report_fatal_error
-from ciuic_agent.extra_saves.storage import record_ordered_restart
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState

@@ -77,7 +77,7 @@ def list_checkpoints(options: argparse.Namespace) -> None:
         try:
             manifest = run.get_manifest(checkpoint)
             row |= {"shards": manifest.world_size, "sizeBytes": manifest.size_bytes}
-            if manifest.is_extra:
+            if manifest.is_automatic:
                 row["message"] = "automatic save"
             run.check_present(manifest)
         except (DamagedCheckpointError, ObjectNotFoundError) as error:

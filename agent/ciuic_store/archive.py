@@ -88,10 +88,10 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step_is_known: bool = True
     fallback: CheckpointId | None = None
     """The previous save, which is retained as long as this one may be incomplete."""
-    is_extra: bool = False
+    is_automatic: bool = False
     """Whether the script made the save for the agent, outside its own directory."""
     base: CheckpointId | None = None
-    """The script's newest own checkpoint at the time of an extra save."""
+    """The script's newest own checkpoint at the time of an automatic save."""
     signed_directories: dict[str, str] = {}
     """The signature of each directory that the spec or the script has named. A restore trusts no other."""
     signed_links: dict[str, str] = {}

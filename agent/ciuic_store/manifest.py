@@ -33,8 +33,8 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
     requires: tuple[CheckpointId, ...] | msgspec.UnsetType = msgspec.UNSET
     """The older checkpoints that must be retained with this one, because its archive refers to their files."""
-    is_extra: bool | msgspec.UnsetType = msgspec.UNSET
-    """Whether the shard belongs to an extra save, which the script has not made in its own directory."""
+    is_automatic: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the shard belongs to an automatic save, which the script has not made in its own directory."""
 
     def block_range(self, number: int) -> range:
         """Return the byte range of the given block within the shard."""
@@ -50,8 +50,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The records of all shards, ordered by rank."""
 
     @property
-    def is_extra(self) -> bool:
-        return any(shard.is_extra for shard in self.shards)
+    def is_automatic(self) -> bool:
+        return any(shard.is_automatic for shard in self.shards)
 
     @property
     def size_bytes(self) -> int:

@@ -493,7 +493,7 @@ class CheckpointRepository:
             manifest = self.get_manifest(checkpoint)
         except DamagedCheckpointError:
             return Traits(is_damaged=True)
-        return Traits(manifest.size_bytes, manifest.requires, manifest.is_extra, manifest.shards[0].best)
+        return Traits(manifest.size_bytes, manifest.requires, manifest.is_automatic, manifest.shards[0].best)
 
     def delete_checkpoints(
         self, causes: Mapping[CheckpointId, Cause], may_delete: Callable[[], bool]

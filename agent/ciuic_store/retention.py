@@ -38,7 +38,7 @@ class Traits(NamedTuple):
 
     size_bytes: int = 0
     requires: frozenset[CheckpointId] = frozenset()
-    is_extra: bool = False
+    is_automatic: bool = False
     best: CheckpointId | None = None
     is_damaged: bool = False
 
@@ -72,9 +72,9 @@ def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId
     tip, attempts = run.tip, run.attempts
     on_lineage = filter_by_lineage(run.committed, tip, attempts)
     intact = [checkpoint for checkpoint in on_lineage if not run.committed[checkpoint].is_damaged]
-    extras = {checkpoint for checkpoint in intact if run.committed[checkpoint].is_extra}
+    automatic_saves = {checkpoint for checkpoint in intact if run.committed[checkpoint].is_automatic}
     best = find_best(on_lineage, run.committed.__getitem__)
-    expired = find_expired(intact, tip, attempts, keep, best, extras)
+    expired = find_expired(intact, tip, attempts, keep, best, automatic_saves)
     oldest_recent = min(intact[: _count_recent(keep)], default=None)
     if oldest_recent is not None and len(intact) >= _count_recent(keep):
         expired += [item for item in on_lineage if run.committed[item].is_damaged and item < oldest_recent]
@@ -103,16 +103,16 @@ def find_expired(
     attempts: Sequence[Attempt],
     keep: RetentionPolicy,
     best: CheckpointId | None = None,
-    extras: Set[CheckpointId] = frozenset(),
+    automatic_saves: Set[CheckpointId] = frozenset(),
 ) -> list[CheckpointId]:
     """Return the checkpoints on the lineage that `keep` no longer retains, oldest first.
 
-    `extras` take no place from the script's own saves, so the one that they build on is retained. They expire once they
+    `automatic_saves` take no place from the script's own saves, so the one that they build on is retained. They expire once they
     are no longer among the newest.
     """
     on_lineage = filter_by_lineage(committed, tip, attempts)
-    newest_first = [checkpoint for checkpoint in on_lineage if checkpoint not in extras]
-    superseded = extras & set(on_lineage[MIN_RECENT_CHECKPOINTS:])
+    newest_first = [checkpoint for checkpoint in on_lineage if checkpoint not in automatic_saves]
+    superseded = automatic_saves & set(on_lineage[MIN_RECENT_CHECKPOINTS:])
     older = {*newest_first[_count_recent(keep) :], *superseded}
     retained = {best, *_find_milestones(newest_first, keep.every_steps), *_find_restored(on_lineage, attempts, keep)}
     return sorted(checkpoint for checkpoint in older if checkpoint not in retained)

@@ -148,7 +148,7 @@ class Job:
             restart_seconds=first.at - ended,
             waited_seconds=first.at - began,
             repeated_steps=max(0, last.number - self._resumed_step),
-            from_extra_save=self._resumed_step > previous and self._resumed_step % SAVE_STEPS != 0,
+            from_automatic_save=self._resumed_step > previous and self._resumed_step % SAVE_STEPS != 0,
         )
 
     def _inject(self, fault: Fault, pod: Resource, worker: psutil.Process) -> Callable[[], None]:

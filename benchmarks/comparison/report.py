@@ -71,9 +71,9 @@ def estimate_repeated_seconds(sample: Sample, recovery: Recovery, interval_secon
 
     It is less than half that interval only if this recovery was seen to continue from a save that the script did not schedule.
     """
-    if recovery.from_extra_save and recovery.fault is Fault.DRAIN and recovery.repeated_steps == 0:
+    if recovery.from_automatic_save and recovery.fault is Fault.DRAIN and recovery.repeated_steps == 0:
         return 0.0
-    if recovery.from_extra_save and sample.automatic_saves:
+    if recovery.from_automatic_save and sample.automatic_saves:
         automatic_seconds = statistics.mean(saves.interval_seconds for saves in sample.automatic_saves)
         return max(automatic_seconds / 2, get_repeated_seconds(sample, recovery))
     return interval_seconds / 2
@@ -149,8 +149,8 @@ def render_measurements(rows: Sequence[Row]) -> str:
                 if downtime.is_lower_bound:
                     lines.append((fault, row.title, detection, "no recovery", None, downtime))
                     continue
-                origin = "a requested save" if recovery.fault is Fault.DRAIN else "an extra save"
-                work = f"{repeated:.1f} s, from {origin}" if recovery.from_extra_save else f"{repeated:.1f} s"
+                origin = "a requested save" if recovery.fault is Fault.DRAIN else "an automatic save"
+                work = f"{repeated:.1f} s, from {origin}" if recovery.from_automatic_save else f"{repeated:.1f} s"
                 restart = format_seconds(recovery.restart_seconds)
                 lines.append((fault, row.title, detection, restart, work, Loss(downtime.seconds + repeated)))
     return render_table(("Fault", "Scheme", "Detection", "Restart", "Repeated work", "Total"), lines)

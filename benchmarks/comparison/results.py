@@ -21,7 +21,7 @@ class Recovery(BaseModel):
     waited_seconds: float
     """The time from the fault until the next step, or until the benchmark gave up."""
     repeated_steps: int = 0
-    from_extra_save: bool = False
+    from_automatic_save: bool = False
     """Whether training continued from a step that the script had not saved by its own schedule."""
     status: dict[str, object] | None = None
     """The entry in the failure history of a DeepSeekJob."""

@@ -364,7 +364,7 @@ class CheckpointEvents:
     def report_load(self, path: PathLike) -> None:
         """Record that this rank has loaded a file or directory. Only paths of the restored checkpoint are kept."""
         loaded = self._observations.loaded
-        if not (os.environ.get(records.RESUME_ENV) or self._extra_directory) or len(loaded) >= MAX_ENTRIES:
+        if not (os.environ.get(records.RESUME_ENV) or self._automatic_directory) or len(loaded) >= MAX_ENTRIES:
             return
         path = str(Path(path).resolve())
         if path not in loaded and (self._is_watched(path) or self.is_restored(path)):
@@ -377,12 +377,12 @@ class CheckpointEvents:
 
     def is_restored(self, path: PathLike) -> bool:
         """Return whether a path is the restored checkpoint or a part of it."""
-        restored = self._extra_directory or os.environ.get(records.RESUME_ENV)
+        restored = self._automatic_directory or os.environ.get(records.RESUME_ENV)
         return bool(restored) and Path(path).resolve().is_relative_to(Path(restored or "").resolve())
 
     @property
-    def _extra_directory(self) -> str | None:
-        return self._briefing.extra_directory if self._briefing else None
+    def _automatic_directory(self) -> str | None:
+        return self._briefing.automatic_directory if self._briefing else None
 
     def fetch_ranges(self, ranges: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
         """Fetch byte ranges, given as offset and length by absolute path, of files that are only in the store.

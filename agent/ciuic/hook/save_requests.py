@@ -1,6 +1,6 @@
 """Makes a training loop save at a step that we choose: before a stop, for a user, or automatically.
 
-A *requested save* is an ordinary save of the framework in the script's directory. An *extra save* goes to a directory of the
+A *requested save* is an ordinary save of the framework in the script's directory. An *automatic save* goes to a directory of the
 agent that the script never sees, so it changes neither the script's retention nor its state. See docs/design/checkpoints.md.
 
 Lifecycle
@@ -16,7 +16,7 @@ Invariants
 ----------
 - All ranks save at the same step, or none does. An order that is late in one pod delays the others by seconds at most.
 - The schedule changes only through the outcome of a meeting, so it is equal on all ranks.
-- An extra save never raises an error in the script. A requested one does, like the script's own saves.
+- An automatic save never raises an error in the script. A requested one does, like the script's own saves.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from ciuic.ipc import workers
 from ciuic.ipc.checkpoint_directory import Finding
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import ATTEMPT
-from ciuic.ipc.save_requests import Answer, ExtraSave, Orders, SaverState, StopSave
+from ciuic.ipc.save_requests import Answer, AutomaticSave, Orders, SaverState, StopSave
 
 from .checkpoints import checkpoints
 from .heartbeats import heartbeats
@@ -59,7 +59,7 @@ MAX_MEETING_GAP_SECONDS = 60.0
 """The schedule counts steps, so it is corrected this often for a change of their duration."""
 FIRST_MEETING_STEPS = 2
 ASSUMED_BYTES_PER_SECOND = 500e6
-"""This speed gives the cost of the first extra save. Later ones use the measured cost."""
+"""This speed gives the cost of the first automatic save. Later ones use the measured cost."""
 MAX_FAILURES = 3
 MAX_ERROR_CHARACTERS = 300
 
@@ -78,14 +78,14 @@ class Saver:
     framework: str
     save: Callable[[], None]
     """Makes an ordinary save in the script's directory, reports it to `checkpoints`, and returns when it is complete."""
-    save_extra: Callable[[Path], Path] | None = None
+    save_automatically: Callable[[Path], Path] | None = None
     """Writes below an empty directory that the pod's ranks share, and returns the file or directory to load.
 
     It must not change the script's state, delete other saves or notify callbacks. It is None unless the adapter can make the
     script load the result.
     """
     estimate_bytes: Callable[[], int] = int
-    """Returns an upper bound of what this rank writes in an extra save. It is called after the first step."""
+    """Returns an upper bound of what this rank writes in an automatic save. It is called after the first step."""
     wait_for_saves: Callable[[], None] = _do_nothing
     """Completes the script's own asynchronous saves. It is called before a requested save, or instead of it."""
     is_alone: bool = False
@@ -97,14 +97,14 @@ class Kind(str, enum.Enum):
     OWN = "own"
     """The script has just saved this step itself."""
     REQUESTED = "requested"
-    EXTRA = "extra"
+    AUTOMATIC = "automatic"
 
 
 class Meeting(enum.IntEnum):
     """The meetings that one step can have, in their order."""
 
     DECISION = 0
-    AFTER_EXTRA_SAVE = 1
+    AFTER_AUTOMATIC_SAVE = 1
     AFTER_REQUESTED_SAVE = 2
 
 
@@ -157,7 +157,7 @@ class Schedule:
 
 
 class SaveRequests:
-    """The requested and extra saves of this process. Only the thread that trains may call it."""
+    """The requested and automatic saves of this process. Only the thread that trains may call it."""
 
     def __init__(self) -> None:
         self.reset()
@@ -169,14 +169,18 @@ class SaveRequests:
 
     @guarded
     def offer(
-        self, saver: Saver, *, limitation: CauseAndRemedy | None = None, extra_obstacle: CauseAndRemedy | None = None
+        self,
+        saver: Saver,
+        *,
+        limitation: CauseAndRemedy | None = None,
+        automatic_obstacle: CauseAndRemedy | None = None,
     ) -> None:
         """Accept requests for the loop that begins.
 
-        Pass `limitation` if only some steps can be saved, and `extra_obstacle` if a setting rules out `Saver.save_extra`.
+        Pass `limitation` if only some steps can be saved, and `automatic_obstacle` if a setting rules out automatic saves.
         """
-        if extra_obstacle is not None:
-            saver = replace(saver, save_extra=None)
+        if automatic_obstacle is not None:
+            saver = replace(saver, save_automatically=None)
         self._loop, self._loop_count = None, self._loop_count + 1
         if checkpoints.is_follower or _read_orders() is None:
             return
@@ -193,8 +197,8 @@ class SaveRequests:
             stop=StopSave.POSSIBLE,
             accepts_requests=True,
             limitation=finding,
-            has_extra_saves=saver.save_extra is not None,
-            extra_obstacle=Finding(*extra_obstacle) if extra_obstacle else None,
+            has_automatic_saves=saver.save_automatically is not None,
+            automatic_obstacle=Finding(*automatic_obstacle) if automatic_obstacle else None,
             estimated_bytes=None,
         )
 
@@ -261,7 +265,7 @@ class _Loop:
             return None
         orders = self._orders = _read_orders() or Orders()
         now, is_first, self._last_step = time.monotonic(), self._last_step < 0, step
-        if is_first and self._saver.save_extra is not None:
+        if is_first and self._saver.save_automatically is not None:
             self._begin_schedule(step, now)
         schedule = self._schedule
         if schedule is not None and checkpoints.has_saved_step(step):
@@ -282,8 +286,8 @@ class _Loop:
             "stop": "yes" if wants_stop else "",
             "request": request_id,
             "has saved": "yes" if checkpoints.has_saved_step(step) else "",
-            "no extra": "" if self._has_room() else "yes",
-            "prefers extra": "yes" if orders.prefers_extra else "",
+            "no automatic": "" if self._has_room() else "yes",
+            "prefers automatic": "yes" if orders.prefers_automatic else "",
         }
         request_timeout = REQUEST_TIMEOUTS_SECONDS[min(self._request_tries, len(REQUEST_TIMEOUTS_SECONDS) - 1)]
         outcome = self._meetings.meet(
@@ -308,8 +312,8 @@ class _Loop:
             self._publish(interval_seconds=self._schedule.interval_seconds)
 
     def _has_room(self) -> bool:
-        directory = self._orders.extra_directory
-        if directory is None or self._saver.save_extra is None or self._failed_saves >= MAX_FAILURES:
+        directory = self._orders.automatic_directory
+        if directory is None or self._saver.save_automatically is None or self._failed_saves >= MAX_FAILURES:
             return False
         return not any(Path(directory).glob("*"))
 
@@ -317,13 +321,13 @@ class _Loop:
         """Decide for all ranks. The last one to arrive calls this."""
         schedule, now = self._schedule, time.monotonic()
         is_stop, request_id = tally("stop") is not None, tally("request") or ""
-        has_saved, has_room = tally("has saved") is not None, tally("no extra") is None
-        if is_stop and not request_id and has_room and tally("prefers extra"):
-            kind = Kind.EXTRA
+        has_saved, has_room = tally("has saved") is not None, tally("no automatic") is None
+        if is_stop and not request_id and has_room and tally("prefers automatic"):
+            kind = Kind.AUTOMATIC
         elif is_stop or request_id:
             kind = Kind.OWN if has_saved else Kind.REQUESTED
         elif has_room and not has_saved and schedule is not None and schedule.is_due(now):
-            kind = Kind.EXTRA
+            kind = Kind.AUTOMATIC
         else:
             kind = Kind.NONE
         return Decision(kind, schedule.plan_meeting(step, now) if schedule else 0, request_id, is_stop)
@@ -338,7 +342,7 @@ class _Loop:
             self._schedule.next_meeting = step + FIRST_MEETING_STEPS
             if self._missed_meetings >= MAX_FAILURES:
                 self._schedule = None
-                self._publish(extra_error="the ranks do not reach the same step together")
+                self._publish(automatic_error="the ranks do not reach the same step together")
 
     # --- Saving ---
 
@@ -350,9 +354,9 @@ class _Loop:
             if decision.is_stop:
                 self._publish(stop=StopSave.SAVING)
             with heartbeats.within(Phase.CHECKPOINT, is_typical=kind is Kind.REQUESTED):
-                if kind is not Kind.EXTRA:
+                if kind is not Kind.AUTOMATIC:
                     self._save_requested(step, is_saved=kind is Kind.OWN)
-                elif not self._save_extra(step) and decision.is_stop:
+                elif not self._save_automatically(step) and decision.is_stop:
                     self._save_requested(step, is_saved=False)
             if decision.request_id:
                 self._answered_id = decision.request_id
@@ -362,7 +366,7 @@ class _Loop:
         if schedule is not None:
             now = time.monotonic()
             schedule.restart_clock(step, now)
-            if kind is Kind.EXTRA:
+            if kind is Kind.AUTOMATIC:
                 self._publish(total_seconds=self._total_seconds, training_seconds=now - schedule.began_at)
 
     def _save_requested(self, step: int, *, is_saved: bool) -> None:
@@ -372,30 +376,32 @@ class _Loop:
             self._saver.save()
         self._conclude(step, Meeting.AFTER_REQUESTED_SAVE, {}, None)
 
-    def _save_extra(self, step: int) -> bool:
-        """Make an extra save, and return whether all ranks have succeeded."""
-        assert self._saver.save_extra is not None and self._orders.extra_directory is not None
-        began_at, directory = time.monotonic(), Path(self._orders.extra_directory, str(step))
+    def _save_automatically(self, step: int) -> bool:
+        """Make an automatic save, and return whether all ranks have succeeded."""
+        assert self._saver.save_automatically is not None and self._orders.automatic_directory is not None
+        began_at, directory = time.monotonic(), Path(self._orders.automatic_directory, str(step))
         path, votes = directory, {}
         try:
             directory.mkdir(parents=True, exist_ok=True)
             with checkpoints.hiding_saves():
-                path = self._saver.save_extra(directory)
+                path = self._saver.save_automatically(directory)
         except Exception as error:  # noqa: BLE001 - the script has not asked for this save
             votes = {"error": f"{error!r}"[:MAX_ERROR_CHARACTERS]}
-        error_text = self._conclude(step, Meeting.AFTER_EXTRA_SAVE, votes, began_at)
+        error_text = self._conclude(step, Meeting.AFTER_AUTOMATIC_SAVE, votes, began_at)
         self._total_seconds += time.monotonic() - began_at
         self._failed_saves = self._failed_saves + 1 if error_text else 0
         if error_text:
             log(f"skipping the automatic save of step {step}: {error_text}")
             shutil.rmtree(directory, ignore_errors=True)
-            self._publish(extra_error=error_text)
+            self._publish(automatic_error=error_text)
             return False
-        self._publish(extra=ExtraSave(step, str(directory), str(path), checkpoints.stage_identity), extra_error="")
+        self._publish(
+            automatic=AutomaticSave(step, str(directory), str(path), checkpoints.stage_identity), automatic_error=""
+        )
         return True
 
     def _conclude(self, step: int, meeting: Meeting, votes: dict[str, str], began_at: float | None) -> str:
-        """Wait until all ranks have saved, and return an error of any of them. `began_at` is given for an extra save."""
+        """Wait until all ranks have saved, and return an error of any of them. `began_at` is given for an automatic save."""
         schedule = self._schedule
 
         def summarize(tally: Tally) -> tuple[str, float, int]:

@@ -121,8 +121,8 @@ class Briefing:
     """The stages of the restored checkpoint, oldest first."""
     remote_files: tuple[str, ...] = ()
     """The files that were not downloaded. Parts of them are fetched on request."""
-    extra_directory: str | None = None
-    """The directory with the restored checkpoint if that is an extra save. It is outside the script's directories."""
+    automatic_directory: str | None = None
+    """The directory with the restored checkpoint if that is an automatic save. It is outside the script's directories."""
 
 
 def mask_timestamps(path: str) -> str:
@@ -164,4 +164,4 @@ def read_briefing(attempt_dir: Path) -> Briefing | None:
     except FileNotFoundError:
         return None
     stages = tuple(TrainingStage(**stage) for stage in fields["stages"])
-    return Briefing(fields["job_uid"], stages, tuple(fields["remote_files"]), fields["extra_directory"])
+    return Briefing(fields["job_uid"], stages, tuple(fields["remote_files"]), fields["automatic_directory"])

@@ -28,19 +28,19 @@ class Orders:
     """Identifies a request from a user. The ranks answer each one once."""
     is_stopping: bool = False
     """Whether the ranks must save and then wait for SIGTERM."""
-    prefers_extra: bool = False
-    """Whether the save for a stop should be an extra one, because a peer can take it sooner than the store."""
+    prefers_automatic: bool = False
+    """Whether the save for a stop should be an automatic one, because a peer can take it sooner than the store."""
     is_released: bool = False
     """Whether SIGTERM has been sent. The script then continues, so that its own handler takes effect."""
     overhead_fraction: float = 0.0
     """The share of the training time that automatic saves may take. It is equal in all pods, and 0 turns them off."""
-    extra_directory: str | None = None
-    """The directory for extra saves, or None while there is no room. A save begins only if it is empty."""
+    automatic_directory: str | None = None
+    """The directory for automatic saves, or None while there is no room. A save begins only if it is empty."""
 
 
 @dataclass(frozen=True)
-class ExtraSave:
-    """An extra save that all ranks of the job have finished."""
+class AutomaticSave:
+    """An automatic save that all ranks of the job have finished."""
 
     step: int
     directory: str
@@ -68,18 +68,18 @@ class SaverState:
     limitation: Finding | None = None
     """Explains why requests are not accepted, or only at some steps."""
     answer: Answer | None = None
-    has_extra_saves: bool = False
-    extra_obstacle: Finding | None = None
-    """Names the setting because of which `has_extra_saves` is false, if there is one."""
+    has_automatic_saves: bool = False
+    automatic_obstacle: Finding | None = None
+    """Names the setting because of which `has_automatic_saves` is false, if there is one."""
     estimated_bytes: int | None = None
-    """An upper bound of what this process writes in an extra save, or None unless it may make one now."""
-    extra_error: str = ""
-    """The reason why the last extra save failed, or why no more are made."""
-    extra: ExtraSave | None = None
+    """An upper bound of what this process writes in an automatic save, or None unless it may make one now."""
+    automatic_error: str = ""
+    """The reason why the last automatic save failed, or why no more are made."""
+    automatic: AutomaticSave | None = None
     interval_seconds: float = 0.0
     """The training time between automatic saves."""
     cost_seconds: float = 0.0
-    """The time for which the last extra save has paused the training."""
+    """The time for which the last automatic save has paused the training."""
     total_seconds: float = 0.0
     """The time for which all automatic saves, and the meetings about them, have paused the training."""
     training_seconds: float = 0.0

@@ -42,7 +42,7 @@ class _ManifestCheck:
 
     compatibility_key: str = ""
     error: str = ""
-    is_extra: bool = False
+    is_automatic: bool = False
 
 
 @dataclass(frozen=True)
@@ -193,7 +193,7 @@ class RunScanner:
             owner=owner,
             attempts=tuple(attempts[-MAX_REPORTED_ATTEMPTS:]),
             manifests=tuple(valid),
-            extra_manifests=tuple(checkpoint for checkpoint in valid if self._checked[checkpoint].is_extra),
+            automatic_manifests=tuple(checkpoint for checkpoint in valid if self._checked[checkpoint].is_automatic),
             refused=tuple(_truncate_errors(errors)),
             compatibility_key=compatibility_key,
             changed_settings=describe_differences(store.read_fingerprint(), self._config.fingerprint),
@@ -239,7 +239,7 @@ class RunScanner:
         try:
             manifest = store.get_manifest(checkpoint)
             store.check_present(manifest)
-            result = _ManifestCheck(compatibility_key=manifest.compatibility_key, is_extra=manifest.is_extra)
+            result = _ManifestCheck(compatibility_key=manifest.compatibility_key, is_automatic=manifest.is_automatic)
         except ObjectNotFoundError:
             return None
         except DamagedCheckpointError as error:

@@ -1,7 +1,7 @@
 """The interface between the agent and the place in the pod where a job's checkpoints appear.
 
 A job's ranks write either snapshots to the memory tier (`snapshots.py`) or files to a directory (`directories/`). A script
-that writes files may also make extra saves (`extra_saves/`). A `CheckpointSource` hides the difference. The source
+that writes files may also make automatic saves (`automatic_saves/`). A `CheckpointSource` hides the difference. The source
 knows what this pod has and how to read and restore it. The uploader knows the store, and the coordinator knows the
 operator's directives. Neither asks which source it has.
 
@@ -137,8 +137,8 @@ class CheckpointSource(ABC):
     def list_local(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints of which this pod has its own part, newest first, without verifying them."""
 
-    def list_extras(self) -> tuple[CheckpointId, ...]:
-        """Return the extra saves of which this pod has its own part or a replica."""
+    def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
+        """Return the automatic saves of which this pod has its own part or a replica."""
         return ()
 
     def discard_off_lineage(self, directive: Directive) -> None:

@@ -524,8 +524,10 @@ class Uploader:
             in_use = {*local, *self._uncommitted, *(upload.checkpoint for upload in self._list_pending(context))}
         run = replace(run, protected=run.protected | (in_use - run.committed.keys()))
         if needs_space and context.slot == 0:
-            # An extra save supersedes nothing, because an older save of the script may be found after it.
-            run = replace(run, superseded_before=max(local.difference(self._source.list_extras()), default=None))
+            # An automatic save supersedes nothing, because an older save of the script may be found after it.
+            run = replace(
+                run, superseded_before=max(local.difference(self._source.list_automatic_saves()), default=None)
+            )
         causes = select_deletions(run, keep)
         applies_policy = has_committed or needs_space
         if not applies_policy:

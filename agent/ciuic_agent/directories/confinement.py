@@ -55,16 +55,18 @@ class PathSigner:
         )
 
 
-def confine_plan(plan: RestorePlan, signer: PathSigner, known: Sequence[str], *, is_extra: bool = False) -> RestorePlan:
+def confine_plan(
+    plan: RestorePlan, signer: PathSigner, known: Sequence[str], *, is_automatic: bool = False
+) -> RestorePlan:
     """Return a plan without its unsafe links. `known` has the resolved directories that the store has not named.
 
-    The files of an extra save must be below its root, which the agent has chosen. Raises RestoreRefusedError for an
+    The files of an automatic save must be below its root, which the agent has chosen. Raises RestoreRefusedError for an
     unknown directory, and DamagedCheckpointError for a name that no agent writes.
     """
     signed = {item for part in plan.parts for item in part.signed_directories.items()}
     trusted = [*known, *(directory for directory, signature in signed if signer.verify(signature, directory))]
     directories = [stage.directory for stage in plan.stages if stage.directory]
-    if not is_extra:
+    if not is_automatic:
         directories += [plan.root, *plan.list_other_roots()]
     for directory in directories:
         if not _is_trusted(directory, trusted):
@@ -73,7 +75,7 @@ def confine_plan(plan: RestorePlan, signer: PathSigner, known: Sequence[str], *,
                 f" in {directory!r:.200}. It comes from another namespace or cluster, or it was modified. If your script"
                 " saves there, create the job again with a checkpoint.directory that contains this directory"
             )
-    roots = [plan.root] if is_extra else directories
+    roots = [plan.root] if is_automatic else directories
     for path in (plan.name, *plan.files):
         if not any(is_within(path, root) for root in roots):
             raise DamagedCheckpointError(f"its file {path} is outside the checkpoint")

@@ -24,7 +24,7 @@ _URGENCY = (StopSave.SAVING, StopSave.POSSIBLE, StopSave.SAVED, StopSave.IMPOSSI
 
 
 class SaveRequester:
-    """The requests of one pod. Other threads may set `extra_directory` and `extra_obstacle`."""
+    """The requests of one pod. Other threads may set `automatic_directory` and `automatic_obstacle`."""
 
     def __init__(self, overhead_fraction: float) -> None:
         self._initial = self._orders = Orders(overhead_fraction=overhead_fraction)
@@ -33,9 +33,9 @@ class SaveRequester:
         self._errors = OnceLogger(logger)
         self._states: tuple[SaverState, ...] = ()
         """The answers of this attempt's processes as of the last `poll`, including those that have exited."""
-        self.extra_directory: Path | None = None
-        """The directory to which the ranks may write an extra save, or None while there is no room."""
-        self.extra_obstacle: Finding | None = None
+        self.automatic_directory: Path | None = None
+        """The directory to which the ranks may write an automatic save, or None while there is no room."""
+        self.automatic_obstacle: Finding | None = None
         """Explains why there is no room."""
 
     def begin_attempt(self, attempt_dir: Path) -> None:
@@ -47,7 +47,9 @@ class SaveRequester:
         self._attempt_dir = None
 
     def apply_directive(self, directive: Directive) -> None:
-        self._orders = replace(self._orders, request_id=directive.save_request, prefers_extra=directive.prefers_extra)
+        self._orders = replace(
+            self._orders, request_id=directive.save_request, prefers_automatic=directive.prefers_automatic
+        )
 
     def request_stop(self) -> None:
         """Ask the ranks to save and then wait for SIGTERM."""
@@ -67,8 +69,8 @@ class SaveRequester:
         self._states = read_states(self._attempt_dir)
 
     def _write_orders(self) -> None:
-        directory = self.extra_directory
-        orders = replace(self._orders, extra_directory=None if directory is None else str(directory))
+        directory = self.automatic_directory
+        orders = replace(self._orders, automatic_directory=None if directory is None else str(directory))
         if self._attempt_dir is None or orders == self._written:
             return
         try:
@@ -96,20 +98,20 @@ class SaveRequester:
             limitation=_clean(latest.limitation.cause, latest.limitation.remedy) if latest.limitation else None,
             answered_id=answer.request_id if answer is not None else "",
             answered_step=saved_step if saved_step is not None and 0 <= saved_step < 2**62 else None,
-            has_extra_saves=latest.has_extra_saves,
-            extra_obstacle=self._describe_extra_obstacle(latest),
+            has_automatic_saves=latest.has_automatic_saves,
+            automatic_obstacle=self._describe_automatic_obstacle(latest),
             interval_seconds=_limit(latest.interval_seconds),
             cost_seconds=_limit(latest.cost_seconds),
             total_seconds=_limit(latest.total_seconds),
             training_seconds=_limit(latest.training_seconds),
         )
 
-    def _describe_extra_obstacle(self, state: SaverState) -> Finding | None:
-        if state.extra_obstacle is not None:
-            return _clean(state.extra_obstacle.cause, state.extra_obstacle.remedy)
-        if not state.extra_error:
-            return self.extra_obstacle
-        return _clean(f"The last automatic save failed: {state.extra_error}.", "See the log of the ranks.")
+    def _describe_automatic_obstacle(self, state: SaverState) -> Finding | None:
+        if state.automatic_obstacle is not None:
+            return _clean(state.automatic_obstacle.cause, state.automatic_obstacle.remedy)
+        if not state.automatic_error:
+            return self.automatic_obstacle
+        return _clean(f"The last automatic save failed: {state.automatic_error}.", "See the log of the ranks.")
 
 
 def read_states(attempt_dir: Path) -> tuple[SaverState, ...]:

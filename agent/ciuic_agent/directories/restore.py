@@ -118,8 +118,8 @@ class Downloader:
 
 
 @dataclass(frozen=True)
-class RestoredExtra:
-    """An extra save that has been unpacked outside the script's directories."""
+class RestoredAutomaticSave:
+    """An automatic save that has been unpacked outside the script's directories."""
 
     plan: RestorePlan
     downloader: Downloader
@@ -213,10 +213,10 @@ def _choose_root(config: AgentConfig, saved_root: str, first: Part) -> str:
     return saved_root if is_within(saved_root, directory) else directory
 
 
-def plan_extra(
+def plan_automatic_save(
     config: AgentConfig, downloader: Downloader, checkpoint: CheckpointId, slot: int, root: str
 ) -> RestorePlan:
-    """Plan the unpacking of an extra save to `root`. The directories of its stages are those of the pod in the same slot."""
+    """Plan the unpacking of an automatic save to `root`. The directories of its stages are those of the pod in the same slot."""
     plan = plan_download(config, downloader, checkpoint, slot, lambda *_: None, root)
     indexes = downloader.read_indexes(checkpoint)
     *earlier, current = indexes[slot if slot < len(indexes) else 0].part.stages
@@ -386,8 +386,8 @@ class RangeServer:
 
     def reuse(self, earlier: "RangeServer | None") -> None:
         """Take over the ranges that an earlier attempt has fetched, or delete them if they are of another checkpoint."""
-        part = self._plan.part  # The files of an extra save are deleted once they have been loaded.
-        if earlier is not None and earlier._plan.part.checkpoint == part.checkpoint and not part.is_extra:
+        part = self._plan.part  # The files of an automatic save are deleted once they have been loaded.
+        if earlier is not None and earlier._plan.part.checkpoint == part.checkpoint and not part.is_automatic:
             self._directory, self._fetched = earlier._directory, earlier._fetched
         else:
             shutil.rmtree(earlier._directory if earlier else self._directory, ignore_errors=True)

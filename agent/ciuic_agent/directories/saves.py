@@ -156,7 +156,7 @@ class SaveDetector:
     ) -> None:
         """`check_end` returns whether a file has its end, or None if its format does not show that.
 
-        A save gets the next number if `is_step_taken`, so that its ID differs from that of an extra save.
+        A save gets the next number if `is_step_taken`, so that its ID differs from that of an automatic save.
         """
         self._is_step_taken = is_step_taken
         self._tracker = tracker

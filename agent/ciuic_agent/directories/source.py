@@ -45,7 +45,13 @@ from ciuic_agent.directories.announcements import Announcer
 from ciuic_agent.directories.confinement import PathSigner, confine_plan
 from ciuic_agent.directories.names import is_within
 from ciuic_agent.directories.parts import PartInventory, select_share
-from ciuic_agent.directories.restore import DirectoryPreparer, Downloader, RangeServer, RestoredExtra, RestorePlan
+from ciuic_agent.directories.restore import (
+    DirectoryPreparer,
+    Downloader,
+    RangeServer,
+    RestoredAutomaticSave,
+    RestorePlan,
+)
 from ciuic_agent.directories.volume import StagedPart, Volume
 from ciuic_agent.directories.watcher import PEER_WAIT_SECONDS, AttemptWatcher
 from ciuic_agent.threads import Worker
@@ -79,10 +85,10 @@ class DirectorySource(CheckpointSource):
         config: AgentConfig,
         repository: CheckpointRepository | None,
         *,
-        has_extra_save: Callable[[int], bool] = lambda step: False,
+        has_automatic_save: Callable[[int], bool] = lambda step: False,
     ) -> None:
-        """`has_extra_save` tells whether an extra save of the current attempt has a step. It may block."""
-        self._has_extra_save = has_extra_save
+        """`has_automatic_save` tells whether an automatic save of the current attempt has a step. It may block."""
+        self._has_automatic_save = has_automatic_save
         self._config = config
         self._repository = repository
         self._announcer = Announcer(repository, config.nodes)
@@ -219,9 +225,9 @@ class DirectorySource(CheckpointSource):
         directive: Directive,
         checkpoint: CheckpointId | None,
         is_needed: Callable[[], bool],
-        extra: RestoredExtra | None = None,
+        automatic: RestoredAutomaticSave | None = None,
     ) -> None:
-        """Restore one of the script's own checkpoints. With `extra`, the adapters make the script load that instead."""
+        """Restore one of the script's own checkpoints. With `automatic`, the adapters make the script load that instead."""
         self._finish_watching()
         config, self._slot = self._config, directive.slot
         downloader = Downloader(self._repository, is_needed) if self._repository is not None else None
@@ -238,12 +244,12 @@ class DirectorySource(CheckpointSource):
                 plan=plan,
                 downloader=downloader,
                 is_needed=is_needed,
-                keeps_files=extra is not None and extra.keeps_directories,
+                keeps_files=automatic is not None and automatic.keeps_directories,
             )
             preparer.prepare(self._volumes)
         with self._access_volume():
             self._inventory.refresh(self._volumes, directive.slot)
-            self._serve_ranges(plan, downloader, extra)
+            self._serve_ranges(plan, downloader, automatic)
             self._protect_restored_files(plan)
             self._preparer = preparer
             self._watcher = AttemptWatcher(
@@ -251,18 +257,18 @@ class DirectorySource(CheckpointSource):
                 directive,
                 self._volumes,
                 plan,
-                loaded=extra.build_on(plan) if extra else plan,
+                loaded=automatic.build_on(plan) if automatic else plan,
                 inventory=self._inventory,
                 announcer=self._announcer,
-                has_extra_save=self._has_extra_save,
+                has_automatic_save=self._has_automatic_save,
             )
 
-    def confine(self, plan: RestorePlan, directive: Directive, *, is_extra: bool = False) -> RestorePlan:
+    def confine(self, plan: RestorePlan, directive: Directive, *, is_automatic: bool = False) -> RestorePlan:
         """Check a plan against the directories of this job. See `confine_plan`."""
         known = [str(volume.root) for volume in (self._watcher.volumes if self._watcher else self._volumes)]
         if self._config.checkpoint_directory:
             known.append(str(Path(self._config.checkpoint_directory).resolve()))
-        return confine_plan(plan, PathSigner(directive.path_key), known, is_extra=is_extra)
+        return confine_plan(plan, PathSigner(directive.path_key), known, is_automatic=is_automatic)
 
     def _plan_restore(self, checkpoint: CheckpointId, downloader: Downloader | None) -> RestorePlan:
         """Plan a restore. The store is not contacted if the volume has the whole checkpoint."""
@@ -274,15 +280,15 @@ class DirectorySource(CheckpointSource):
         return restore.plan_download(self._config, downloader, checkpoint, self._slot, self._inventory.find_copy)
 
     def _serve_ranges(
-        self, plan: RestorePlan | None, downloader: Downloader | None, extra: RestoredExtra | None
+        self, plan: RestorePlan | None, downloader: Downloader | None, automatic: RestoredAutomaticSave | None
     ) -> None:
         earlier, self._range_server = self._range_server, None
-        if extra is not None:
-            plan = dataclasses.replace(extra.plan, files={**(plan.files if plan else {}), **extra.plan.files})
-            downloader = extra.downloader
+        if automatic is not None:
+            plan = dataclasses.replace(automatic.plan, files={**(plan.files if plan else {}), **automatic.plan.files})
+            downloader = automatic.downloader
         if plan is None or downloader is None or not plan.list_remote():
             return
-        parent = Path(plan.root) / STATE_PREFIX if extra else self._volumes[-1].state
+        parent = Path(plan.root) / STATE_PREFIX if automatic else self._volumes[-1].state
         self._range_server = RangeServer(plan, downloader, parent / f"ranges-{self._slot}")
         self._range_server.reuse(earlier)
 
@@ -322,7 +328,7 @@ class DirectorySource(CheckpointSource):
                 stages = (TrainingStage("", "", loaded.root, checkpoint=loaded.name, step=loaded.part.checkpoint.step),)
             remote = dict.fromkeys((*loaded.list_remote(), *(plan.list_remote() if plan else ())))
             briefing = Briefing(
-                self._config.job_uid, stages, tuple(remote), loaded.root if loaded.part.is_extra else None
+                self._config.job_uid, stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
             )
         attempt_dir.mkdir(parents=True, exist_ok=True)
         write_briefing(attempt_dir, briefing)

@@ -104,18 +104,18 @@ class AttemptWatcher:
         loaded: RestorePlan | None,
         inventory: PartInventory,
         announcer: Announcer,
-        has_extra_save: Callable[[int], bool],
+        has_automatic_save: Callable[[int], bool],
     ) -> None:
         """Take the prepared directories as the baseline. The last of `volumes` receives the parts.
 
-        `plan` is the checkpoint in these directories. `loaded` is the one that the script must load, which may be an extra save.
+        `plan` is the checkpoint in these directories. `loaded` is the one that the script must load, which may be an automatic save.
         """
         self._config, self._inventory, self._announcer = config, inventory, announcer
         self.number, self.slot, self.plan, self.loaded = directive.attempt, directive.slot, plan, loaded
         self._signer = PathSigner(directive.path_key)
         self.volumes: list[Volume] = []
         self._tracker = ChangeTracker(config.nodes * config.ranks_per_node)
-        self._detector = SaveDetector(self._tracker, config.completion_marker, check_end, has_extra_save)
+        self._detector = SaveDetector(self._tracker, config.completion_marker, check_end, has_automatic_save)
         self._stages = {stage.identity: stage for stage in plan.stages} if plan else {}
         self._newest: Part | None = plan.part if plan else None
         self._summaries: tuple[SaveSummary, ...] = ()

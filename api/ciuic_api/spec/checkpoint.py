@@ -66,7 +66,7 @@ class MemoryTier(Schema):
 
 
 class AutomaticSaves(Schema):
-    """Extra saves between those of a `command`, which limit the work that a crash loses. They stay in the memory or on the
+    """Automatic saves between those of a `command`, which limit the work that a crash loses. They stay in the memory or on the
     disk of the pods, and need a supported framework."""
 
     enabled: bool = True

@@ -88,7 +88,7 @@ class Quarantined(Schema):
     """The attempt that wrote the checkpoint."""
     message: Annotated[str, Truncated(512)]
     """The error that prevented the checkpoint from being restored."""
-    is_extra: bool | None = None
+    is_automatic: bool | None = None
     """Whether it is an automatic save of a script."""
 
 

@@ -53,7 +53,7 @@ class ResumeStatus(ResumeResult):
 
     checkpoint: CheckpointId | None = None
     """The checkpoint that was restored. Absent if there was none."""
-    is_extra: bool | None = None
+    is_automatic: bool | None = None
     """Whether that checkpoint is an automatic save, which is outside the script's directory."""
     base: CheckpointId | None = None
     """The script's own checkpoint that was restored to its directory together with an automatic save."""

@@ -20,7 +20,7 @@ class SaveLimitation(Schema):
 
 
 class AutomaticSaveStatus(Schema):
-    """The extra saves between the script's own. Absent if they are turned off or no step has completed yet."""
+    """The automatic saves between the script's own. Absent if they are turned off or no step has completed yet."""
 
     interval_seconds: int | None = None
     """The training time between two saves. Absent if none are made."""

@@ -17,7 +17,7 @@ CA_BUNDLE_FILE = "ca.crt"
 SCRATCH_PATH = "/tmp/ciuic"
 MEMORY_TIER_PATH = "/ciuic/memory"
 DISK_PATH = "/ciuic/disk"
-"""Extra saves and snapshots that do not fit in memory go here. The agent finds it next to the memory tier."""
+"""Automatic saves and snapshots that do not fit in memory go here. The agent finds it next to the memory tier."""
 STORE_VOLUME_PATH = "/ciuic/checkpoints"
 TRANSFER_CONCURRENCY = 64
 CACHE_ENV = "CIUIC_CACHE_DIR"

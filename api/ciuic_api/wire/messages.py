@@ -251,8 +251,8 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The 32 newest attempt records found in the store."""
     manifests: Annotated[tuple[CheckpointId, ...], limit(MAX_CHECKPOINTS)] = ()
     """The 8 newest checkpoints of each lineage whose shards all exist in the store with the expected size."""
-    extra_manifests: Annotated[tuple[CheckpointId, ...], limit(MAX_CHECKPOINTS)] = ()
-    """The extra saves among them."""
+    automatic_manifests: Annotated[tuple[CheckpointId, ...], limit(MAX_CHECKPOINTS)] = ()
+    """The automatic saves among them."""
     refused: Annotated[tuple[Sentence, ...], limit(16)] = ()
     """The rejected checkpoint manifests, each with the reason for its rejection."""
     compatibility_key: Name = ""
@@ -424,12 +424,12 @@ class SaveReport(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The directive's `save_request`, once the ranks have saved for it or have given up."""
     answered_step: Int64 | None = None
     """The step that they have saved, or None if they could not agree on one."""
-    has_extra_saves: bool = False
+    has_automatic_saves: bool = False
     """Whether the loop can save outside the script's directory."""
-    extra_obstacle: Finding | None = None
+    automatic_obstacle: Finding | None = None
     interval_seconds: Seconds = 0.0
     cost_seconds: Seconds = 0.0
-    """The time for which the last extra save has paused the training."""
+    """The time for which the last automatic save has paused the training."""
     total_seconds: Seconds = 0.0
     """The time that automatic saves have taken out of `training_seconds`."""
     training_seconds: Seconds = 0.0
@@ -659,8 +659,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The snapshots in this pod's memory tier that are complete and verified for all of its ranks."""
     replica_checkpoints: Annotated[tuple[CheckpointId, ...], limit(MAX_CHECKPOINTS)] = ()
     """The snapshots of the previous slot for which this pod holds a complete replica."""
-    extra_checkpoints: Annotated[tuple[CheckpointId, ...], limit(2 * MAX_CHECKPOINTS)] = ()
-    """The extra saves among the local checkpoints and the replicas."""
+    automatic_checkpoints: Annotated[tuple[CheckpointId, ...], limit(2 * MAX_CHECKPOINTS)] = ()
+    """The automatic saves among the local checkpoints and the replicas."""
     is_collecting: bool = False
     """Whether the agent may still find a checkpoint among the files that the ranks have written."""
     nodes: Int64 = 0
@@ -733,7 +733,7 @@ class Tier(enum.StrEnum):
     MEMORY = "memory"
     DIRECTORY = "directory"
     """The checkpoint directory of a custom script. Only the status distinguishes it from the memory tier."""
-    EXTRA = "automatic"
+    AUTOMATIC = "automatic"
     """An automatic save of a custom script, in the memory or on the disk of the pods. Only the status uses this value."""
     PEER = "peer"
     STORE = "store"
@@ -742,7 +742,7 @@ class Tier(enum.StrEnum):
 
 
 class Holder(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """The place of one pod's part of an extra save."""
+    """The place of one pod's part of an automatic save."""
 
     tier: Tier
     listener: Listener | None = None
@@ -755,11 +755,11 @@ class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The source of this pod's shards: its own memory, a peer's replica, or the store. The agent falls back to the store if a
     snapshot fails its checksum.
     """
-    is_extra: bool = False
+    is_automatic: bool = False
     base: CheckpointId | None = None
-    """The script's own checkpoint, which is restored to its directory together with an extra save."""
+    """The script's own checkpoint, which is restored to its directory together with an automatic save."""
     holders: tuple[Holder, ...] = ()
-    """The place of each slot's part of an extra save. It is omitted once the pod has started its ranks."""
+    """The place of each slot's part of an automatic save. It is omitted once the pod has started its ranks."""
 
 
 class Handoff(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -826,8 +826,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     save_seconds: int = 0
     """The time that a script has for a requested save before a stop sends SIGTERM. The save must begin within
     `grace_seconds`. This is 0 unless the job could make one now, so a terminating pod also knows it without the operator."""
-    prefers_extra: bool = False
-    """Whether that save should be an extra one, because a peer can take it sooner than the store."""
+    prefers_automatic: bool = False
+    """Whether that save should be an automatic one, because a peer can take it sooner than the store."""
     save_request: str = ""
     """Identifies a user's request for a save, until it has been answered."""
     wait_for_peers: bool = False

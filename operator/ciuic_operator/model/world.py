@@ -156,7 +156,7 @@ class Job:
         return Tier.DIRECTORY if self.capabilities.has_checkpoint_directory else Tier.MEMORY
 
     @property
-    def makes_extra_saves(self) -> bool:
+    def makes_automatic_saves(self) -> bool:
         """Return whether the script is asked for automatic saves, if its framework supports them."""
         checkpoint = self.spec.checkpoint
         return (

@@ -43,7 +43,7 @@ from ciuic_operator.model.memoization import cache_per_instance
 from ciuic_operator.model.plan import PodBody
 from ciuic_operator.model.world import Job
 
-from . import extra_saves
+from . import automatic_saves
 from .agent_injection import inject_agent
 from .default_requests import add_default_requests, estimate_parameters
 from .security import add_output_volume, add_scratch_volume
@@ -128,7 +128,7 @@ def memory_peers(job: Job) -> int:
     checkpoint = job.spec.checkpoint
     if checkpoint is None or job.spec.nodes == 1:
         return 0
-    return 1 if job.makes_extra_saves else checkpoint.memory.peers
+    return 1 if job.makes_automatic_saves else checkpoint.memory.peers
 
 
 def find_memory_tier_error(job: Job) -> str | None:
@@ -250,12 +250,12 @@ def build_common_pod(job: Job) -> PodBody:
     tier = memory_tier_bytes(job) or MARKER_BYTES
     volume = {"emptyDir": {"medium": "Memory", "sizeLimit": str(tier)}}
     has_snapshots = job.spec.checkpoint is not None and not job.capabilities.has_checkpoint_directory
-    if (has_snapshots or job.makes_extra_saves) and not memory_tier_bytes(job):
+    if (has_snapshots or job.makes_automatic_saves) and not memory_tier_bytes(job):
         del volume["emptyDir"]["sizeLimit"]  # The model's size is unknown. The pod's memory limit applies instead.
     _mount(pod, "memory-tier", agent_config.MEMORY_TIER_PATH, volume)
-    # The store may have an extra save even if they are turned off now. The trainer may move its snapshots to the disk.
+    # The store may have an automatic save even if they are turned off now. The trainer may move its snapshots to the disk.
     if job.capabilities.has_checkpoint_directory or job.spec.training is not None:
-        extra_saves.add_disk_volume(pod["spec"], container)
+        automatic_saves.add_disk_volume(pod["spec"], container)
     if job.spec.code is not None:
         _mount(pod, "ciuic-workspace", names.WORKSPACE_PATH, {"emptyDir": {}})
         container["workingDir"] = names.WORKSPACE_PATH
@@ -527,7 +527,7 @@ def _set_managed_fields(job: Job, pod: PodBody, slot: int, incarnation: int, pla
     # If the agent crashes, the container restarts in the same pod and the memory tier survives.
     pod["spec"]["restartPolicy"] = "OnFailure"
     trainer = _get_trainer_container(pod)
-    config = extra_saves.add_limits(_build_agent_config(job, incarnation, platform), pod["spec"], trainer)
+    config = automatic_saves.add_limits(_build_agent_config(job, incarnation, platform), pod["spec"], trainer)
     trainer.setdefault("env", []).append({"name": agent_config.ENV, "value": agent_config.encode(config)})
 
 

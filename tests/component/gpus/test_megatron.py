@@ -27,10 +27,10 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
     program, save = prepare_megatron(tmp_path), tmp_path / "save"
     first_start = ["--load", str(tmp_path / "base"), "--finetune", "--no-load-optim", "--no-load-rng"]
     arguments = [*options, *first_start, "--save", str(save), "--save-interval", "3", "--train-iters", "6"]
-    extra = tmp_path / "extra"
+    automatic = tmp_path / "automatic"
 
-    first = run_attempt(tmp_path / "first", add_saves(program, "extra", 4, extra, full_disk_step=1), arguments)
-    assert "The extra save failed" in first.output
+    first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 4, automatic, full_disk_step=1), arguments)
+    assert "The automatic save failed" in first.output
     assert [(Path(item.path).name, item.step) for item in first.saves] == [("iter_0000003", 3), ("iter_0000006", 6)]
     for item, files in first.saves.items():
         assert files >= {*POINTERS, f"{Path(item.path).name}/.metadata"}
@@ -56,8 +56,8 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
     assert str(tmp_path / "second").encode() not in (save / "iter_0000006/.metadata").read_bytes()
 
     shutil.rmtree(save)
-    restored = replace(restored, checkpoint=str(extra / "4/iter_0000004"), step=4)
-    third = run_attempt(tmp_path / "third", add_saves(program, "requested", 5, extra), arguments, restored=restored)
+    restored = replace(restored, checkpoint=str(automatic / "4/iter_0000004"), step=4)
+    third = run_attempt(tmp_path / "third", add_saves(program, "requested", 5, automatic), arguments, restored=restored)
     assert read_losses(third) == {step: read_losses(first)[step] for step in (5, 6)}
     assert [Path(item.path) for item in third.saves] == [save / "iter_0000005", save / "iter_0000006"]
 
@@ -65,10 +65,12 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
 def test_megatron_sft_continues_exactly_in_its_next_folder(tmp_path: Path) -> None:
     program = prepare_swift(tmp_path)
     before, after = tmp_path / "output/v0-20260101-120000", tmp_path / "output/v1-20260101-130000"
-    extra = tmp_path / "extra"
+    automatic = tmp_path / "automatic"
 
-    first = run_attempt(tmp_path / "first", add_saves(program, "extra", 1, extra, full_disk_step=3), [str(before)])
-    assert "The extra save failed" in first.output
+    first = run_attempt(
+        tmp_path / "first", add_saves(program, "automatic", 1, automatic, full_disk_step=3), [str(before)]
+    )
+    assert "The automatic save failed" in first.output
     assert [(Path(item.path).name, item.step) for item in first.saves] == [("checkpoint-2", 2), ("checkpoint-4", 4)]
     for seen in first.observations.values():
         assert (seen.open_saves, seen.findings, seen.stage_is_running) == ((), (), False)
@@ -82,8 +84,8 @@ def test_megatron_sft_continues_exactly_in_its_next_folder(tmp_path: Path) -> No
     assert second.fetched_bytes > 0
     assert second.observations[0].first_steps == {restored.identity: 2}
 
-    restored = replace(restored, checkpoint=str(extra / "1/checkpoint-1"), step=1)
-    requesting = add_saves(program, "requested", 3, extra)
+    restored = replace(restored, checkpoint=str(automatic / "1/checkpoint-1"), step=1)
+    requesting = add_saves(program, "requested", 3, automatic)
     third = run_attempt(
         tmp_path / "third", requesting, [str(tmp_path / "output/v2-20260101-140000")], restored=restored
     )

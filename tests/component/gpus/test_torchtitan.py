@@ -17,11 +17,11 @@ def test_a_restart_in_a_new_folder_continues_exactly(tmp_path: Path) -> None:
     program = prepare_torchtitan(tmp_path)
     before, after = tmp_path / "run-20260101-120000", tmp_path / "run-20260101-130000"
     settings = {"STEPS": "5", "SAVE_INTERVAL": "2"}
-    asynchronous, extra = settings | {"ASYNC_MODE": "async"}, tmp_path / "extra"
+    asynchronous, automatic = settings | {"ASYNC_MODE": "async"}, tmp_path / "automatic"
 
-    with_extra = add_saves(program, "extra", 1, extra, full_disk_step=3)
-    first = run_attempt(tmp_path / "first", with_extra, ["--output-dir", str(before)], variables=asynchronous)
-    assert "The extra save failed" in first.output
+    with_automatic = add_saves(program, "automatic", 1, automatic, full_disk_step=3)
+    first = run_attempt(tmp_path / "first", with_automatic, ["--output-dir", str(before)], variables=asynchronous)
+    assert "The automatic save failed" in first.output
     # The last save has only the model, so it is not a checkpoint.
     assert [(Path(save.path).name, save.step) for save in first.saves] == [("step-2", 2), ("step-4", 4)]
     assert (before / "checkpoint/step-5/.metadata").exists()
@@ -46,9 +46,9 @@ def test_a_restart_in_a_new_folder_continues_exactly(tmp_path: Path) -> None:
         assert seen.first_steps == {restored.identity: 2}
         assert restored.checkpoint in seen.loaded
 
-    restored = replace(restored, checkpoint=str(extra / "1/step-1"), step=1)
+    restored = replace(restored, checkpoint=str(automatic / "1/step-1"), step=1)
     requesting, arguments = (
-        add_saves(program, "requested", 3, extra),
+        add_saves(program, "requested", 3, automatic),
         ["--output-dir", str(tmp_path / "run-20260101-140000")],
     )
     third = run_attempt(tmp_path / "third", requesting, arguments, restored=restored, variables=asynchronous)

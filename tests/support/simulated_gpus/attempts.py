@@ -40,13 +40,13 @@ class Attempt:
         return replace(self.observations[0].stages[-1], checkpoint=save.path, step=step)
 
 
-def add_saves(program: Program, kind: str, step: int, extra_directory: Path, *, full_disk_step: int = 0) -> Program:
-    """Return a program that makes a `requested` or `extra` save of a step, and another that fails in rank 0."""
+def add_saves(program: Program, kind: str, step: int, automatic_directory: Path, *, full_disk_step: int = 0) -> Program:
+    """Return a program that makes a `requested` or `automatic` save of a step, and another that fails in rank 0."""
     variables = {
         "SAVE_KIND": kind,
         "SAVE_STEPS": f"{step},{full_disk_step}",
         "FULL_DISK_STEP": str(full_disk_step),
-        "EXTRA_DIRECTORY": str(extra_directory),
+        "AUTOMATIC_DIRECTORY": str(automatic_directory),
     }
     script = Path(workloads.__file__).with_name("saving_steps.py")
     return Program(program.python, (str(script), *program.arguments), program.variables | variables)

@@ -1,4 +1,4 @@
-"""Checks, as one of two ranks, that a trainer continues exactly from each requested and extra save.
+"""Checks, as one of two ranks, that a trainer continues exactly from each requested and automatic save.
 
 Usage: `resuming_trainers.py CASE...`. For each case, rank 0 prints the steps from which it has resumed and the stated limitation.
 """
@@ -124,11 +124,11 @@ def run(train, kind="", stage=None):
     torch.distributed.barrier()
     if RANK == 0:
         records.write_briefing(HERE, records.Briefing("uid", (stage,) if stage else ()))
-        for directory in ("out", "extra") if stage is None else ():
+        for directory in ("out", "automatic") if stage is None else ():
             shutil.rmtree(directory, ignore_errors=True)
     (HERE / f"stages-{RANK}.json").unlink(missing_ok=True)
     torch.distributed.barrier()
-    os.environ.update(SAVE_KIND=kind, EXTRA_DIRECTORY=str(HERE / "extra"))
+    os.environ.update(SAVE_KIND=kind, AUTOMATIC_DIRECTORY=str(HERE / "automatic"))
     checkpoints.reset()
     heartbeats.reset()
     batches.clear()
@@ -164,9 +164,9 @@ for case in sys.argv[1:]:
     train = CASES[case]
     reference, files = run(train), list_output()
     os.environ["FULL_DISK_STEP"] = "1"
-    assert run(train, "extra") == reference, "the extra saves have changed the training"
+    assert run(train, "automatic") == reference, "the automatic saves have changed the training"
     assert list_output() == files
-    saves, cause = requester.extra_saves, requester.cause
+    saves, cause = requester.automatic_saves, requester.cause
     for step, path in saves.items():
         check_resume(train, reference, step, path)
     if saves:

@@ -1,6 +1,6 @@
 """Runs a script whose adapter is asked to save at every boundary. Usage: `saving_steps.py [-m] SCRIPT ARGUMENT...`.
 
-SAVE_KIND is `requested` or `extra`, and the extra saves go to EXTRA_DIRECTORY/<step>. SAVE_STEPS restricts the steps. At the
+SAVE_KIND is `requested` or `automatic`, and the automatic saves go to AUTOMATIC_DIRECTORY/<step>. SAVE_STEPS restricts the steps. At the
 step FULL_DISK_STEP, `torch.save` fails in rank 0.
 """
 
@@ -31,14 +31,18 @@ class Requester:
     def __init__(self) -> None:
         self.saver: Saver | None = None
         self.cause: str | None = None
-        self.extra_saves: dict[int, Path] = {}
+        self.automatic_saves: dict[int, Path] = {}
         vars(save_requests).update(offer=self.offer, decline=self.decline, reach_boundary=self.reach_boundary)
 
     def offer(
-        self, saver: Saver, *, limitation: tuple[str, str] | None = None, extra_obstacle: tuple[str, str] | None = None
+        self,
+        saver: Saver,
+        *,
+        limitation: tuple[str, str] | None = None,
+        automatic_obstacle: tuple[str, str] | None = None,
     ) -> None:
-        assert extra_obstacle is None
-        self.saver, self.cause, self.extra_saves = saver, limitation[0] if limitation else None, {}
+        assert automatic_obstacle is None
+        self.saver, self.cause, self.automatic_saves = saver, limitation[0] if limitation else None, {}
 
     def decline(self, cause: str, _remedy: str) -> None:
         self.saver, self.cause = None, cause
@@ -51,14 +55,14 @@ class Requester:
             self.saver.wait_for_saves()
             if not checkpoints.has_saved_step(step):
                 self.saver.save()
-        elif kind == "extra":
-            self._save_extra(self.saver, step)
+        elif kind == "automatic":
+            self._save_automatically(self.saver, step)
 
-    def _save_extra(self, saver: Saver, step: int) -> None:
+    def _save_automatically(self, saver: Saver, step: int) -> None:
         import torch
 
-        assert saver.save_extra is not None
-        directory = Path(os.environ["EXTRA_DIRECTORY"], str(step))
+        assert saver.save_automatically is not None
+        directory = Path(os.environ["AUTOMATIC_DIRECTORY"], str(step))
         directory.mkdir(parents=True, exist_ok=True)
         is_full = str(step) == os.environ.get("FULL_DISK_STEP")
         with ExitStack() as stack:
@@ -66,17 +70,17 @@ class Requester:
             if is_full and os.environ["RANK"] == "0":
                 stack.enter_context(mock.patch("torch.save", partial(_save_to_full_disk, torch.save)))
             try:
-                path = saver.save_extra(directory)
+                path = saver.save_automatically(directory)
             except Exception as error:
                 if not is_full:
                     raise
-                print(f"The extra save failed: {error}", flush=True)
+                print(f"The automatic save failed: {error}", flush=True)
                 path = None
         estimates: list[Any] = [None] * torch.distributed.get_world_size()
         torch.distributed.all_gather_object(estimates, saver.estimate_bytes())
         assert sum(file.stat().st_size for file in directory.rglob("*")) <= sum(estimates)
         if path is not None and not is_full:
-            self.extra_saves[step] = path
+            self.automatic_saves[step] = path
 
 
 if __name__ == "__main__":

@@ -158,7 +158,7 @@ def test_truncation_is_recognized_in_formats_that_show_it(tmp_path: Path) -> Non
 
 def test_invalid_records_of_a_script_are_ignored(tmp_path: Path) -> None:
     write_state(tmp_path, SaverState(1))
-    (tmp_path / "saver-2.json").write_bytes(b'{"pid": 2, "extra_error": "\xff"}')
+    (tmp_path / "saver-2.json").write_bytes(b'{"pid": 2, "automatic_error": "\xff"}')
     os.mkfifo(tmp_path / "saver-3.json")
     assert read_states(tmp_path) == (SaverState(1),)
 

@@ -177,14 +177,14 @@ ROOTS = st.just("BASE/pod/output") | OUTER | WORDS.map("BASE/pod/output/{}".form
     files=st.dictionaries(INNER, TARGETS, max_size=4) | st.dictionaries(INNER | WORDS | OUTER, TARGETS, max_size=3),
     root=st.just("BASE/pod/output") | ROOTS,
     stage=st.none() | ROOTS,
-    use=st.sampled_from(("own", "extra", "export")),
+    use=st.sampled_from(("own", "automatic", "export")),
 )
 @example(files={"a": ""}, root="BASE/victim", stage=None, use="own")
 @example(files={"a": ""}, root="BASE/pod/output", stage="BASE/new/a", use="own")
 @example(files={"old/a": ""}, root="BASE/pod/output", stage=None, use="own")
 @example(files={"a": "BASE/victim", "a/a": ""}, root="BASE/pod/output", stage=None, use="own")
 @example(files={"a": "BASE/pod/output/old", "old/a": "../../victim"}, root="BASE/pod/output", stage=None, use="own")
-@example(files={"BASE/victim/a": ""}, root="BASE/pod/output", stage=None, use="extra")
+@example(files={"BASE/victim/a": ""}, root="BASE/pod/output", stage=None, use="automatic")
 @example(files={".": ""}, root="BASE/pod/output", stage=None, use="own")
 @example(files={"a": "b/..", "b": "."}, root="BASE/pod/output", stage=None, use="export")
 def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str | None, use: str) -> None:
@@ -207,8 +207,8 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
                 _extract_save(downloader.open(CHECKPOINT), unpacked)
             else:
                 unpacked.mkdir()
-                plan = restore.plan_extra(configure(output), downloader, CHECKPOINT, 0, str(unpacked))
-                restore.unpack_files(source.confine(plan, DIRECTIVE, is_extra=True), downloader)
+                plan = restore.plan_automatic_save(configure(output), downloader, CHECKPOINT, 0, str(unpacked))
+                restore.unpack_files(source.confine(plan, DIRECTIVE, is_automatic=True), downloader)
         assert set(list_escaping_links(output)) <= {output / "old"}
         assert not list_escaping_links(unpacked)
 

@@ -114,11 +114,11 @@ class Rank:
 
     def publish(self, **changes: Any) -> None:
         self.state = replace(self.state, **changes)
-        if changes.get("extra") is not None:  # The agent takes the files at once.
-            self.saves.append(("extra", self.step))
-            Path(changes["extra"].directory).rmdir()
+        if changes.get("automatic") is not None:  # The agent takes the files at once.
+            self.saves.append(("automatic", self.step))
+            Path(changes["automatic"].directory).rmdir()
 
-    def save_extra(self, directory: Path) -> Path:
+    def save_automatically(self, directory: Path) -> Path:
         if self.has_full_disk:
             raise OSError("No space left on device")
         return directory
@@ -128,7 +128,7 @@ class Rank:
             collective.wait()
             self.saves.append(("requested", self.step))
 
-        loop = protocol._Loop(protocol.Saver("test", save, self.save_extra), meetings, self.publish)
+        loop = protocol._Loop(protocol.Saver("test", save, self.save_automatically), meetings, self.publish)
         for self.step in range(1, STEPS + 1):
             collective.wait()
             if (decision := loop.decide(self.step, is_resumable=True)) is not None:
@@ -173,9 +173,9 @@ def test_late_lost_and_reordered_orders_never_give_a_mixed_checkpoint(
             lambda step: Orders(
                 request_id=requests[step],
                 is_stopping=step >= stop_step,
-                prefers_extra=seed % 3 == 0,
+                prefers_automatic=seed % 3 == 0,
                 overhead_fraction=0.02 * (seed % 2),
-                extra_directory=str(tmp_path / str(number)) if has_room[step] else None,
+                automatic_directory=str(tmp_path / str(number)) if has_room[step] else None,
             )
         )
 
@@ -196,18 +196,18 @@ def test_a_request_is_served_once(run_ranks: Callable[..., None]) -> None:
     assert [(rank.saves, rank.state.answer) for rank in ranks] == [([("requested", 3)], Answer("a", 3))] * 2
 
 
-def test_an_extra_save_that_fails_on_one_rank_counts_nowhere_and_a_stop_still_saves(
+def test_an_automatic_save_that_fails_on_one_rank_counts_nowhere_and_a_stop_still_saves(
     run_ranks: Callable[..., None], tmp_path: Path
 ) -> None:
     def make_rank(name: str) -> Rank:
-        orders = Orders(prefers_extra=True, overhead_fraction=0.02, extra_directory=str(tmp_path / name))
+        orders = Orders(prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path / name))
         return Rank(lambda step: replace(orders, is_stopping=step >= 4), has_full_disk=name == "full")
 
     ranks = make_rank("free"), make_rank("full")
     run_ranks(*ranks)
     for rank in ranks:
         assert (rank.saves, rank.state.stop) == ([("requested", 4)], StopSave.SAVED)
-        assert "No space left" in rank.state.extra_error
+        assert "No space left" in rank.state.automatic_error
     assert not list(tmp_path.glob("*/*"))
 
 
@@ -217,13 +217,15 @@ def test_automatic_saves_use_their_budget_and_no_more(
 ) -> None:
     clock, rank = SimpleNamespace(now=0.0), Rank(lambda _: Orders())
     monkeypatch.setattr(protocol, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(protocol, "_read_orders", lambda: Orders(overhead_fraction=0.02, extra_directory=str(tmp_path)))
+    monkeypatch.setattr(
+        protocol, "_read_orders", lambda: Orders(overhead_fraction=0.02, automatic_directory=str(tmp_path))
+    )
 
-    def save_extra(directory: Path) -> Path:
+    def save_automatically(directory: Path) -> Path:
         clock.now += save_seconds
         return directory
 
-    loop = protocol._Loop(protocol.Saver("test", lambda: None, save_extra), Meetings(None, 1, ""), rank.publish)
+    loop = protocol._Loop(protocol.Saver("test", lambda: None, save_automatically), Meetings(None, 1, ""), rank.publish)
     while len(rank.saves) < 11:
         clock.now, rank.step = clock.now + step_seconds, rank.step + 1
         if (decision := loop.decide(rank.step, is_resumable=True)) is not None:

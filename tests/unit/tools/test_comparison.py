@@ -25,36 +25,36 @@ def build_sample(scheme: str, *recoveries: Recovery) -> Sample:
     )
 
 
-def recover(fault: Fault, seconds: float, steps: int = 0, *, from_extra_save: bool = False) -> Recovery:
+def recover(fault: Fault, seconds: float, steps: int = 0, *, from_automatic_save: bool = False) -> Recovery:
     return Recovery(
         fault=fault,
         detection_seconds=1,
         restart_seconds=seconds - 1,
         waited_seconds=seconds,
         repeated_steps=steps,
-        from_extra_save=from_extra_save,
+        from_automatic_save=from_automatic_save,
     )
 
 
 @pytest.mark.parametrize(
     ("recovery", "expected"),
     [
-        (recover(Fault.CRASH, 2, 10, from_extra_save=True), "7.0 s"),
-        (recover(Fault.CRASH, 2, 80, from_extra_save=True), "10.0 s"),
+        (recover(Fault.CRASH, 2, 10, from_automatic_save=True), "7.0 s"),
+        (recover(Fault.CRASH, 2, 80, from_automatic_save=True), "10.0 s"),
         (recover(Fault.CRASH, 2, 10), "302.0 s"),
-        (recover(Fault.DRAIN, 2, from_extra_save=True), "2.0 s"),
+        (recover(Fault.DRAIN, 2, from_automatic_save=True), "2.0 s"),
         (recover(Fault.DRAIN, 2), "302.0 s"),
         (Recovery(fault=Fault.HANG, waited_seconds=75), "> 375.0 s"),
     ],
 )
-def test_extra_saves_count_only_if_one_was_restored(recovery: Recovery, expected: str) -> None:
+def test_automatic_saves_count_only_if_one_was_restored(recovery: Recovery, expected: str) -> None:
     row = report.Row(Results(samples=[build_sample(report.OURS, recovery)]), report.OURS)
     assert str(row.calculate_loss(recovery.fault, 600)) == expected
 
 
 def test_targets_are_judged_against_the_best_peer() -> None:
     samples = [
-        build_sample(report.OURS, *(recover(fault, 2, from_extra_save=True) for fault in Fault)),
+        build_sample(report.OURS, *(recover(fault, 2, from_automatic_save=True) for fault in Fault)),
         build_sample("torchrun", *(recover(fault, 30) for fault in Fault)),
         build_sample("nvrx", recover(Fault.CRASH, 8)),
     ]

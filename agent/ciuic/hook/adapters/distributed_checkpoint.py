@@ -10,7 +10,7 @@ torchtitan
 ----------
 The loop calls `load` of its checkpoint manager once and `save` after every step. These two calls delimit the stage and
 give the steps, also in versions whose `Trainer` is defined in the main module, where it cannot be wrapped. A step's
-boundary follows `save`. torchtitan saves no random state, so a requested or extra save has one more file for each rank.
+boundary follows `save`. torchtitan saves no random state, so a requested or automatic save has one more file for each rank.
 """
 
 from __future__ import annotations
@@ -229,7 +229,7 @@ class TorchtitanLoop:
             saver = Saver(
                 TORCHTITAN,
                 save=partial(self._save_on_request, manager),
-                save_extra=partial(self._save_extra, manager),
+                save_automatically=partial(self._save_automatically, manager),
                 estimate_bytes=partial(_estimate_bytes, manager),
                 wait_for_saves=partial(self._wait_for_saves, manager),
             )
@@ -248,7 +248,7 @@ class TorchtitanLoop:
             # The future's callback may come later.
             checkpoints.finish_save(manager._create_checkpoint_id(self._saved_step), Scope.JOB, step=self._saved_step)
 
-    def _save_extra(self, manager: Any, directory: Path) -> Path:
+    def _save_automatically(self, manager: Any, directory: Path) -> Path:
         path = directory / f"step-{self._step}"
         with saving.preserving_random_state(), saving.deferring_errors(), sys.modules["torch"].no_grad():
             _write_random_state(path)

@@ -204,14 +204,14 @@ class _Loop:
                 f"A resumed Trainer restores the order of {type(sampler).__name__} only in the first epoch.",
                 "Use the default sampler, or one with a set_epoch method.",
             )
-        extra_obstacle = None
+        automatic_obstacle = None
         if _has_callback_with_files(self.trainer):
-            extra_obstacle = (
+            automatic_obstacle = (
                 "A callback has both on_save and on_train_begin, so a resume may need files that it writes.",
                 "Keep its state with ExportableState instead of on_save, or lower save_steps.",
             )
-        saver = Saver(NAME, self._save, self._save_extra, lambda: _estimate_bytes(self.trainer))
-        save_requests.offer(saver, limitation=limitation, extra_obstacle=extra_obstacle)
+        saver = Saver(NAME, self._save, self._save_automatically, lambda: _estimate_bytes(self.trainer))
+        save_requests.offer(saver, limitation=limitation, automatic_obstacle=automatic_obstacle)
         self._is_offered = True
 
     def _find_obstacle(self) -> tuple[str, str] | None:
@@ -268,7 +268,7 @@ class _Loop:
         control.should_save, control.should_log, control.should_evaluate = True, False, False
         self._conclude()
 
-    def _save_extra(self, directory: Path) -> Path:
+    def _save_automatically(self, directory: Path) -> Path:
         """Run the script's own `_save_checkpoint`, which may add files, with copies of the arguments and the state."""
         trainer = self.trainer
         arguments, state = copy.copy(trainer.args), copy.copy(trainer.state)
@@ -292,7 +292,7 @@ class _Loop:
                 stack.enter_context(deepspeed.writing_pointer_last(trainer.model_wrapped))
             trainer._save_checkpoint(trainer.model_wrapped, None)
         if state.best_model_checkpoint != trainer.state.best_model_checkpoint and arguments.should_save:
-            state.best_model_checkpoint = trainer.state.best_model_checkpoint  # An extra save does not last.
+            state.best_model_checkpoint = trainer.state.best_model_checkpoint  # An automatic save does not last.
             state.save_to_json(str(path / STATE_FILE))
         return path
 

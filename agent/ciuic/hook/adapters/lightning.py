@@ -5,7 +5,7 @@ only known then. One event may write several files, such as the best checkpoint 
 save therefore finishes when all callbacks have handled the event, and when the background thread has written the files.
 
 Lightning saves no random state and only the data position of rank 0, and it resumes a loader before it sets the sampler's epoch.
-A requested or extra save therefore has one more entry, from which `_Loop` puts each rank back where it was. Such a save is made
+A requested or automatic save therefore has one more entry, from which `_Loop` puts each rank back where it was. Such a save is made
 between two iterations of a loop, so Lightning's handling of an interrupted iteration is turned off for it. The script's own
 checkpoints are written and loaded unchanged.
 """
@@ -241,11 +241,16 @@ class _Loop:
         limitation = _find_loader_limitation(trainer.fit_loop)
         self._resumes_within_epoch = limitation is None
         self._step = trainer.global_step
-        plugin, extra_obstacle = type(_get_synchronous_plugin(trainer)).__name__, None
+        plugin, automatic_obstacle = type(_get_synchronous_plugin(trainer)).__name__, None
         if plugin != "TorchCheckpointIO":
-            extra_obstacle = f"The plugin {plugin} may write to a place of its own.", "Remove it, or save more often."
-        saver = Saver(NAME, self._save, self._save_extra, lambda: _estimate_bytes(trainer), self._wait_for_saves)
-        save_requests.offer(saver, limitation=limitation, extra_obstacle=extra_obstacle)
+            automatic_obstacle = (
+                f"The plugin {plugin} may write to a place of its own.",
+                "Remove it, or save more often.",
+            )
+        saver = Saver(
+            NAME, self._save, self._save_automatically, lambda: _estimate_bytes(trainer), self._wait_for_saves
+        )
+        save_requests.offer(saver, limitation=limitation, automatic_obstacle=automatic_obstacle)
         self._is_offered = True
 
     def end_batch(self, original: Callable[[], Any]) -> Any:
@@ -312,7 +317,7 @@ class _Loop:
             if plugin._error is not None:
                 raise plugin._error
 
-    def _save_extra(self, directory: Path) -> Path:
+    def _save_automatically(self, directory: Path) -> Path:
         trainer, strategy = self.trainer, self.trainer.strategy
         path, plugin = directory / f"step={trainer.global_step}.ckpt", _get_synchronous_plugin(trainer)
         with ExitStack() as stack:

@@ -14,7 +14,7 @@ restart they would discard the run's progress, so the adapter replaces them and 
 
 Saves on request
 ----------------
-A step's boundary follows `checkpoint_and_decide_exit`, so `--exit-signal-handler` and the other exits come first. An extra save
+A step's boundary follows `checkpoint_and_decide_exit`, so `--exit-signal-handler` and the other exits come first. An automatic save
 has its own pointers, and is loaded by pointing `--load` at its directory.
 
 Forks
@@ -256,8 +256,8 @@ class MegatronLoop:
         self._has_stepped = False
         self._boundary: dict[str, Any] = {}
         """The arguments of the last call of `checkpoint_and_decide_exit`."""
-        self._extra_context: dict[str, Any] = {}
-        """The cached strategy of extra saves. That of the script's saves may be in use by an asynchronous one."""
+        self._automatic_context: dict[str, Any] = {}
+        """The cached strategy of automatic saves. That of the script's saves may be in use by an asynchronous one."""
 
     def set_up(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._begin_stage()
@@ -317,14 +317,14 @@ class MegatronLoop:
         if self._obstacle is not None:
             save_requests.decline(*self._obstacle)
             return
-        extra_obstacle = None
+        automatic_obstacle = None
         if Settings.from_globals().get("verify_integrity"):
-            extra_obstacle = (
+            automatic_obstacle = (
                 "--verify-integrity needs the files of all pods in one directory.",
                 "Remove it, or lower --save-interval.",
             )
-        saver = Saver(NAME, self._save, self._save_extra, self._estimate_bytes, self._wait_for_saves)
-        save_requests.offer(saver, extra_obstacle=extra_obstacle)
+        saver = Saver(NAME, self._save, self._save_automatically, self._estimate_bytes, self._wait_for_saves)
+        save_requests.offer(saver, automatic_obstacle=automatic_obstacle)
 
     def _estimate_bytes(self) -> int:
         return _estimate_bytes(self._boundary["model"], self._boundary["optimizer"], Settings.from_globals())
@@ -342,7 +342,7 @@ class MegatronLoop:
         if Settings.from_globals().get("async_save"):
             sys.modules[_TRAINING].maybe_finalize_async_save(blocking=True)
 
-    def _save_extra(self, directory: Path) -> Path:
+    def _save_automatically(self, directory: Path) -> Path:
         training, checkpointing = sys.modules[_TRAINING], sys.modules[_CHECKPOINTING]
         save_checkpoint, errors = training.save_checkpoint, []
 
@@ -361,7 +361,7 @@ class MegatronLoop:
             for name in ("wandb_utils", "one_logger_utils"):
                 stack.enter_context(saving.replacing(sys.modules.get(f"megatron.training.{name}"), **trackers))
             stack.enter_context(saving.replacing(checkpointing, **trackers))
-            self._call_save(checkpointing_context=self._extra_context, callback_manager=None)
+            self._call_save(checkpointing_context=self._automatic_context, callback_manager=None)
         if errors:
             raise errors[0]
         return directory / f"iter_{self._step:07d}"
@@ -390,7 +390,7 @@ class MegatronLoop:
         try:
             result = original(*args, **kwargs)
         finally:
-            self._boundary, self._extra_context = {}, {}
+            self._boundary, self._automatic_context = {}, {}
             save_requests.withdraw()
         pipeline_metrics.collect_loss()
         heartbeats.end_training()
@@ -549,8 +549,8 @@ def _offer_swift_saves(trainer: Any) -> None:
         save_requests.decline(*lost[0])
     else:
         estimate = partial(_estimate_bytes, trainer.wrapped_models, trainer.optimizer, settings)
-        save, save_extra = partial(_save_swift, trainer), partial(_save_swift_extra, trainer)
-        save_requests.offer(Saver(SWIFT, save, save_extra, estimate, partial(_wait_for_swift_saves, trainer)))
+        save, save_automatically = partial(_save_swift, trainer), partial(_save_swift_automatically, trainer)
+        save_requests.offer(Saver(SWIFT, save, save_automatically, estimate, partial(_wait_for_swift_saves, trainer)))
         wrap(trainer, "run_train_step", partial(_run_swift_step, trainer))
 
 
@@ -585,7 +585,7 @@ def _wait_for_swift_saves(trainer: Any) -> None:
     sys.modules[_SWIFT_TRAINERS].maybe_finalize_async_save(trainer.args, blocking=True)
 
 
-def _save_swift_extra(trainer: Any, directory: Path) -> Path:
+def _save_swift_automatically(trainer: Any, directory: Path) -> Path:
     """Write only the Megatron checkpoint, without the exported weights."""
     arguments, step = copy.copy(trainer.args), trainer.state.iteration
     arguments.async_save, arguments.consumed_train_samples = False, trainer.state.consumed_train_samples

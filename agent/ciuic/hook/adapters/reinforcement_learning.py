@@ -12,7 +12,7 @@ an actor may be in another pod after a restart.
 Saves on request
 ----------------
 The trainer decides alone. A step's boundary is where the framework itself would save, because the inference engines have
-released their GPU memory only there. There are no extra saves: the trainer passes one path to the actors of all pods, and it
+released their GPU memory only there. There are no automatic saves: the trainer passes one path to the actors of all pods, and it
 cannot keep an actor's write error from ending the training.
 """
 

@@ -1,4 +1,4 @@
-"""Helpers for requested and extra saves, which run a framework's save function without an effect on the training."""
+"""Helpers for requested and automatic saves, which run a framework's save function without an effect on the training."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def preserving_random_state() -> Iterator[None]:
 
 
 def do_nothing(*_args: Any, **_kwargs: Any) -> None:
-    """Replace a function with an effect that an extra save must not have."""
+    """Replace a function with an effect that an automatic save must not have."""
 
 
 def count_tensor_bytes(value: Any) -> int:

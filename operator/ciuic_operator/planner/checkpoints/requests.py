@@ -25,7 +25,7 @@ OWN_LOOP = SaveLimitation(
     cause="The script's training loop is not that of a supported framework.",
     remedy="Call ciuic.saves.save_if_requested after each step, or save on SIGTERM.",
 )
-NO_EXTRA_SAVES = SaveLimitation(
+NO_AUTOMATIC_SAVES = SaveLimitation(
     cause="The script cannot be made to load a checkpoint from outside its own directory.",
     remedy="Save often in the script.",
 )
@@ -68,7 +68,7 @@ def is_saving_for_stop(world: World) -> bool:
     return is_saving and can_save_before_stop(world)
 
 
-def prefers_extra_save(world: World) -> bool:
+def prefers_automatic_save(world: World) -> bool:
     """Return whether the store has been too slow for a drain, so that its save should go to a peer first."""
     stop = world.job.status.stop
     if not world.job.capabilities.has_checkpoint_directory or (stop is not None and stop.cause is not StopCause.DRAIN):
@@ -123,10 +123,10 @@ def _describe_automatic_saves(world: World, answers: list[SaveReport]) -> Automa
     checkpoint, before, first = world.job.spec.checkpoint, world.job.status.saves, answers[0]
     if checkpoint is None or not checkpoint.save_overhead_fraction:
         return None
-    if obstacle := next((answer.extra_obstacle for answer in answers if answer.extra_obstacle), None):
+    if obstacle := next((answer.automatic_obstacle for answer in answers if answer.automatic_obstacle), None):
         return AutomaticSaveStatus(limitation=_to_limitation(obstacle))
-    if not first.has_extra_saves:
-        return AutomaticSaveStatus(limitation=NO_EXTRA_SAVES)
+    if not first.has_automatic_saves:
+        return AutomaticSaveStatus(limitation=NO_AUTOMATIC_SAVES)
     if not first.interval_seconds:
         return before.automatic if before is not None else None
     is_measured = first.training_seconds > 0

@@ -6,7 +6,7 @@ Lifecycle
 2. In every pass, `assess_resume` judges the evidence of all pods. The result may change as more of it arrives, for example
    when a script reaches the stage that the checkpoint belongs to. Only Failed is final.
 3. `failure_policy` stops a script whose resume has failed. It is not retried, because it would do the same again.
-   Only after an extra save does it restart, from the script's own checkpoint.
+   Only after an automatic save does it restart, from the script's own checkpoint.
 4. `conclude_resume` makes a resume Unverified if its attempt ends first, and copies the result to the failure history.
 
 Invariants
@@ -156,7 +156,7 @@ def begin_resume(job: Job, status: JobStatus, selection: CheckpointSelection) ->
     resume = ResumeStatus(
         attempt=status.attempt,
         checkpoint=selection.checkpoint,
-        is_extra=selection.is_extra or None,
+        is_automatic=selection.is_automatic or None,
         base=selection.base,
     )
     if selection.checkpoint is None and not job.capabilities.resumes_exactly:

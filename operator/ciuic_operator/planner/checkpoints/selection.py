@@ -4,8 +4,8 @@ This is the newest checkpoint on the lineage whose shards are all available from
 rollback uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints were committed
 but none can be restored, the job fails instead of silently starting from step 0.
 
-A script's extra save is selected like any other checkpoint. It comes with a base, which is the newest of the script's own
-checkpoints before it. An unusable extra save never fails the job.
+A script's automatic save is selected like any other checkpoint. It comes with a base, which is the newest of the script's own
+checkpoints before it. An unusable automatic save never fails the job.
 """
 
 import enum
@@ -33,7 +33,7 @@ class CheckpointSelection:
     reason: Reason
     message: str
     checkpoint: CheckpointId | None = None
-    is_extra: bool = False
+    is_automatic: bool = False
     base: CheckpointId | None = None
 
 
@@ -56,7 +56,7 @@ def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Repor
 
 
 def list_holders(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> tuple[Holder, ...]:
-    """Return the place of each slot's part of an extra save. Every pod may need files from every part."""
+    """Return the place of each slot's part of an automatic save. Every pod may need files from every part."""
     holders = []
     for slot in range(nodes):
         tier = select_tier(checkpoint, slot, reports, nodes)
@@ -67,15 +67,15 @@ def list_holders(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes:
     return tuple(holders)
 
 
-def find_extras(reports: Mapping[int, Report]) -> set[CheckpointId]:
-    """Return the extra saves in the pods and in the store, whether they are complete or not."""
+def find_automatic_saves(reports: Mapping[int, Report]) -> set[CheckpointId]:
+    """Return the automatic saves in the pods and in the store, whether they are complete or not."""
     run = reports[0].run if 0 in reports else None
-    in_pods = {checkpoint for report in reports.values() for checkpoint in report.extra_checkpoints}
-    return in_pods.union(run.extra_manifests if run is not None else ())
+    in_pods = {checkpoint for report in reports.values() for checkpoint in report.automatic_checkpoints}
+    return in_pods.union(run.automatic_manifests if run is not None else ())
 
 
-def get_rejected_extras(status: JobStatus) -> set[CheckpointId]:
-    return {CheckpointId(entry.step, entry.attempt) for entry in status.quarantined if entry.is_extra}
+def get_rejected_automatic_saves(status: JobStatus) -> set[CheckpointId]:
+    return {CheckpointId(entry.step, entry.attempt) for entry in status.quarantined if entry.is_automatic}
 
 
 def get_quarantined(status: JobStatus) -> set[CheckpointId]:
@@ -128,15 +128,15 @@ def select_checkpoint(
     eligible = [checkpoint for checkpoint in candidates if max_step is None or checkpoint.step <= max_step]
     newest = next(iter(eligible), None)
     committed = status.last_committed
-    extras = find_extras(reports)
+    automatic_saves = find_automatic_saves(reports)
 
     def start_from(
         checkpoint: CheckpointId, source: str, refused: tuple[str, ...], note: str = ""
     ) -> CheckpointSelection:
-        if checkpoint not in extras:
+        if checkpoint not in automatic_saves:
             return _start_from(local_tier, checkpoint, source, refused, note)
-        base = next((item for item in candidates if item < checkpoint and item not in extras), None)
-        return replace(_start_from(Tier.EXTRA, checkpoint, source, refused, note), is_extra=True, base=base)
+        base = next((item for item in candidates if item < checkpoint and item not in automatic_saves), None)
+        return replace(_start_from(Tier.AUTOMATIC, checkpoint, source, refused, note), is_automatic=True, base=base)
 
     if has_store and store is not StoreState.OK:
         required_step = committed.step if committed is not None and _is_on_lineage(committed, status, attempts) else 0
@@ -164,7 +164,7 @@ def select_checkpoint(
     if (
         committed is not None
         or has_earlier_attempts
-        or (run is not None and (run.refused or (unusable - extras) & {*run.manifests}))
+        or (run is not None and (run.refused or (unusable - automatic_saves) & {*run.manifests}))
     ):
         summary = _describe_lost_checkpoints(status, run)
         details = _describe_restore_errors(status, run)
@@ -225,8 +225,8 @@ def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], no
     tiers = {slot: select_tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
     if Tier.STORE in tiers.values():
         return "the store"
-    is_extra = checkpoint in find_extras(reports)
-    place = "the pods" if is_extra else {Tier.DIRECTORY: "the checkpoint directory"}.get(local_tier, "memory")
+    is_automatic = checkpoint in find_automatic_saves(reports)
+    place = "the pods" if is_automatic else {Tier.DIRECTORY: "the checkpoint directory"}.get(local_tier, "memory")
     peer_slots = [str(slot) for slot, source in tiers.items() if source == Tier.PEER]
     if not peer_slots:
         return place
@@ -242,7 +242,7 @@ def _start_from(
     summary = f"Resuming from step {checkpoint.step} (from {source})."
     if local_tier is Tier.DIRECTORY:  # The script has yet to show that it resumes, and at which step.
         summary = f"Restoring checkpoint {checkpoint.step} from {source}."
-    elif local_tier is Tier.EXTRA:
+    elif local_tier is Tier.AUTOMATIC:
         summary = f"Restoring the automatic save {checkpoint.step} from {source}."
     message = join_sentences(summary, note)
     return CheckpointSelection(

@@ -202,8 +202,8 @@ def uses_snapshots(job: Job) -> bool:
 
 
 def shares_snapshots(job: Job) -> bool:
-    """Return whether pods can copy checkpoints from each other. Of a script's saves, these are only the extra ones."""
-    return uses_snapshots(job) or job.makes_extra_saves
+    """Return whether pods can copy checkpoints from each other. Of a script's saves, these are only the automatic ones."""
+    return uses_snapshots(job) or job.makes_automatic_saves
 
 
 def _find_handoff_snapshot(job: Job, report: Report) -> CheckpointId | None:
@@ -211,7 +211,7 @@ def _find_handoff_snapshot(job: Job, report: Report) -> CheckpointId | None:
     if report.state is not AgentState.EXITED or report.is_collecting:
         return None
     newest = max(report.local_checkpoints, default=None)
-    return newest if newest in report.extra_checkpoints or not job.capabilities.has_checkpoint_directory else None
+    return newest if newest in report.automatic_checkpoints or not job.capabilities.has_checkpoint_directory else None
 
 
 def count_slow_drains(world: World) -> int:
@@ -221,7 +221,7 @@ def count_slow_drains(world: World) -> int:
     return sum(
         max(agent.report.upload.duration_seconds, agent.report.upload.waiting_seconds) > SLOW_UPLOAD_SECONDS
         for agent in find_terminating_agents(world).values()
-        if agent.report.extra_checkpoints or not world.job.capabilities.has_checkpoint_directory
+        if agent.report.automatic_checkpoints or not world.job.capabilities.has_checkpoint_directory
     )
 
 
@@ -253,7 +253,9 @@ def is_handoff_complete(world: World) -> bool:
     if any(report.state is not AgentState.EXITED or report.is_collecting for report in reports):
         return False
     final = max((checkpoint for report in reports for checkpoint in report.local_checkpoints), default=None)
-    if world.job.capabilities.has_checkpoint_directory and all(final not in item.extra_checkpoints for item in reports):
+    if world.job.capabilities.has_checkpoint_directory and all(
+        final not in item.automatic_checkpoints for item in reports
+    ):
         return False
     staying = {slot: report for slot, report in world.reports.items() if not report.terminating}
     return final in find_complete_snapshots({**world.handoff_reports, **staying}, nodes)

@@ -16,7 +16,7 @@ from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import World, get_counting_origin
-from ciuic_operator.planner.checkpoints.requests import get_pending_request, prefers_extra_save
+from ciuic_operator.planner.checkpoints.requests import get_pending_request, prefers_automatic_save
 from ciuic_operator.planner.checkpoints.selection import list_holders, merge_attempts, select_tier
 from ciuic_operator.planner.checkpoints.snapshots import (
     assign_handoffs,
@@ -62,8 +62,8 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
         restores = {
             slot: Restore(checkpoint=checkpoint, tier=select_tier(checkpoint, slot, reports, nodes)) for slot in slots
         }
-    if status.resume is not None and status.resume.is_extra and status.resume.checkpoint == checkpoint:
-        restores = _add_extra_save(world, restores, status.resume.base)
+    if status.resume is not None and status.resume.is_automatic and status.resume.checkpoint == checkpoint:
+        restores = _add_automatic_save(world, restores, status.resume.base)
     peers = _assign_peers(world)
     by_pod = {
         pod.uid: replace(common, slot=slot, restore=restores.get(slot), peers=peers.get(slot, ()))
@@ -102,12 +102,12 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     return by_pod
 
 
-def _add_extra_save(world: World, restores: dict[int, Restore], base: CheckpointId | None) -> dict[int, Restore]:
-    """Describe the restore of an extra save. The list of its holders is long, so only the pods that still need it get it."""
+def _add_automatic_save(world: World, restores: dict[int, Restore], base: CheckpointId | None) -> dict[int, Restore]:
+    """Describe the restore of an automatic save. The list of its holders is long, so only the pods that still need it get it."""
     reports, holders = world.reports, None
     completed = {}
     for slot, restore in restores.items():
-        completed[slot] = replace(restore, is_extra=True, base=base)
+        completed[slot] = replace(restore, is_automatic=True, base=base)
         if slot in reports and reports[slot].state in (AgentState.QUIESCED, AgentState.RESTORING):
             holders = holders or list_holders(restore.checkpoint, reports, world.job.nodes)
             completed[slot] = replace(completed[slot], holders=holders)
@@ -195,7 +195,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         stop=status.ranks_started and (stopping or (is_finished and not finish)),
         grace_seconds=grace_period_seconds,
         save_seconds=requested_save_seconds(world),
-        prefers_extra=prefers_extra_save(world),
+        prefers_automatic=prefers_automatic_save(world),
         save_request=request.id if request is not None and request.step is None else "",
         wait_for_peers=_waits_for_peers(world, status),
         keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)

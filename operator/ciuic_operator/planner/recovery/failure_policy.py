@@ -43,9 +43,9 @@ from ciuic_operator.model.plan_builders import build_problem, fail_job, keep_sta
 from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_last_failure, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, World
 
+from .automatic_save_fallback import Fallback, check_repeated_failure, check_restored_automatic_save
 from .backoff import apply_backoff, apply_crash_loop_backoff, is_correlated, record_correlated_failure
 from .escalation import escalate, lacks_other_node
-from .extra_save_fallback import Fallback, check_repeated_failure, check_restored_extra
 from .warm_restart import blame_warm_restart, is_warm, may_be_caused_by_warm_restart
 
 CRASH_LOOP_FAILURES = 3
@@ -148,9 +148,9 @@ def fail_without_retry(world: World, fault: Fault, note: str = "") -> Plan:
     return fail_job(world, _record_failure(world, world.job.status, fault), fault.reason, fault.to_notice(note))
 
 
-def fall_back_from_extra_save(world: World) -> Plan | None:
-    """Restart from an older checkpoint if an extra save is damaged or the script has not loaded it."""
-    fallback = check_restored_extra(world)
+def fall_back_from_automatic_save(world: World) -> Plan | None:
+    """Restart from an older checkpoint if an automatic save is damaged or the script has not loaded it."""
+    fallback = check_restored_automatic_save(world)
     return _fall_back(world, fallback) if fallback is not None else None
 
 
@@ -429,7 +429,7 @@ def _find_last_setback(history: Sequence[Failure]) -> tuple[int, ...]:
         if entry.restored is None and entry.tier != Tier.NONE:
             continue  # The ranks were not started again after this failure.
         step = entry.restored.step if entry.restored is not None else 0
-        # A script that always fails in the step after an extra save must not start over forever.
+        # A script that always fails in the step after an automatic save must not start over forever.
         is_disruption = not entry.counts_toward_limit and entry.reason != Reason.AUTOMATIC_SAVE_UNUSABLE
         if is_disruption and step < previous_step:
             setback = (previous_index, index)

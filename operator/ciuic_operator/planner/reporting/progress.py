@@ -41,9 +41,9 @@ from ciuic_operator.model.world import RECONNECT_SECONDS, World, find_ray_leader
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
 from ciuic_operator.planner.checkpoints.selection import (
-    find_extras,
+    find_automatic_saves,
     find_usable_snapshots,
-    get_rejected_extras,
+    get_rejected_automatic_saves,
     merge_attempts,
 )
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHealth, find_terminating_agents
@@ -224,7 +224,7 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
     # Slot 1 commits a checkpoint if it uploads the replicas of slot 0.
     uploads = (reports[slot].upload for slot in (0, 1) if slot in reports)
     committed += [upload.committed for upload in uploads if upload.committed is not None]
-    best = next(iter(filter_by_lineage(set(committed) - get_rejected_extras(status), tip, attempts)), None)
+    best = next(iter(filter_by_lineage(set(committed) - get_rejected_automatic_saves(status), tip, attempts)), None)
     previous = status.last_committed
     is_abandoned = previous is not None and not is_on_lineage(
         CheckpointId(previous.step, previous.attempt), tip, attempts
@@ -237,7 +237,7 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
     lacks_pod = len(world.current_pods) < nodes or any(pod.node is None for pod in world.unreported_pods.values())
     if len(reports) == nodes or (lacks_pod and not world.reconnecting):
         snapshot = next(iter(filter_by_lineage(find_usable_snapshots(status, reports, nodes), tip, attempts)), None)
-        tier = Tier.EXTRA if snapshot in find_extras(reports) else world.job.local_tier
+        tier = Tier.AUTOMATIC if snapshot in find_automatic_saves(reports) else world.job.local_tier
         status = update_status(status, last_checkpoint=_select_newest_checkpoint(world, status, snapshot, tier))
     return status
 

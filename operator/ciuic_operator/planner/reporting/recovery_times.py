@@ -102,7 +102,7 @@ def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
     checkpoint = after.restored
     nodes = world.job.nodes
     tiers = {select_tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
-    local_tier = Tier.EXTRA if after.resume is not None and after.resume.is_extra else world.job.local_tier
+    local_tier = Tier.AUTOMATIC if after.resume is not None and after.resume.is_automatic else world.job.local_tier
     return next((slowest for slowest in (Tier.STORE, Tier.PEER) if slowest in tiers), local_tier)
 
 

@@ -73,8 +73,8 @@ def test_findings_alert_once_with_their_remedy() -> None:
 
 
 def test_automatic_saves_alert_only_if_they_stop_after_working() -> None:
-    working = SaveReport(accepts_requests=True, has_extra_saves=True, interval_seconds=5, training_seconds=60)
-    full = replace(working, extra_obstacle=Finding(cause="There is no room.", remedy="Raise the limit."))
+    working = SaveReport(accepts_requests=True, has_automatic_saves=True, interval_seconds=5, training_seconds=60)
+    full = replace(working, automatic_obstacle=Finding(cause="There is no room.", remedy="Raise the limit."))
     assert observe(status(), 5, "/output", full)[1] == []
 
     saving, _ = observe(status(), 5, "/output", working)

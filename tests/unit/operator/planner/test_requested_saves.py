@@ -64,7 +64,7 @@ def test_a_long_save_extends_a_suspension() -> None:
 @pytest.mark.parametrize(("upload_seconds", "expected"), [(0, False), (10, False), (200, True)])
 def test_a_drain_prefers_a_peer_if_the_store_is_too_slow(upload_seconds: int, expected: bool) -> None:
     upload = UploadState(size_bytes=upload_seconds, bytes_per_second=1)
-    assert Run().reconcile(saves=accept(), upload=upload).prefers_extra is expected
+    assert Run().reconcile(saves=accept(), upload=upload).prefers_automatic is expected
 
 
 def test_a_request_is_saved_once_the_store_has_its_step() -> None:
@@ -109,7 +109,7 @@ def test_a_request_uploads_the_next_snapshot() -> None:
 
 def test_the_status_names_the_setting_that_prevents_automatic_saves() -> None:
     run = Run()
-    run.reconcile(saves=accept(extra_obstacle=Finding(cause="--verify-integrity is set.")))
+    run.reconcile(saves=accept(automatic_obstacle=Finding(cause="--verify-integrity is set.")))
     saves = run.status.saves
     assert saves is not None and saves.automatic is not None and saves.automatic.limitation is not None
     assert saves.automatic.limitation.cause == "--verify-integrity is set."

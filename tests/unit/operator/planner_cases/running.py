@@ -520,7 +520,7 @@ CASES: tuple[Case, ...] = (
             job(
                 status(
                     resume=ResumeStatus(
-                        attempt=1, outcome=ResumeOutcome.FAILED, checkpoint=CheckpointId(9, 1), is_extra=True
+                        attempt=1, outcome=ResumeOutcome.FAILED, checkpoint=CheckpointId(9, 1), is_automatic=True
                     )
                 ),
                 command=["python", "x.py"],

@@ -41,17 +41,17 @@ class Training:
 
     async def wait_for_replicas(self, step: int) -> None:
         def has_replica(pod: Path) -> bool:
-            buffers = pod.glob("*/extra-saves/replica-*/buffer-*")
+            buffers = pod.glob("*/automatic-saves/replica-*/buffer-*")
             return any(path.read_bytes()[8:16] == step.to_bytes(8, "little") for path in buffers)
 
         await eventually("the replicas", lambda: all(has_replica(pod.directory) for pod in self.pods.agents.values()))
 
     def find(self, pattern: str) -> list[Path]:
-        return list(self.control.glob(f"*/*/extra-saves/{pattern}"))
+        return list(self.control.glob(f"*/*/automatic-saves/{pattern}"))
 
-    def prefers_extra_saves(self) -> bool:
+    def prefers_automatic_saves(self) -> bool:
         directories = (agent.scratch / "attempt-1" for name, agent in self.pods.agents.items() if "spare" not in name)
-        return all((orders := read_orders(directory)) and orders.prefers_extra for directory in directories)
+        return all((orders := read_orders(directory)) and orders.prefers_automatic for directory in directories)
 
     def kill_rank(self) -> None:
         os.kill(next(iter(self.pods.agents.values())).ranks()[0], signal.SIGKILL)
@@ -82,7 +82,7 @@ async def train(
             s3.start()
             checkpoint |= {"path": f"s3://{s3.bucket}/run", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         await operator.start()
-        command = [sys.executable, str(WORKLOADS / "extra_saves.py"), str(directory)]
+        command = [sys.executable, str(WORKLOADS / "automatic_saves.py"), str(directory)]
         job.apply(nodes=nodes, command=command, prefork="Never", checkpoint=checkpoint)
         training = Training(job, pods, s3, directory)
         await training.train_until(6)
@@ -99,7 +99,7 @@ async def train(
 async def test_crash_and_lost_pod_lose_no_saved_step(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> None:
     async with train(operator, job, tmp_path, nodes=2) as training:
         training.kill_rank()
-        await training.wait_for_resume(2, "an extra save of step 6 with ['checkpoint-4']")
+        await training.wait_for_resume(2, "an automatic save of step 6 with ['checkpoint-4']")
         await training.train_until(9)
         await eventually("the resume is judged", lambda: job.status()["resume"]["outcome"] != "Pending", pause=0.1)
         assert job.status()["resume"]["outcome"] == "Verified"
@@ -107,22 +107,22 @@ async def test_crash_and_lost_pod_lose_no_saved_step(operator: OperatorProcess, 
 
         await training.wait_for_replicas(9)
         training.pods.lose("tiny-0-0")
-        await training.wait_for_resume(3, "an extra save of step 9 with ['checkpoint-4']")
+        await training.wait_for_resume(3, "an automatic save of step 9 with ['checkpoint-4']")
         assert training.list_failures("tier") == ["automatic", "peer"]
         assert training.s3.objects(f"run/{job.namespace}/{job.name}/manifests") == ["4.a1.json"]
 
 
 @pytest.mark.suite("scripts")
-async def test_extra_save_outlives_its_pods_and_a_store_outage(
+async def test_automatic_save_outlives_its_pods_and_a_store_outage(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     async with train(operator, job, tmp_path, nodes=2) as training:
-        # The script's own save of a step that already has an extra one gets the next number.
+        # The script's own save of a step that already has an automatic one gets the next number.
         (tmp_path / "until").write_text("20")
         await training.wait_for("lastCommitted", 21, "store")
         await training.train_until(23)
 
-        # The ranks cannot save for the suspension, so the last extra save is uploaded.
+        # The ranks cannot save for the suspension, so the last automatic save is uploaded.
         training.pods.has_capacity = False
         await training.wait_for_replicas(23)
         training.pods.lose("tiny-0-0")
@@ -132,20 +132,20 @@ async def test_extra_save_outlives_its_pods_and_a_store_outage(
         assert training.get_checkpoint("lastCommitted") == (23, "store")
         training.pods.has_capacity = True
         job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": false}}}')
-        await training.wait_for_resume(3, "an extra save of step 23 with ['checkpoint-20']")
+        await training.wait_for_resume(3, "an automatic save of step 23 with ['checkpoint-20']")
 
         await training.train_until(26)
         await training.wait_for_replicas(26)
         training.s3.stop()
         training.pods.lose(next(iter(training.pods.agents)))
-        await training.wait_for_resume(4, "an extra save of step 26")
+        await training.wait_for_resume(4, "an automatic save of step 26")
         await eventually(
             "a warning", lambda: "without the script's own last checkpoint" in str(job.status()), pause=0.1
         )
 
 
 @pytest.mark.suite("scripts")
-async def test_unusable_extra_saves_do_not_fail_the_job(
+async def test_unusable_automatic_saves_do_not_fail_the_job(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     async with train(operator, job, tmp_path, nodes=1, has_store=False) as training:
@@ -156,7 +156,7 @@ async def test_unusable_extra_saves_do_not_fail_the_job(
                 path.write_bytes(data[:end] + b"7" + data[end + 1 :])
         (tmp_path / "until").write_text("0")
         training.kill_rank()
-        await training.wait_for_resume(3, "an extra save of step 5 with ['checkpoint-4']")
+        await training.wait_for_resume(3, "an automatic save of step 5 with ['checkpoint-4']")
 
         (tmp_path / "ignore").touch()
         training.kill_rank()
@@ -165,7 +165,7 @@ async def test_unusable_extra_saves_do_not_fail_the_job(
 
 
 @pytest.mark.suite("scripts")
-async def test_script_that_crashes_on_an_extra_save_gets_its_own(
+async def test_script_that_crashes_on_an_automatic_save_gets_its_own(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     async with train(operator, job, tmp_path, nodes=1) as training:
@@ -186,6 +186,6 @@ async def test_drain_in_a_store_outage_hands_the_last_step_to_a_spare_or_peer(
             await job.wait_for_status("the spare is ready", spares="1/1")
         training.s3.stop()
         await training.train_until(22)
-        await eventually("the pods know that the store is too slow", training.prefers_extra_saves, pause=0.1)
+        await eventually("the pods know that the store is too slow", training.prefers_automatic_saves, pause=0.1)
         job.kubectl("delete", "pod", "tiny-0-0", "--wait=false")
-        await training.wait_for_resume(2, "an extra save of step 23")
+        await training.wait_for_resume(2, "an automatic save of step 23")

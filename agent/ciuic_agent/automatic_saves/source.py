@@ -1,20 +1,20 @@
-"""The checkpoint source that adds extra saves to a script's own. See docs/design/scripts.md.
+"""The checkpoint source that adds automatic saves to a script's own. See docs/design/scripts.md.
 
-An extra save is a snapshot with one shard per pod. Replication, selection, the upload before a stop and the handoff to a spare
+An automatic save is a snapshot with one shard per pod. Replication, selection, the upload before a stop and the handoff to a spare
 therefore work as for the snapshots of the built-in trainer.
 
-Lifecycle of an extra save:
+Lifecycle of an automatic save:
 
 1. While `storage` has room, the orders name a directory. The ranks write to it, and report when all ranks have finished.
 2. A thread packs this pod's files into a buffer and deletes them. Only then can the next save begin.
 3. The next pod copies the buffer. The store gets it only if the operator asks, because pods are about to be deleted.
 4. A restore unpacks the files of all pods into a directory of the agent, where they stay until training has continued. The
-   script's own directory is restored to the *base*, which is its newest own checkpoint before the extra save.
+   script's own directory is restored to the *base*, which is its newest own checkpoint before the automatic save.
 
 Invariants:
 
-- Nothing here writes to the script's directory, and no error of an extra save stops the ranks.
-- No ID belongs to two saves. An own save of the same step gets the next number, and an extra save with that number is dropped.
+- Nothing here writes to the script's directory, and no error of an automatic save stops the ranks.
+- No ID belongs to two saves. An own save of the same step gets the next number, and an automatic save with that number is dropped.
 - The script's own saves are uploaded first, because a commit supersedes all older checkpoints that are still waiting.
 """
 
@@ -30,19 +30,19 @@ from pathlib import Path
 import msgspec
 
 from ciuic.ipc.checkpoint_directory import TrainingStage, read_briefing
-from ciuic.ipc.save_requests import ExtraSave
+from ciuic.ipc.save_requests import AutomaticSave
 from ciuic.protocol.units import format_bytes
 from ciuic.snapshots.memory_tier import MemoryTierError
+from ciuic_agent.automatic_saves import archives
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, Tiers, list_snapshots
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending, Shard, SourceOutputs, Upload, UploadContext
 from ciuic_agent.directories import restore
 from ciuic_agent.directories.confinement import PathSigner
 from ciuic_agent.directories.processes import ProcessObserver
 from ciuic_agent.directories.requests import SaveRequester, read_states
-from ciuic_agent.directories.restore import RestoredExtra
+from ciuic_agent.directories.restore import RestoredAutomaticSave
 from ciuic_agent.directories.source import DirectorySource
-from ciuic_agent.extra_saves import archives
-from ciuic_agent.extra_saves.storage import ExtraStorage
 from ciuic_agent.ranks.ray_cluster import has_ray_node
 from ciuic_agent.threads import Worker
 from ciuic_api.names import SPARE
@@ -59,7 +59,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 0.25
 MAX_REMEMBERED_STEPS = 1024
 OWN_SAVE_WAIT_SECONDS = 5.0
-"""A pod that has a newer save of the script waits this long for the others to find it, before it uploads an extra one."""
+"""A pod that has a newer save of the script waits this long for the others to find it, before it uploads an automatic one."""
 RAY_ON_SEVERAL_PODS = Finding(
     cause="Automatic saves are not available for a Ray job with several pods.", remedy="Save often in the script."
 )
@@ -80,20 +80,20 @@ class _Attempt:
     directory: Path | None = None
     """The directory with the ranks' records, once they have been started."""
     steps: list[int] = field(default_factory=list)
-    """The steps of the newest extra saves that have been taken from the ranks."""
+    """The steps of the newest automatic saves that have been taken from the ranks."""
     error: Finding | None = None
     has_exited: bool = False
     is_final: bool = False
 
 
-class ExtraSource(CheckpointSource):
+class AutomaticSaveSource(CheckpointSource):
     has_bounded_backlog = False
 
     def __init__(
         self,
         config: AgentConfig,
         repository: CheckpointRepository | None,
-        storage: ExtraStorage,
+        storage: AutomaticSaveStorage,
         requester: SaveRequester,
         *,
         get_slot: Callable[[], int],
@@ -106,15 +106,15 @@ class ExtraSource(CheckpointSource):
         self._requester = requester
         self._get_slot = get_slot
         self._on_packed = on_packed
-        self._own = DirectorySource(config, repository, has_extra_save=self._has_extra_save)
-        self._extras = SnapshotSource(self._get_tiers, repository, get_replica_tiers=self._get_replica_tiers)
+        self._own = DirectorySource(config, repository, has_automatic_save=self._has_automatic_save)
+        self._automatic_saves = SnapshotSource(self._get_tiers, repository, get_replica_tiers=self._get_replica_tiers)
         self._lock = threading.Lock()
         """Guards the files that the ranks have written. The event loop never takes it."""
         self._attempt: _Attempt | None = None
-        self._unpacked: tuple[int, RestoredExtra] | None = None
+        self._unpacked: tuple[int, RestoredAutomaticSave] | None = None
         """The attempt and the result of the last unpacking, which a repeated `prepare` reuses."""
         self._deferred_upload: tuple[CheckpointId, float] | None = None
-        self._worker = Worker("extra saves", self._poll_forever)
+        self._worker = Worker("automatic saves", self._poll_forever)
 
     def start(self, on_work: Callable[[], None]) -> None:
         self._own.start(on_work)
@@ -142,7 +142,9 @@ class ExtraSource(CheckpointSource):
     def _poll(self, attempt: _Attempt, directory: Path) -> None:
         has_exited, states = attempt.has_exited, read_states(directory)
         try:
-            saves = {state.extra for state in states if state.extra and state.extra.step not in attempt.steps}
+            saves = {
+                state.automatic for state in states if state.automatic and state.automatic.step not in attempt.steps
+            }
             if attempt.has_restored_files and (saves or has_exited or self._has_loaded()):
                 self._storage.delete_restored()
                 attempt.has_restored_files = False
@@ -165,15 +167,15 @@ class ExtraSource(CheckpointSource):
             place = RAY_ON_SEVERAL_PODS
         elif estimates:
             place = self._storage.choose_incoming_dir(max(0, sum(estimates)))
-        self._requester.extra_directory = place if isinstance(place, Path) else None
-        self._requester.extra_obstacle = place if isinstance(place, Finding) else attempt.error
+        self._requester.automatic_directory = place if isinstance(place, Path) else None
+        self._requester.automatic_obstacle = place if isinstance(place, Finding) else attempt.error
 
     def _has_loaded(self) -> bool:
         """Return whether the framework has begun its loop and made a step. A step alone may be part of the loading."""
         evidence = self._own.describe_use().resume
         return evidence is not None and evidence.has_continued and bool(evidence.first_steps)
 
-    def _take(self, attempt: _Attempt, attempt_dir: Path, save: ExtraSave) -> None:
+    def _take(self, attempt: _Attempt, attempt_dir: Path, save: AutomaticSave) -> None:
         directory = Path(save.directory)
         if not self._storage.is_incoming(directory):
             return
@@ -191,7 +193,7 @@ class ExtraSource(CheckpointSource):
         finally:
             shutil.rmtree(directory, ignore_errors=True)
 
-    def _describe(self, attempt: _Attempt, attempt_dir: Path, save: ExtraSave) -> Part:
+    def _describe(self, attempt: _Attempt, attempt_dir: Path, save: AutomaticSave) -> Part:
         """Raises ValueError if the save could not be restored."""
         root = Path(save.directory).resolve()
         name = Path(save.path).resolve().relative_to(root)
@@ -209,17 +211,17 @@ class ExtraSource(CheckpointSource):
             stages=_list_stages(known, save, str(root / name)),
             is_confirmed=True,
             saved_step=save.step,
-            is_extra=True,
+            is_automatic=True,
             base=next(iter(self._own.list_local()), attempt.base),
         )
         return attempt.signer.sign_part(part)
 
-    def _has_extra_save(self, step: int) -> bool:
-        """Ranks report an extra save before they begin a later one of their own, so all pods give the same answer."""
+    def _has_automatic_save(self, step: int) -> bool:
+        """Ranks report an automatic save before they begin a later one of their own, so all pods give the same answer."""
         attempt = self._attempt
         if attempt is None or attempt.directory is None:
             return False
-        reported = (state.extra.step for state in read_states(attempt.directory) if state.extra)
+        reported = (state.automatic.step for state in read_states(attempt.directory) if state.automatic)
         return step in (*reported, *attempt.steps, attempt.restored_step)
 
     def _drop_collisions(self) -> None:
@@ -238,32 +240,34 @@ class ExtraSource(CheckpointSource):
                     self._poll(attempt, attempt.directory)
                 except Exception:  # It must not hide the script's own checkpoints.
                     logger.exception("cannot take the last automatic save")
-            self._requester.extra_directory = None
+            self._requester.automatic_directory = None
 
     # --- Attempts ---
 
     def list_local(self) -> tuple[CheckpointId, ...]:
-        return tuple(sorted({*self._own.list_local(), *self._extras.list_local()}, reverse=True))
+        return tuple(sorted({*self._own.list_local(), *self._automatic_saves.list_local()}, reverse=True))
 
-    def list_extras(self) -> tuple[CheckpointId, ...]:
-        return tuple(sorted({*self._extras.list_local(), *list_snapshots(self._get_replica_tiers())}, reverse=True))
+    def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
+        return tuple(
+            sorted({*self._automatic_saves.list_local(), *list_snapshots(self._get_replica_tiers())}, reverse=True)
+        )
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
-        """The checksums of an extra save are verified while it is unpacked."""
+        """The checksums of an automatic save are verified while it is unpacked."""
         self._finish_attempt()
         self._own.verify(directive)
         self._drop_collisions()
         return self.list_local()
 
     def discard_off_lineage(self, directive: Directive) -> None:
-        self._extras.discard_off_lineage(directive)
+        self._automatic_saves.discard_off_lineage(directive)
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
         self._finish_attempt()
         self._storage.delete_incoming()
         wanted = directive.restore
-        if wanted is not None and wanted.is_extra:
-            self._attempt = self._prepare_extra(directive, wanted.checkpoint, wanted.base, is_needed)
+        if wanted is not None and wanted.is_automatic:
+            self._attempt = self._prepare_automatic_save(directive, wanted.checkpoint, wanted.base, is_needed)
             return
         self._storage.delete_restored()
         self._own.prepare(directive, is_needed)
@@ -271,13 +275,13 @@ class ExtraSource(CheckpointSource):
             directive.attempt, directive.slot, -1, wanted.checkpoint if wanted else None, PathSigner(directive.path_key)
         )
 
-    def _prepare_extra(
+    def _prepare_automatic_save(
         self, directive: Directive, checkpoint: CheckpointId, base: CheckpointId | None, is_needed: Callable[[], bool]
     ) -> _Attempt:
         if self._unpacked is None or self._unpacked[0] != directive.attempt:
             self._unpacked = directive.attempt, self._unpack(directive, checkpoint, is_needed)
-        extra = self._unpacked[1]
-        part = extra.plan.part
+        automatic = self._unpacked[1]
+        part = automatic.plan.part
         attempt = _Attempt(
             directive.attempt,
             directive.slot,
@@ -286,11 +290,11 @@ class ExtraSource(CheckpointSource):
             PathSigner(directive.path_key),
             has_restored_files=True,
         )
-        needs_base = any(stage.checkpoint is None for stage in extra.plan.stages)  # It has the earlier stages.
+        needs_base = any(stage.checkpoint is None for stage in automatic.plan.stages)  # It has the earlier stages.
         try:
             if base is None and part.base is not None:
                 raise DamagedCheckpointError("it is neither in the store nor in every pod")
-            self._own.prepare_directories(directive, base, is_needed, extra)
+            self._own.prepare_directories(directive, base, is_needed, automatic)
         except (DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError) as error:
             if needs_base:
                 raise
@@ -302,30 +306,32 @@ class ExtraSource(CheckpointSource):
             attempt.finding = Finding(
                 cause=cause, remedy="If the script needs them, restart the job once they are available."
             )
-            self._own.prepare_directories(directive, None, is_needed, replace(extra, keeps_directories=True))
+            self._own.prepare_directories(directive, None, is_needed, replace(automatic, keeps_directories=True))
         return attempt
 
-    def _unpack(self, directive: Directive, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> RestoredExtra:
+    def _unpack(
+        self, directive: Directive, checkpoint: CheckpointId, is_needed: Callable[[], bool]
+    ) -> RestoredAutomaticSave:
         tiers = {**self._get_replica_tiers(), **self._get_tiers()}
-        downloader = archives.ExtraDownloader(self._repository, is_needed, directive, tiers)
+        downloader = archives.AutomaticSaveDownloader(self._repository, is_needed, directive, tiers)
         indexes = downloader.read_indexes(checkpoint)
-        if not all(index.part.is_extra and index.part.checkpoint == checkpoint for index in indexes):
+        if not all(index.part.is_automatic and index.part.checkpoint == checkpoint for index in indexes):
             raise DamagedCheckpointError("its parts belong to different saves")
 
         def plan_at(root: Path) -> restore.RestorePlan:
-            return restore.plan_extra(self._config, downloader, checkpoint, directive.slot, str(root))
+            return restore.plan_automatic_save(self._config, downloader, checkpoint, directive.slot, str(root))
 
         size_bytes = sum(file.version.size_bytes for file in plan_at(Path("/")).files.values() if file.is_needed)
         root = self._storage.create_restored_dir(size_bytes)
         if root is None:
             raise DamagedCheckpointError(f"neither the memory nor the disk has room for its {format_bytes(size_bytes)}")
-        plan = self._own.confine(plan_at(root), directive, is_extra=True)
+        plan = self._own.confine(plan_at(root), directive, is_automatic=True)
         try:
             restore.unpack_files(plan, downloader)
         except OSError as error:
             raise DamagedCheckpointError(f"it cannot be unpacked: {error}") from error
         logger.info("unpacked the automatic save %s to %s", checkpoint, root)
-        return RestoredExtra(plan, downloader)
+        return RestoredAutomaticSave(plan, downloader)
 
     def is_prepared(self, attempt: int) -> bool:
         return self._own.is_prepared(attempt) and self._attempt is not None and self._attempt.number == attempt
@@ -351,7 +357,7 @@ class ExtraSource(CheckpointSource):
             return use
         return msgspec.structs.replace(use, findings=(*use.findings, attempt.finding))
 
-    # --- Uploads: number 0 is the script's own save, and number k + 1 the extra save of slot k ---
+    # --- Uploads: number 0 is the script's own save, and number k + 1 the automatic save of slot k ---
 
     def count_shards(self, nodes: int, ranks_per_node: int) -> int:
         return nodes
@@ -360,11 +366,11 @@ class ExtraSource(CheckpointSource):
         return 1
 
     def follow(self, context: UploadContext) -> set[CheckpointId]:
-        return self._own.follow(context) | self._extras.follow(context)
+        return self._own.follow(context) | self._automatic_saves.follow(context)
 
     def list_pending(self) -> list[Upload]:
-        extras = (Upload(checkpoint, slot + 1) for checkpoint, slot in self._extras.list_pending())
-        return [*self._own.list_pending(), *extras]
+        automatic_saves = (Upload(checkpoint, slot + 1) for checkpoint, slot in self._automatic_saves.list_pending())
+        return [*self._own.list_pending(), *automatic_saves]
 
     def request_upload(self, checkpoint: CheckpointId) -> bool:
         """The operator repeats its request, which it may have made before it knew of the script's final save."""
@@ -375,13 +381,15 @@ class ExtraSource(CheckpointSource):
                 self._deferred_upload = checkpoint, time.monotonic()
             if time.monotonic() - self._deferred_upload[1] < OWN_SAVE_WAIT_SECONDS:
                 return False
-        return self._extras.request_upload(checkpoint)
+        return self._automatic_saves.request_upload(checkpoint)
 
     def add_replicas(self, checkpoint: CheckpointId) -> set[int]:
-        return self._extras.add_replicas(checkpoint)
+        return self._automatic_saves.add_replicas(checkpoint)
 
     def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
-        return self._own.may_have_unsaved_checkpoint(context) or self._extras.may_have_unsaved_checkpoint(context)
+        return self._own.may_have_unsaved_checkpoint(context) or self._automatic_saves.may_have_unsaved_checkpoint(
+            context
+        )
 
     def is_settled(self) -> bool:
         attempt = self._attempt
@@ -395,8 +403,8 @@ class ExtraSource(CheckpointSource):
             with self._own.open_upload(upload, context, is_needed) as shards:
                 yield shards
             return
-        with self._extras.open_upload(upload._replace(number=upload.number - 1), context, is_needed) as shards:
-            yield [Shard(msgspec.structs.replace(shard.record, is_extra=True), shard.body) for shard in shards]
+        with self._automatic_saves.open_upload(upload._replace(number=upload.number - 1), context, is_needed) as shards:
+            yield [Shard(msgspec.structs.replace(shard.record, is_automatic=True), shard.body) for shard in shards]
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         self._own.abandon(checkpoint)
@@ -405,7 +413,7 @@ class ExtraSource(CheckpointSource):
         return self._own.get_outputs()
 
 
-def _list_stages(known: Sequence[TrainingStage], save: ExtraSave, path: str) -> tuple[TrainingStage, ...]:
+def _list_stages(known: Sequence[TrainingStage], save: AutomaticSave, path: str) -> tuple[TrainingStage, ...]:
     """Return the stages up to that of a save. Only that one has a checkpoint, because the base has those of the others."""
     stages = {stage.identity: replace(stage, checkpoint=None, step=stage.offset) for stage in known}
     if save.stage not in stages:

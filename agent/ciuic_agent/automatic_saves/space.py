@@ -1,4 +1,4 @@
-"""Decides whether extra saves fit into the pod's memory or onto its disk. The decisions are pure, and `Gauge` measures."""
+"""Decides whether automatic saves fit into the pod's memory or onto its disk. The decisions are pure, and `Gauge` measures."""
 
 import enum
 import os
@@ -17,13 +17,13 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
 
 MARGIN_FRACTION = 0.1
-"""This share of a limit stays free when the job is at its peak and the extra saves are at theirs."""
+"""This share of a limit stays free when the job is at its peak and the automatic saves are at theirs."""
 NODE_DISK_MARGIN_FRACTION = 0.2
 """The kubelet evicts pods when less than 15% of the node's disk is free."""
 BUFFERS = 2
 """The previous save is kept, because the newest one may not have reached its peer when a pod is lost."""
 WORKING_COPIES = 2
-"""These are the files of the next extra save, and what the framework needs to write them or a save of its own."""
+"""These are the files of the next automatic save, and what the framework needs to write them or a save of its own."""
 SAMPLE_SECONDS = 0.2
 DISK_SCAN_SECONDS = 60.0
 
@@ -40,7 +40,7 @@ class Limit:
     name: str
     size_bytes: int
     peak_bytes: int
-    """The most that everything except the extra saves is known to use."""
+    """The most that everything except the automatic saves is known to use."""
     margin_fraction: float = MARGIN_FRACTION
     remedy: str
 
@@ -50,12 +50,12 @@ class Limit:
 
 
 def count_needed_bytes(own_bytes: int, peer_bytes: int) -> int:
-    """Return the most that extra saves occupy, given the size of this pod's part and of the part that it keeps for a peer."""
+    """Return the most that automatic saves occupy, given the size of this pod's part and of the part that it keeps for a peer."""
     return (BUFFERS + WORKING_COPIES) * own_bytes + BUFFERS * peer_bytes
 
 
 def explain_obstacle(needed_bytes: int, memory: Limit, disk: Limit) -> Finding:
-    """Explain that extra saves fit into neither medium, given the tightest limit of each."""
+    """Explain that automatic saves fit into neither medium, given the tightest limit of each."""
 
     def describe(limit: Limit) -> str:
         name = limit.name[0].upper() + limit.name[1:]
@@ -86,11 +86,11 @@ class Gauge:
         self._has_overflowed = self._inherited_bytes > 0 and not is_restart_ordered  # It may have been an OOM kill.
 
     def count_held_bytes(self, medium: Medium) -> int:
-        """Return the space that extra saves occupy now."""
+        """Return the space that automatic saves occupy now."""
         return sum(status.st_blocks * 512 for status in _stat_files(self._roots[medium]))
 
     def measure(self, medium: Medium) -> Limit:
-        """Return the tightest limit of a medium. It does not depend on the extra saves, so a recent sample is reused."""
+        """Return the tightest limit of a medium. It does not depend on the automatic saves, so a recent sample is reused."""
         now = time.monotonic()
         if medium not in self._samples or now - self._samples[medium][0] > SAMPLE_SECONDS:
             limits = self._measure_memory() if medium is Medium.MEMORY else self._measure_disk()

@@ -1,4 +1,4 @@
-"""Packs a pod's files of an extra save into a buffer, and reads the archives of all pods wherever they are.
+"""Packs a pod's files of an automatic save into a buffer, and reads the archives of all pods wherever they are.
 
 A buffer holds the archive of `ciuic_store.archive`, then the CRC-32 of each of its blocks, and then its size. A restore thus
 verifies only the blocks that it needs, while it copies them. `tar` ignores these bytes, so the store gets the buffer as it is.
@@ -65,8 +65,8 @@ def pack(part: Part, tier: MemoryTier) -> None:
     tier.write_reserved(reservation, part.checkpoint, persist=False, chunks=read_chunks(), size_bytes=size_bytes)
 
 
-class ExtraDownloader(Downloader):
-    """Reads the directive's extra save from this pod's buffers and from peers, or from the store if a part is in no pod."""
+class AutomaticSaveDownloader(Downloader):
+    """Reads the directive's automatic save from this pod's buffers and from peers, or from the store if a part is in no pod."""
 
     def __init__(
         self, repository: CheckpointRepository | None, is_needed: Callable[[], bool], directive: Directive, tiers: Tiers

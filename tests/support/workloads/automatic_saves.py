@@ -1,7 +1,7 @@
-"""A training loop without PyTorch that saves step 4 itself, and makes an extra save of each step from the third on.
+"""A training loop without PyTorch that saves step 4 itself, and makes an automatic save of each step from the third on.
 
-Usage: extra_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there. If the file `ignore`
-exists, an extra save is not loaded, and if `crash` exists, loading one fails. The pods have no process group, so each waits
+Usage: automatic_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there. If the file `ignore`
+exists, an automatic save is not loaded, and if `crash` exists, loading one fails. The pods have no process group, so each waits
 until its agent is ready for the next save.
 """
 
@@ -20,7 +20,7 @@ from ciuic.ipc.workers import ATTEMPT_DIR
 control, root, rank = Path(sys.argv[1]), Path(os.environ["CIUIC_CHECKPOINT_DIR"]), int(os.environ["RANK"])
 OWN_SAVE_STEP = 4
 LATE_SAVE_STEP = 20
-"""The script saves this step after the extra save of it, as a trainer does at the end of an epoch."""
+"""The script saves this step after the automatic save of it, as a trainer does at the end of an epoch."""
 step = 0
 
 
@@ -44,7 +44,7 @@ if origin not in (None, own_save):
 if origin is not None:
     (step,) = {int(Path(origin, f"rank_{other}.bin").read_text()) for other in range(int(os.environ["WORLD_SIZE"]))}
     checkpoints.report_load(origin)
-kind = "its own save" if origin in (None, own_save) else "an extra save"
+kind = "its own save" if origin in (None, own_save) else "an automatic save"
 entries = sorted(path.name for path in root.iterdir())
 print(f"attempt {os.environ['CIUIC_ATTEMPT']} trains from {kind} of step {step} with {entries}", flush=True)
 heartbeats.begin_training(root, step)
@@ -53,7 +53,9 @@ first_step = step
 while True:
     orders = read_orders(Path(os.environ[ATTEMPT_DIR]))
     assert orders is not None
-    is_ready = step == first_step or (orders.extra_directory and not any(Path(orders.extra_directory).glob("*")))
+    is_ready = step == first_step or (
+        orders.automatic_directory and not any(Path(orders.automatic_directory).glob("*"))
+    )
     if not is_ready or (step >= int((control / "until").read_text() or 0) and not orders.is_stopping):
         time.sleep(0.02)
         continue

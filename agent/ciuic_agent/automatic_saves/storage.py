@@ -1,8 +1,8 @@
-"""The places of a pod's extra saves, which are in memory if they fit and on the local disk otherwise.
+"""The places of a pod's automatic saves, which are in memory if they fit and on the local disk otherwise.
 
 Each medium has a directory with these entries:
 
-incoming/            the ranks write the next extra save here
+incoming/            the ranks write the next automatic save here
 restored/            the files that the ranks of the current attempt load
 own-<slot>/          the buffers with this pod's archives
 replica-<slot>/      the buffers with the archives of the previous slot
@@ -20,8 +20,8 @@ from pathlib import Path
 
 from ciuic.protocol.units import format_bytes
 from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierFull
+from ciuic_agent.automatic_saves.space import BUFFERS, Gauge, Medium, count_needed_bytes, explain_obstacle
 from ciuic_agent.checkpoints.snapshots import Tiers
-from ciuic_agent.extra_saves.space import BUFFERS, Gauge, Medium, count_needed_bytes, explain_obstacle
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
 
@@ -81,13 +81,13 @@ class MovableTier(MemoryTier):
             shutil.rmtree(directory, ignore_errors=True)
 
 
-class ExtraStorage:
+class AutomaticSaveStorage:
     """The event loop may call `get_tiers` and `get_replica_tiers`. The other methods block and are thread-safe."""
 
     def __init__(self, config: AgentConfig, memory_dir: Path, disk_dir: Path) -> None:
         self.nodes = config.nodes
         self._has_peer = config.memory_peers > 0
-        self._roots = {Medium.MEMORY: memory_dir / "extra-saves", Medium.DISK: disk_dir / "extra-saves"}
+        self._roots = {Medium.MEMORY: memory_dir / "automatic-saves", Medium.DISK: disk_dir / "automatic-saves"}
         marker = memory_dir / _ORDERED_RESTART_FILE
         self._gauge = Gauge(config, self._roots, is_restart_ordered=marker.exists())
         with suppress(OSError):
@@ -141,7 +141,7 @@ class ExtraStorage:
     # --- Space ---
 
     def choose_incoming_dir(self, estimated_bytes: int) -> Path | Finding:
-        """Return the directory for the next extra save, or explain why there is none.
+        """Return the directory for the next automatic save, or explain why there is none.
 
         Until the peer has offered an archive, its part is assumed to be as large as that of this pod.
         """

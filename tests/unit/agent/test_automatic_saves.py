@@ -1,4 +1,4 @@
-"""Tests where extra saves are kept, and that they are unpacked only if they are intact."""
+"""Tests where automatic saves are kept, and that they are unpacked only if they are intact."""
 
 from pathlib import Path
 
@@ -8,9 +8,9 @@ from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.snapshots.memory_tier import MemoryTierFull
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
+from ciuic_agent.automatic_saves import archives, space
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage, record_ordered_restart
 from ciuic_agent.directories import restore
-from ciuic_agent.extra_saves import archives, space
-from ciuic_agent.extra_saves.storage import ExtraStorage, record_ordered_restart
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Finding, Holder, Restore, RetentionPolicy, Tier
 from ciuic_store.archive import Part
@@ -36,7 +36,7 @@ class Pod:
         self.start_agent()
 
     def start_agent(self) -> None:
-        self.storage = ExtraStorage(self.config, self.directory / "memory", self.directory / "disk")
+        self.storage = AutomaticSaveStorage(self.config, self.directory / "memory", self.directory / "disk")
         self.tiers = self.storage.get_tiers(0)
 
     def _read_stats(self) -> MemoryStats:
@@ -60,15 +60,17 @@ class Pod:
             slots=(0,),
             files=archives.list_files(root),
             stages=(TrainingStage("stage", "Test"),),
-            is_extra=True,
+            is_automatic=True,
         )
         archives.pack(part, self.tiers[0])
 
     def load(self, step: int) -> str:
         wanted = Restore(checkpoint=CheckpointId(step, 1), tier=Tier.MEMORY, holders=(Holder(tier=Tier.MEMORY),))
         directive = Directive(attempt=2, run=True, slot=0, restore=wanted)
-        downloader = archives.ExtraDownloader(None, lambda: True, directive, self.tiers)
-        plan = restore.plan_extra(self.config, downloader, wanted.checkpoint, 0, str(self.directory / "restored"))
+        downloader = archives.AutomaticSaveDownloader(None, lambda: True, directive, self.tiers)
+        plan = restore.plan_automatic_save(
+            self.config, downloader, wanted.checkpoint, 0, str(self.directory / "restored")
+        )
         restore.unpack_files(plan, downloader)
         return "".join(set(Path(plan.name, "model.bin").read_text()))
 
@@ -147,8 +149,8 @@ def test_damage_is_found_while_unpacking(pod: Pod, offset: int | None) -> None:
         pod.load(1)
 
 
-def test_stored_extra_saves_take_no_place_from_own_ones() -> None:
-    extras = {CheckpointId(step, 1) for step in (25, 31, 32, 33)}
-    committed = {CheckpointId(step, 1) for step in (10, 20, 30)} | extras
-    expired = find_expired(committed, 1, [Attempt(attempt=1)], RetentionPolicy(last=2), extras=extras)
+def test_stored_automatic_saves_take_no_place_from_own_ones() -> None:
+    automatic_saves = {CheckpointId(step, 1) for step in (25, 31, 32, 33)}
+    committed = {CheckpointId(step, 1) for step in (10, 20, 30)} | automatic_saves
+    expired = find_expired(committed, 1, [Attempt(attempt=1)], RetentionPolicy(last=2), automatic_saves=automatic_saves)
     assert [checkpoint.step for checkpoint in expired] == [10, 25, 31]

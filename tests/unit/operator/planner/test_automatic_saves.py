@@ -1,4 +1,4 @@
-"""Tests the selection and the handoff of a script's extra saves, and the way back to its own."""
+"""Tests the selection and the handoff of a script's automatic saves, and the way back to its own."""
 
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -28,9 +28,9 @@ from tests.support.builders import (
 from tests.unit.operator.planner.test_script_drain import script_world
 
 SCRIPT: dict[str, Any] = {"checkpoint": {"path": "s3://ckpt/a"}}
-OWN, EXTRA = checkpoint(10), checkpoint(15)
-HAS_EXTRA: dict[str, Any] = {"local_checkpoints": (EXTRA,), "extra_checkpoints": (EXTRA,)}
-HAS_REPLICA: dict[str, Any] = HAS_EXTRA | {"replica_checkpoints": (EXTRA,)}
+OWN, AUTOMATIC = checkpoint(10), checkpoint(15)
+HAS_AUTOMATIC: dict[str, Any] = {"local_checkpoints": (AUTOMATIC,), "automatic_checkpoints": (AUTOMATIC,)}
+HAS_REPLICA: dict[str, Any] = HAS_AUTOMATIC | {"replica_checkpoints": (AUTOMATIC,)}
 
 
 @dataclass
@@ -44,14 +44,14 @@ class Script:
         self.status = plan.status
         return plan
 
-    def start(self, first: dict[str, Any] = HAS_EXTRA, second: dict[str, Any] = HAS_EXTRA, **run: Any) -> Plan:
+    def start(self, first: dict[str, Any] = HAS_AUTOMATIC, second: dict[str, Any] = HAS_AUTOMATIC, **run: Any) -> Plan:
         attempt = self.status.attempt
         stored = run_state(attempt, **{"manifests": (OWN,), **run})
         return self.reconcile(quiesced_report(0, attempt, run=stored, **first), quiesced_report(1, attempt, **second))
 
     def crash(self, step: int) -> Plan:
         attempt = self.status.attempt
-        reports = [exited_report(slot, 1, attempt, step, **HAS_EXTRA) for slot in (0, 1)]
+        reports = [exited_report(slot, 1, attempt, step, **HAS_AUTOMATIC) for slot in (0, 1)]
         while (plan := self.reconcile(*reports)).status.backoff is not None:
             self.seconds += 30
         return plan
@@ -59,40 +59,40 @@ class Script:
 
 def test_new_pod_restores_from_its_peer_on_the_newest_complete_own_save() -> None:
     peer = Listener(address="10.0.0.1:1", certificate="")
-    holder = HAS_REPLICA | {"listener": peer, "local_checkpoints": (EXTRA, checkpoint(14))}
-    plan = Script().start({}, holder, manifests=(checkpoint(12), OWN), extra_manifests=(checkpoint(12),))
+    holder = HAS_REPLICA | {"listener": peer, "local_checkpoints": (AUTOMATIC, checkpoint(14))}
+    plan = Script().start({}, holder, manifests=(checkpoint(12), OWN), automatic_manifests=(checkpoint(12),))
     for directive in plan.directives.values():
         restore = directive.restore
         assert restore is not None and directive.token
-        assert (restore.checkpoint, restore.is_extra, restore.base) == (EXTRA, True, OWN)
+        assert (restore.checkpoint, restore.is_automatic, restore.base) == (AUTOMATIC, True, OWN)
         assert [(item.tier, item.listener) for item in restore.holders] == [(Tier.PEER, peer), (Tier.MEMORY, peer)]
 
 
-def test_damaged_extra_save_in_the_store_does_not_fail_a_job_without_own_saves() -> None:
-    script, stored = Script(), {"manifests": (EXTRA,), "extra_manifests": (EXTRA,)}
+def test_damaged_automatic_save_in_the_store_does_not_fail_a_job_without_own_saves() -> None:
+    script, stored = Script(), {"manifests": (AUTOMATIC,), "automatic_manifests": (AUTOMATIC,)}
     script.start({}, {}, **stored)
-    failure = RestoreFailure(checkpoint=EXTRA, message="it fails its checksum")
+    failure = RestoreFailure(checkpoint=AUTOMATIC, message="it fails its checksum")
     plan = script.reconcile(quiesced_report(0, 2, restore_failed=failure), training_report(1, 2, 0))
     assert plan.reason is Reason.AUTOMATIC_SAVE_UNUSABLE and plan.status.budget is None
     assert script.start({}, {}, **stored).reason is Reason.NO_CHECKPOINT_YET
 
 
-def test_second_failure_before_a_step_gives_up_the_extra_save_and_a_real_crash_loop_still_ends() -> None:
+def test_second_failure_before_a_step_gives_up_the_automatic_save_and_a_real_crash_loop_still_ends() -> None:
     script = Script(status())
     script.crash(15)
-    assert script.start().status.restored == EXTRA
+    assert script.start().status.restored == AUTOMATIC
     assert script.crash(15).reason is Reason.RANK_FAILED
-    assert script.start().status.restored == EXTRA
+    assert script.start().status.restored == AUTOMATIC
     assert script.crash(15).reason is Reason.AUTOMATIC_SAVE_UNUSABLE
     assert script.start().status.restored == OWN
     assert script.crash(15).status.state is State.FAILED
 
 
-def test_extra_save_is_given_up_only_after_a_warm_restart_was_repeated_cold() -> None:
-    script, can_fork = Script(status()), HAS_EXTRA | {"fork_point": ForkPoint()}
+def test_automatic_save_is_given_up_only_after_a_warm_restart_was_repeated_cold() -> None:
+    script, can_fork = Script(status()), HAS_AUTOMATIC | {"fork_point": ForkPoint()}
     script.crash(15)
     for reason in (Reason.WARM_RESTART_FAILED, Reason.AUTOMATIC_SAVE_UNUSABLE):
-        assert script.start(can_fork, can_fork).status.restored == EXTRA
+        assert script.start(can_fork, can_fork).status.restored == AUTOMATIC
         assert script.crash(0).reason is reason
     assert script.start().status.restored == OWN
 
@@ -100,12 +100,12 @@ def test_extra_save_is_given_up_only_after_a_warm_restart_was_repeated_cold() ->
 @pytest.mark.parametrize(
     ("leaving", "is_complete"),
     [
-        (HAS_EXTRA, True),
-        (HAS_EXTRA | {"is_collecting": True}, False),
-        (HAS_EXTRA | {"local_checkpoints": (checkpoint(16), EXTRA)}, False),
+        (HAS_AUTOMATIC, True),
+        (HAS_AUTOMATIC | {"is_collecting": True}, False),
+        (HAS_AUTOMATIC | {"local_checkpoints": (checkpoint(16), AUTOMATIC)}, False),
     ],
     ids=["replicated", "a final save may follow", "the final save needs the store"],
 )
-def test_drain_ends_once_a_peer_has_the_final_extra_save(leaving: dict[str, Any], is_complete: bool) -> None:
+def test_drain_ends_once_a_peer_has_the_final_automatic_save(leaving: dict[str, Any], is_complete: bool) -> None:
     reports = {pod(0): exited_report(0, 0, **HAS_REPLICA), pod(1, deleting=True): exited_report(1, 0, **leaving)}
     assert is_handoff_complete(script_world(status(), reports, **SCRIPT)) is is_complete

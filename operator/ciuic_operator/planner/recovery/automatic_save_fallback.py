@@ -1,6 +1,6 @@
-"""Decides when to give up an extra save and restart from an older checkpoint. See docs/design/scripts.md.
+"""Decides when to give up an automatic save and restart from an older checkpoint. See docs/design/scripts.md.
 
-The job has not asked for extra saves, so they must never be the reason why it fails. They are given up in three cases:
+The job has not asked for automatic saves, so they must never be the reason why it fails. They are given up in three cases:
 
 - The script has provably not loaded one. It would not load the others either.
 - One is damaged.
@@ -21,36 +21,38 @@ from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.selection import find_extras, get_quarantined
+from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, get_quarantined
 
 from .warm_restart import is_warm
 
 
 class Fallback(NamedTuple):
     status: JobStatus
-    """The status in which the extra saves are quarantined."""
+    """The status in which the automatic saves are quarantined."""
     fault: Fault
 
 
-def check_restored_extra(world: World) -> Fallback | None:
-    """Give up the extra save that this attempt has restored if it is damaged or the script has not loaded it."""
+def check_restored_automatic_save(world: World) -> Fallback | None:
+    """Give up the automatic save that this attempt has restored if it is damaged or the script has not loaded it."""
     status = world.job.status
-    checkpoint = _get_restored_extra(status)
+    checkpoint = _get_restored_automatic_save(status)
     if checkpoint is None or status.resume is None:
         return None
     is_repeated_cold = is_warm(status) and world.job.watchdog
     if status.resume.outcome is ResumeOutcome.FAILED and not is_repeated_cold:
-        return _reject_extras(status, {checkpoint, *find_extras(world.reports)}, status.resume.cause or "")
+        return _reject_automatic_saves(
+            status, {checkpoint, *find_automatic_saves(world.reports)}, status.resume.cause or ""
+        )
     for report in world.attempt_reports:
         if report.restore_failed is not None:
             cause = f"The automatic save {checkpoint.step} could not be restored: {report.restore_failed.message}"
-            return _reject_extras(status, {checkpoint}, join_sentences(cause))
+            return _reject_automatic_saves(status, {checkpoint}, join_sentences(cause))
     return None
 
 
 def check_repeated_failure(world: World, status: JobStatus, fault: Fault) -> Fallback | None:
-    """Give up extra saves if `fault` is the second failure before the script has continued from the same one."""
-    checkpoint = _get_restored_extra(status)
+    """Give up automatic saves if `fault` is the second failure before the script has continued from the same one."""
+    checkpoint = _get_restored_automatic_save(status)
     if checkpoint is None or not fault.counts_toward_limit or len(status.failure_history) < 2:
         return None
     earlier, last = status.failure_history[-2:]
@@ -61,22 +63,24 @@ def check_repeated_failure(world: World, status: JobStatus, fault: Fault) -> Fal
     cause = join_sentences(
         f"The script failed twice before it continued from the automatic save {checkpoint.step}.", fault.cause
     )
-    return _reject_extras(status, {checkpoint, *find_extras(world.reports)}, cause)
+    return _reject_automatic_saves(status, {checkpoint, *find_automatic_saves(world.reports)}, cause)
 
 
-def _get_restored_extra(status: JobStatus) -> CheckpointId | None:
+def _get_restored_automatic_save(status: JobStatus) -> CheckpointId | None:
     resume = status.resume
-    return resume.checkpoint if resume is not None and resume.is_extra and resume.attempt == status.attempt else None
+    return (
+        resume.checkpoint if resume is not None and resume.is_automatic and resume.attempt == status.attempt else None
+    )
 
 
-def _reject_extras(status: JobStatus, extras: Set[CheckpointId], cause: str) -> Fallback:
+def _reject_automatic_saves(status: JobStatus, automatic_saves: Set[CheckpointId], cause: str) -> Fallback:
     entries = [
-        Quarantined(step=checkpoint.step, attempt=checkpoint.attempt, message=cause, is_extra=True)
-        for checkpoint in sorted(extras - get_quarantined(status))
+        Quarantined(step=checkpoint.step, attempt=checkpoint.attempt, message=cause, is_automatic=True)
+        for checkpoint in sorted(automatic_saves - get_quarantined(status))
     ]
 
     def unless_rejected(known: ObservedCheckpoint | None) -> ObservedCheckpoint | None:
-        return None if known is None or CheckpointId(known.step, known.attempt) in extras else known
+        return None if known is None or CheckpointId(known.step, known.attempt) in automatic_saves else known
 
     status = update_status(
         status,
@@ -85,4 +89,6 @@ def _reject_extras(status: JobStatus, extras: Set[CheckpointId], cause: str) -> 
         last_committed=unless_rejected(status.last_committed),
         backoff=None,
     )
-    return Fallback(status, Fault(reason=Reason.AUTOMATIC_SAVE_UNUSABLE, slot=None, cause=cause, fingerprint="extra"))
+    return Fallback(
+        status, Fault(reason=Reason.AUTOMATIC_SAVE_UNUSABLE, slot=None, cause=cause, fingerprint="automatic")
+    )
