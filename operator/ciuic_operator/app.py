@@ -20,6 +20,7 @@ from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.metrics import GpuSeries, Metrics, UnmanagedSeries, VerdictSeries
+from ciuic_operator.outputs.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
 from ciuic_operator.outputs.records.recorder import Recorder
 from ciuic_operator.outputs.records.verdict_publisher import VerdictPublisher
 from ciuic_operator.pods.builder import Platform, build_rank_pod
@@ -41,7 +42,6 @@ from ciuic_operator.runtime.kube.objects import (
     parse_node,
     parse_pod,
 )
-from ciuic_operator.runtime.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
 from ciuic_operator.runtime.settings import Settings
 
 from . import planner

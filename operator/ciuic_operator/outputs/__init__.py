@@ -1,1 +1,1 @@
-"""What the operator tells people besides the status: alerts, metrics and records."""
+"""What the operator publishes besides the status: alerts, metrics, health probes and records."""

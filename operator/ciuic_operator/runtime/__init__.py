@@ -1,1 +1,1 @@
-"""The operator's connections to the outside: the API server, agents, the webhook, probes, the clock and settings."""
+"""The operator's connections to the outside: the API server, agents, the webhook, the clock and settings."""

@@ -9,7 +9,7 @@ import pytest
 
 from ciuic_api.status.job import JobStatus, State
 from ciuic_operator.outputs.metrics import Metrics
-from ciuic_operator.runtime.probes import STALL_TIMEOUT_SECONDS, Probes, make_progress_check
+from ciuic_operator.outputs.probes import STALL_TIMEOUT_SECONDS, Probes, make_progress_check
 from tests.support import builders
 
 

@@ -19,8 +19,9 @@ from ciuic_operator.controller.observe import Observation
 from ciuic_operator.controller.reconcile import Reconciler
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import World
+from ciuic_operator.outputs import probes
 from ciuic_operator.outputs.metrics import Metrics
-from ciuic_operator.runtime import cpu_budget, probes
+from ciuic_operator.runtime import cpu_budget
 from ciuic_operator.runtime.cpu_budget import CpuAccounts
 from ciuic_operator.runtime.errors import Conflict, LeaseLost, NotFound, Unavailable
 from tests.support.kube_objects import job_body
