@@ -1,7 +1,7 @@
 """Describes the interfaces that must stay compatible between releases, and compares them with the recorded baseline.
 
 `python -m tools.baseline` records the current commit as the baseline. `tests/contract/test_baseline.py` then allows only
-additions, and the suite `upgrade` upgrades from that commit. See docs/design/tenants-and-upgrades.md.
+additions, and the upgrade test starts from that commit. See docs/design/tenants-and-upgrades.md.
 
 A description maps the path of each field, such as `spec.runPolicy.suspend`, to its facts: the JSON Schema keywords that
 constrain it. Class names do not appear, so they can change freely.
@@ -203,7 +203,7 @@ def main() -> None:
         return subprocess.run(["git", *arguments], cwd=ROOT, check=True, capture_output=True, text=True).stdout.strip()
 
     if run_git("status", "--porcelain", "--", "agent", "api", "operator"):
-        sys.exit("agent/ or operator/ has uncommitted changes; commit them, because the baseline is a commit")
+        sys.exit("agent/, api/ or operator/ has uncommitted changes; commit them, because the baseline is a commit")
     # One line for each field keeps the differences between two baselines readable.
     description = abbreviate_rules(describe_interfaces())
     lines = ",\n".join(f"{json.dumps(path)}: {json.dumps(facts)}" for path, facts in sorted(description.items()))

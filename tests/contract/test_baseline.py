@@ -11,6 +11,12 @@ Field = tuple[Any, ...]
 SHORT, LONG = (Annotated[str, msgspec.Meta(max_length=length)] for length in (8, 9))
 
 
+def test_interfaces_are_compatible_with_themselves() -> None:
+    current = baseline.describe_interfaces()
+    assert list(baseline.find_breaking_changes(baseline.abbreviate_rules(current), current)) == []
+
+
+@pytest.mark.skipif(not baseline.BASELINE_FILE.exists(), reason="no release has recorded a baseline yet")
 def test_changes_since_the_baseline_are_additive() -> None:
     _, recorded = baseline.read_baseline()
     assert list(baseline.find_breaking_changes(recorded, baseline.describe_interfaces())) == []

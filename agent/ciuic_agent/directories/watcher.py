@@ -108,7 +108,7 @@ class AttemptWatcher:
     ) -> None:
         """Take the prepared directories as the baseline. The last of `volumes` receives the parts.
 
-        `plan` is the checkpoint in these directories. `loaded` is the one that the script must load, which may be an automatic save.
+        `plan` is the checkpoint in these directories. `loaded` is the one that the script must load, such as an automatic save.
         """
         self._config, self._inventory, self._announcer = config, inventory, announcer
         self.number, self.slot, self.plan, self.loaded = directive.attempt, directive.slot, plan, loaded

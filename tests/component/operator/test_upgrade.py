@@ -1,7 +1,8 @@
 """Upgrades from the baseline commit and rolls back, with a real API server, real operators, real agents and running jobs.
 
 The target of the upgrade is the working tree plus new fields in the spec, the status and both wire messages, as a next
-release would have. Both operators run with the permissions of the working tree.
+release would have. Both operators run with the permissions of the working tree. The upgrade starts from
+BASELINE_COMMIT, or else from the recorded baseline, or else from the working tree itself.
 """
 
 import ast
@@ -27,7 +28,7 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import grant, operator_process
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
-from tools.baseline import read_baseline
+from tools.baseline import BASELINE_FILE, read_baseline
 
 pytestmark = pytest.mark.suite("upgrade")
 
@@ -71,8 +72,17 @@ class Release:
         api.kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", stdin=json.loads(crds))
 
 
+def copy_working_tree(directory: Path) -> Release:
+    for name in SOURCES:
+        shutil.copytree(ROOT / name, directory / name)
+    return Release(directory)
+
+
 def check_out_baseline(directory: Path) -> Release:
-    commit = os.environ.get("BASELINE_COMMIT") or read_baseline()[0]
+    commit = os.environ.get("BASELINE_COMMIT")
+    if not commit and not BASELINE_FILE.exists():
+        return copy_working_tree(directory)
+    commit = commit or read_baseline()[0]
     archive = subprocess.run(["git", "archive", commit, *SOURCES], cwd=ROOT, capture_output=True)
     assert archive.returncode == 0, f"the baseline commit {commit} is not in this clone; run `git fetch --unshallow`"
     directory.mkdir()
@@ -81,8 +91,7 @@ def check_out_baseline(directory: Path) -> Release:
 
 
 def build_next_release(directory: Path) -> Release:
-    for name in SOURCES:
-        shutil.copytree(ROOT / name, directory / name)
+    copy_working_tree(directory)
     for file, model, field in NEXT_FIELDS:
         path = directory / "api/ciuic_api" / file
         lines = path.read_text().splitlines(keepends=True)
