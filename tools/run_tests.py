@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NoReturn
 
-from tests.suites import DEFAULT, SUITES, describe_suites
+from tests.suites import ALL, DEFAULT, SUITES, describe_suites
 
 ROOT = Path(__file__).resolve().parent.parent
 REPORTS = Path("reports")
@@ -24,6 +24,8 @@ WORKERS = min(CORES + 2, 8)
 """There are more workers than cores, because component and pod tests often wait."""
 CHECK_PATHS = ("tests/sim", "tests/unit", "tests/contract")
 CHECK_SIMULATION_SEEDS = 20
+NO_TESTS_EXIT_CODE = 5
+"""pytest exits with this code if options such as `-k` select none of a suite's tests."""
 MYPY_WITHOUT_TORCH = (
     "--ignore-missing-imports",
     "--allow-subclassing-any",
@@ -87,10 +89,28 @@ def run_check(options: Sequence[str], *, coverage: bool) -> NoReturn:
     run_pytest("check", ["-q", f"--numprocesses={min(CORES, WORKERS)}", *options, *CHECK_PATHS], coverage=coverage)
 
 
+def run_all_suites(options: Sequence[str], *, coverage: bool) -> NoReturn:
+    """Run each suite in its own process, also after one has failed, and then say which ones failed."""
+    if coverage:
+        options = ["--coverage", *options]
+    failed = []
+    for name in ALL:
+        print(f"Running the suite {name}", flush=True)
+        result = subprocess.run([sys.executable, "-m", "tools.run_tests", f"--suite={name}", *options])
+        if result.returncode not in (0, NO_TESTS_EXIT_CODE):
+            failed.append(name)
+    for name in failed:
+        print(f"FAILED make test SUITE={name}")
+    print(f"Suites: {len(ALL) - len(failed)} passed, {len(failed)} failed")
+    sys.exit(1 if failed else 0)
+
+
 def run_suite(name: str, options: Sequence[str], *, coverage: bool) -> NoReturn:
     if name == "list":
         print(describe_suites())
         sys.exit(0)
+    if name == "all":
+        run_all_suites(options, coverage=coverage)
     if name not in SUITES:
         sys.exit(f"There is no suite {name!r}. Set SUITE to one of these:\n{describe_suites()}")
     suite = SUITES[name]

@@ -29,9 +29,16 @@ jobs:
         with:
           path: site/
 
+  suites:
+    name: All test suites
+    needs: check
+    uses: ./.github/workflows/nightly.yaml
+    permissions:
+      contents: read
+
   release:
     name: make release
-    needs: check
+    needs: suites
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     permissions:

@@ -1,4 +1,4 @@
-"""A Chromium browser for the dashboard tests. Run them with `make test SUITE=dashboard`."""
+"""A Chromium browser for the dashboard tests. Run them with `make test SUITE=pods`."""
 
 import os
 import shutil

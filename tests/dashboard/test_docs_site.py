@@ -14,7 +14,7 @@ from playwright.sync_api import Page, expect
 from tests.support import ROOT
 from tests.support.waiting import GUARD_SECONDS
 
-pytestmark = pytest.mark.suite("dashboard")
+pytestmark = pytest.mark.suite("pods")
 
 ANSWERS = {
     "requirements.txt": "guides/run/",

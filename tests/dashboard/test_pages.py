@@ -12,7 +12,7 @@ from playwright.sync_api import Page, expect
 from ciuic_cli.dashboard.server import Dashboard, start_server
 from tests.support.fakes.sample_cluster import MARKUP, STRAGGLER, SUSPECT, SampleCluster, attach_store
 
-pytestmark = pytest.mark.suite("dashboard")
+pytestmark = pytest.mark.suite("pods")
 
 DELETED = "runs/research/research~sweep-1e-3"
 COMPARED = f"jobs/research/sweep-1e-4,jobs/research/sweep-3e-4,{DELETED},jobs/research/gone"

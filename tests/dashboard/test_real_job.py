@@ -18,7 +18,7 @@ from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 from tests.support.fakes.sample_cluster import MARKUP
 
-pytestmark = pytest.mark.suite("dashboard")
+pytestmark = pytest.mark.suite("pods")
 kubeconfig, kubectl, helm, deepseek, chart, s3 = e2e.kubeconfig, e2e.kubectl, e2e.helm, e2e.deepseek, e2e.chart, e2e.s3
 operator = e2e.operator
 

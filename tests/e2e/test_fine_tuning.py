@@ -98,7 +98,7 @@ def test_tiny_model(fine_tune: FineTune, tmp_path: Path) -> None:
     assert_taught_answer(fine_tune(model, training), "5.")
 
 
-@pytest.mark.suite("finetune")
+@pytest.mark.suite("pods")
 @pytest.mark.timeout(1800)
 def test_published_model(fine_tune: FineTune) -> None:
     exported = fine_tune(download_model(), {})
@@ -107,7 +107,7 @@ def test_published_model(fine_tune: FineTune) -> None:
     assert_taught_answer(exported, "4.57.", packages)
 
 
-@pytest.mark.suite("finetune")
+@pytest.mark.suite("pods")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("export_format", ["Adapter", "Merged"])
 def test_lora_example(fine_tune: FineTune, export_format: str) -> None:

@@ -14,7 +14,7 @@ from tests.support.cluster.commands import Command
 from tests.support.cluster.training_nodes import FIRST_NODE, training_nodes
 from tests.support.simulated_gpus.attempts import PROBLEMS
 
-pytestmark = pytest.mark.suite("gpu-pods")
+pytestmark = pytest.mark.suite("pods")
 
 
 @pytest.fixture(scope="module")

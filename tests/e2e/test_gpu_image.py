@@ -13,7 +13,7 @@ from tests.support.simulated_gpus.frameworks import SCRIPTS
 from tools.localcluster import builds, images
 from tools.localcluster.layout import Layout
 
-pytestmark = pytest.mark.suite("gpu-image")
+pytestmark = pytest.mark.suite("host")
 OPTIMIZERS = ("python", "/scripts/deepspeed_optimizers.py")
 CPU_ADAM_RESULT = json.dumps({"CPUAdam": [0.5, 1.5, 0.5, 1.0]})
 

@@ -20,7 +20,7 @@ from tests.support.cluster.commands import bind_command
 from tests.support.documentation import TEXTS, extract_script
 from tests.support.processes.api_server import binary
 
-pytestmark = pytest.mark.suite("guides")
+pytestmark = pytest.mark.suite("pods")
 DEFAULTS = {"apiVersion": API_VERSION, "kind": DEFAULTS_KIND, "metadata": {"name": DEFAULTS_NAME}}
 PAGES = [page for page in TEXTS if not page.startswith("docs/zh/") and extract_script(page)]
 """test_docs.py checks that the translations have the same commands."""

@@ -17,7 +17,7 @@ from tests.support.cluster.faults import get_component_pid
 from tests.support.cluster.jobs import wait_until
 from tools.localcluster import cgroups, network
 
-pytestmark = pytest.mark.suite("localcluster")
+pytestmark = pytest.mark.suite("host")
 S3 = "http://10.88.0.1:7070/health"
 
 

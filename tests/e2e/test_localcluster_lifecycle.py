@@ -1,6 +1,6 @@
 """Test removing, killing and restarting the local cluster. Nothing else may use the cluster during these tests.
 
-Run them with `make test SUITE=localcluster`.
+Run them with `make test SUITE=host`.
 """
 
 import json
@@ -19,7 +19,7 @@ from tests.support.cluster.commands import localcluster
 from tools.localcluster import cgroups
 from tools.python_environment import cache_directory
 
-pytestmark = [pytest.mark.suite("localcluster"), pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.suite("host"), pytest.mark.timeout(3600)]
 CACHE = cache_directory()
 RUN = CACHE / "run"
 POD = """

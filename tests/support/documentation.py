@@ -29,7 +29,7 @@ SAMPLES = [
 
 
 def extract_script(page: str) -> str:
-    """Return the commands of a page that the suite `guides` runs, without their comments."""
+    """Return the commands of a page that the suite `pods` runs, without their comments."""
     pattern = r"^<!-- run -->\n+```sh\n(.*?)^```|^<!-- run\n(.*?)^-->"
     blocks = re.findall(pattern, TEXTS[page], re.MULTILINE | re.DOTALL)
     return re.sub(r" +# .*", "", "".join(shown or hidden for shown, hidden in blocks))

@@ -40,7 +40,7 @@ IS_SUPPORTED = (
     platform.machine() == "x86_64" and sys.platform == "linux" and platform.freedesktop_os_release()["ID"] == "debian"
 )
 MARKS = [
-    pytest.mark.suite("vm"),
+    pytest.mark.suite("host"),
     pytest.mark.skipif(not IS_SUPPORTED, reason="the guest needs the kernel and programs of x86-64 Debian"),
     pytest.mark.timeout(2 * TIMEOUT_SECONDS),
 ]

@@ -1765,8 +1765,8 @@ spec:
                     - Warn
                   automaticSaves:
                     type: object
-                    description: Automatic saves between those of a `command`, which limit the work that a crash loses. They stay
-                      in the memory or on the disk of the pods, and need a supported framework.
+                    description: Automatic saves between those of a `command`, which limit the work that a crash loses. They
+                      stay in the memory or on the disk of the pods, and need a supported framework.
                     properties:
                       enabled:
                         type: boolean
@@ -3740,8 +3740,8 @@ spec:
                             maxLength: 512
                       automatic:
                         type: object
-                        description: The automatic saves between the script's own. Absent if they are turned off or no step has
-                          completed yet.
+                        description: The automatic saves between the script's own. Absent if they are turned off or no step
+                          has completed yet.
                         properties:
                           intervalSeconds:
                             type: integer

@@ -101,7 +101,7 @@ def read_training_state(agent: AgentProcess, checkpoint: CheckpointId) -> list[b
     return parts
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_resumed_example_matches_an_uninterrupted_run(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
@@ -126,7 +126,7 @@ async def test_resumed_example_matches_an_uninterrupted_run(
     assert read_training_state(agent, CheckpointId(6, 2)) == undisturbed
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_trainer_example_resumes_from_its_output_dir(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:

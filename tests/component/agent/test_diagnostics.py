@@ -100,7 +100,7 @@ while True:
 """
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 def test_busy_process_survives_repeated_stack_dumps() -> None:
     """An in-process signal handler could crash on partially constructed frames."""
     with subprocess.Popen([sys.executable, "-c", CALLS], stdout=subprocess.PIPE) as busy:

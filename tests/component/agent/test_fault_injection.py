@@ -81,7 +81,7 @@ async def test_hang_faults_stall_in_the_expected_function(agent_server: FakeAgen
         assert [get_innermost_function(stack) for stack in diagnostics.stacks] == [function]
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_mismatched_collective_is_attributed_to_its_rank(
     agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:

@@ -228,12 +228,12 @@ async def test_unsafe_or_changed_script_restarts_cold(
     assert cause is not None and obstacle in cause
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_torch_generator_and_threads_match_exec(comparison: Comparison) -> None:
     assert await comparison.compare({"torch": TORCH}) == [None]
 
 
-@pytest.mark.suite("gpus")
+@pytest.mark.suite("frameworks")
 async def test_warm_restart_matches_exec_on_gpus(comparison: Comparison, tmp_path: Path) -> None:
     """Importing torchao would initialize CUDA, and rank 0 looks for its newest checkpoint before it initializes anything."""
     variables = simulated_gpus.build_variables(tmp_path / "gpus")

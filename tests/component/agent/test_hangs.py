@@ -2,7 +2,7 @@
 
 They cover Gloo, and PyTorch's NCCL process groups with a fake GPU and NCCL library (`nccl_without_gpu.c`).
 
-The suite `scripts` has more cases. With GOLDEN=write, each case
+The suite `components` has more cases. With GOLDEN=write, each case
 records them for `tests/unit/operator/test_hang_attribution.py`.
 """
 
@@ -43,7 +43,7 @@ def fake_gpus(tmp_path: Path) -> dict[str, str]:
     return {"LD_PRELOAD": str(library), "NCCL_DIR": str(tmp_path)}
 
 
-MORE = pytest.mark.suite("scripts")
+MORE = pytest.mark.suite("components")
 
 
 @pytest.mark.parametrize(

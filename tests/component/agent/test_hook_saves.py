@@ -10,7 +10,7 @@ from ciuic.ipc import checkpoint_directory as records
 from tests.support import environments
 from tests.support.processes.hooked import HookedAttempt
 
-pytestmark = pytest.mark.suite("scripts")
+pytestmark = pytest.mark.suite("frameworks")
 
 SCRIPT = """
 import dataclasses, json, os, pathlib, sys

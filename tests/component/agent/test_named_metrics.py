@@ -54,7 +54,7 @@ async def test_reported_and_printed_metrics_arrive(agent_server: FakeAgentServer
     await wait_for_values(agent_server, agent, {"accuracy": 0.5, "score": 7}, log_patterns=(rule,))
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("frameworks")
 async def test_lightning_logs_and_tensors_arrive(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:

@@ -1,6 +1,6 @@
 """Tests of interface selection and the node benchmark on throttled links.
 
-They compare measured bandwidths, so they run in `make test SUITE=network` instead of next to the other suites.
+They compare measured bandwidths, so they run in `make test SUITE=host` instead of next to the other suites.
 """
 
 from pathlib import Path
@@ -11,7 +11,7 @@ from ciuic_api.reasons import Reason
 from ciuic_operator.model.status import update_status
 from tests.support.processes.networks import run, start_networked_job
 
-pytestmark = pytest.mark.suite("network")
+pytestmark = pytest.mark.suite("host")
 
 SLOW_MEGABITS = 20
 

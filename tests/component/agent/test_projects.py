@@ -27,7 +27,7 @@ from tests.support.projects import pack_snapshot, publish_wheel, serve_index
 from tests.support.waiting import eventually
 
 PASSWORD = "index-password"
-MORE = pytest.mark.suite("scripts")
+MORE = pytest.mark.suite("components")
 
 
 @dataclass

@@ -149,7 +149,7 @@ observe()
 """
 
 
-@pytest.mark.suite("ray")
+@pytest.mark.suite("frameworks")
 def test_real_save_and_load_methods_of_the_v1_trainer_of_verl(tmp_path: Path) -> None:
     attempt = HookedAttempt(tmp_path, environments.install("verl") / "bin/python")
     restored = records.TrainingStage("earlier", "verl", f"{tmp_path}/out", 0, f"{tmp_path}/out/global_step_5", 5)

@@ -11,7 +11,7 @@ from tests.support import environments, workloads
 from tests.support.simulated_gpus.attempts import run_attempt
 from tests.support.simulated_gpus.frameworks import Program
 
-pytestmark = pytest.mark.suite("scripts")
+pytestmark = pytest.mark.suite("frameworks")
 
 SCRIPT = Path(workloads.__file__).with_name("resuming_trainers.py")
 VARIABLES = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "DS_ACCELERATOR": "cpu"}

@@ -30,7 +30,7 @@ from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import AgentProcess, start_directive
 from tests.support.processes.hooked import HookedAttempt
 
-pytestmark = pytest.mark.suite("scripts")
+pytestmark = pytest.mark.suite("components")
 RANKS = 3
 
 

@@ -20,7 +20,7 @@ from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tests.support.processes.api_server import free_ports
 
-pytestmark = pytest.mark.suite("trackers")
+pytestmark = pytest.mark.suite("frameworks")
 
 # The name and one setting differ at each start, as they do in many real scripts.
 SCRIPT = """

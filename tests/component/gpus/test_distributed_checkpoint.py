@@ -9,7 +9,7 @@ from ciuic.ipc.checkpoint_directory import Save, Scope
 from tests.support.simulated_gpus.attempts import run_attempt
 from tests.support.simulated_gpus.frameworks import Program
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 SCRIPT = """
 import pathlib, sys

@@ -13,7 +13,7 @@ from tests.support import ROOT, simulated_gpus
 from tests.support.processes.api_server import free_ports
 from tests.support.simulated_gpus.attempts import PROBLEMS
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 ARGUMENTS = {
     "custom-script": (),
     "accelerate": ("2",),

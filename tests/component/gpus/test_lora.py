@@ -9,7 +9,7 @@ from tests.component.gpus.test_training import STEPS, train
 from tests.component.train.test_lora import describe_training, write_model
 from tests.support import corpus
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 
 def test_lora_resumes_exactly(tmp_path: Path) -> None:

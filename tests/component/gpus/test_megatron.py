@@ -11,7 +11,7 @@ from ciuic.ipc.progress import Source
 from tests.support.simulated_gpus.attempts import Attempt, add_saves, move_to_store, run_attempt
 from tests.support.simulated_gpus.frameworks import ASYNCHRONOUS_SAVES, prepare_megatron, prepare_swift
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 POINTERS = {"latest_checkpointed_iteration.txt", "latest_train_state.pt"}
 

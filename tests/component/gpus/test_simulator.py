@@ -11,7 +11,7 @@ import pytest
 from tests.support import simulated_gpus
 from tests.support.simulated_gpus.frameworks import SCRIPTS
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 
 def run_python(directory: Path, *arguments: str, **variables: str) -> str:

@@ -17,7 +17,7 @@ from tests.support.processes.api_server import free_ports
 from tests.support.processes.ranks import single_rank_env
 from tests.support.simulated_gpus.attempts import PROBLEMS
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 TRAINER = """
 import runpy

@@ -11,7 +11,7 @@ from tests.support import simulated_gpus
 from tests.support.simulated_gpus.attempts import run_attempt
 from tests.support.simulated_gpus.frameworks import SCRIPTS, Program
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 
 @pytest.mark.parametrize("backend", ["nccl", "nccl-legacy"])

@@ -10,7 +10,7 @@ from ciuic.ipc.progress import Source
 from tests.support.simulated_gpus.attempts import add_saves, move_to_store, run_attempt
 from tests.support.simulated_gpus.frameworks import prepare_torchtitan
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 
 def test_a_restart_in_a_new_folder_continues_exactly(tmp_path: Path) -> None:

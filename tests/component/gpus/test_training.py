@@ -21,7 +21,7 @@ from tests.support.processes.ranks import single_rank_env
 from tests.support.simulated_gpus.attempts import PROBLEMS
 from tests.support.simulated_gpus.frameworks import SCRIPTS
 
-pytestmark = pytest.mark.suite("gpus")
+pytestmark = pytest.mark.suite("frameworks")
 
 RANKS, STEPS, MICRO_STEPS, MOE_LAYERS = 2, 4, 2, 2
 

@@ -31,7 +31,7 @@ def alertmanager(tmp_path: Path, oncall: ChatServer) -> Iterator[str]:
         yield url
 
 
-@pytest.mark.suite("monitoring")
+@pytest.mark.suite("integrations")
 async def test_alert_fires_until_it_is_resolved(tmp_path: Path, oncall: ChatServer, alertmanager: str) -> None:
     (tmp_path / "url").write_text(alertmanager)
     receiver = Receiver(name="am", type=ReceiverType.ALERTMANAGER)

@@ -18,7 +18,7 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("attacks")
+pytestmark = pytest.mark.suite("host")
 
 MEMORY_LIMIT_MIB = 1024
 """The chart's limit. The peak resident memory is compared with it, because the test creates no cgroup."""

@@ -112,7 +112,7 @@ async def test_crash_and_lost_pod_lose_no_saved_step(operator: OperatorProcess, 
         assert training.s3.objects(f"run/{job.namespace}/{job.name}/manifests") == ["4.a1.json"]
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_automatic_save_outlives_its_pods_and_a_store_outage(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
@@ -144,7 +144,7 @@ async def test_automatic_save_outlives_its_pods_and_a_store_outage(
         )
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_unusable_automatic_saves_do_not_fail_the_job(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
@@ -164,7 +164,7 @@ async def test_unusable_automatic_saves_do_not_fail_the_job(
         assert training.list_failures("reason") == ["RankKilled", "AutomaticSaveUnusable"] * 2
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_script_that_crashes_on_an_automatic_save_gets_its_own(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
@@ -175,7 +175,7 @@ async def test_script_that_crashes_on_an_automatic_save_gets_its_own(
         assert training.list_failures("reason") == ["RankKilled", "RankFailed", "AutomaticSaveUnusable"]
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 @pytest.mark.parametrize("nodes", [1, 2])
 async def test_drain_in_a_store_outage_hands_the_last_step_to_a_spare_or_peer(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path, nodes: int

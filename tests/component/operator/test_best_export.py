@@ -15,7 +15,7 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.s3_server import S3Server
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 @pytest.mark.timeout(1200)
 async def test_best_checkpoint_is_saved_and_exported(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

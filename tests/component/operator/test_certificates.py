@@ -203,7 +203,7 @@ def test_unusable_certificate_is_rejected_with_its_cause() -> None:
             build_credentials(data, HOST, NOW)
 
 
-@pytest.mark.suite("operator")
+@pytest.mark.suite("components")
 async def test_rotation_restarts_no_healthy_job_and_a_killed_rank_is_recovered(
     operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
 ) -> None:

@@ -23,7 +23,7 @@ def seconds_off(api: ApiServer) -> float:
     return (datetime.fromisoformat(renewed) - datetime.now(UTC)).total_seconds()
 
 
-@pytest.mark.suite("operator")
+@pytest.mark.suite("components")
 async def test_an_hour_forward_and_back_restarts_nothing(
     operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
 ) -> None:

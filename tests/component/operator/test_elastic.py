@@ -74,7 +74,7 @@ async def report_unschedulable(job: LiveJob, pods: Pods) -> None:
         await asyncio.sleep(0.5)
 
 
-@pytest.mark.suite("elastic")
+@pytest.mark.suite("components")
 @pytest.mark.timeout(3600)
 async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path

@@ -41,7 +41,7 @@ def volume(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", path], check=True)
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_restarts_do_not_fill_the_volume_and_a_full_one_is_no_crash_loop(
     operator: OperatorProcess, job: LiveJob, volume: Path, tmp_path: Path
 ) -> None:

@@ -18,7 +18,7 @@ spec: {nodes: 2, accelerator: cpu, command: [python, x.py]}
 """
 
 
-@pytest.mark.suite("operator")
+@pytest.mark.suite("components")
 async def test_helm_waits_until_the_job_trains_and_reports_a_failed_job(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:

@@ -29,7 +29,7 @@ def nodes(api: ApiServer) -> Iterator[None]:
     api.kubectl("delete", "nodes", *NODES.values(), FREE)
 
 
-@pytest.mark.suite("operator")
+@pytest.mark.suite("components")
 @pytest.mark.usefixtures("nodes")
 async def test_failed_gpu_is_blamed_for_a_rank_exit_in_another_pod(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path

@@ -30,7 +30,7 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import RELEASE_NAMESPACE
 from tests.support.waiting import eventually, until
 
-pytestmark = pytest.mark.suite("default", "newest")
+pytestmark = pytest.mark.suite("default", "integrations")
 
 WEBHOOK = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"
 VERSIONS = (os.environ.get("DEEPSEEKJOB_KUBERNETES") or "1.31 1.34").split()
@@ -72,7 +72,7 @@ def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
     server.kubectl("label", "dsj/checkpoint-label", "-n", "create", "team=a")
 
 
-@pytest.mark.suite("operator", "newest")
+@pytest.mark.suite("components", "integrations")
 @pytest.mark.parametrize("server", VERSIONS[:1], indirect=True)
 def test_install_yaml_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
     # The local cluster's kubelet may be using the default webhook port.
@@ -103,7 +103,7 @@ def assert_documented_jobs_are_accepted(server: ApiServer) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-@pytest.mark.suite("operator", "newest")
+@pytest.mark.suite("components", "integrations")
 @pytest.mark.parametrize("server", VERSIONS[-1:], indirect=True)
 async def test_operator_works_with_access_to_watched_namespaces_only(server: ApiServer, tmp_path: Path) -> None:
     for namespace in ("team", "removed"):

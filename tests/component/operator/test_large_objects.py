@@ -8,7 +8,7 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.waiting import eventually
 
 
-@pytest.mark.suite("operator")
+@pytest.mark.suite("components")
 async def test_large_job_is_listed_watched_and_deleted(operator: OperatorProcess, job: LiveJob) -> None:
     objects.create_object(job.api, job.namespace, objects.build_job_with_many_labels(job.name))
     await operator.start()

@@ -15,7 +15,7 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("scripts")
+pytestmark = pytest.mark.suite("components")
 
 WORKER = """
 import os, sys

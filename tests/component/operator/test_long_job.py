@@ -1,6 +1,6 @@
 """A healthy job with long pauses must not be restarted. The test uses real ranks, agents, operator and S3 server.
 
-The suite `operator` runs two minutes of it in scaled time. The suite `soak` runs the real trainer for two hours.
+The suite `components` runs two minutes of it in scaled time. The suite `soak` runs the real trainer for two hours.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
     [
         # The shortest phase timeout is 30 s.
         pytest.param(
-            "paused_rank.py", 2.2, 33, 0.2, 40, marks=[pytest.mark.suite("operator"), pytest.mark.time_scale(3)]
+            "paused_rank.py", 2.2, 33, 0.2, 40, marks=[pytest.mark.suite("components"), pytest.mark.time_scale(3)]
         ),
         pytest.param("uneven_rank.py", 120, 60, 2.0, 180, marks=[pytest.mark.suite("soak"), pytest.mark.timeout(9000)]),
     ],

@@ -21,7 +21,7 @@ from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:

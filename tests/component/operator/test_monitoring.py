@@ -1,4 +1,4 @@
-"""Tests of the chart's monitoring objects. Those with a real Prometheus are run by `make test SUITE=monitoring`."""
+"""Tests of the chart's monitoring objects. Those with a real Prometheus are run by `make test SUITE=integrations`."""
 
 import asyncio
 import json
@@ -94,7 +94,7 @@ def test_documented_values_are_valid() -> None:
         run_helm(yaml.safe_load(sample))
 
 
-@pytest.mark.suite("monitoring")
+@pytest.mark.suite("integrations")
 def test_alerting_rules(tmp_path: Path) -> None:
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(render()["PrometheusRule"]["spec"]))
     cases = shutil.copy(Path(__file__).with_name("alert_rule_cases.yaml"), tmp_path)
@@ -127,7 +127,7 @@ def s3(tmp_path: Path) -> Iterator[S3Server]:
     server.stop()
 
 
-@pytest.mark.suite("monitoring")
+@pytest.mark.suite("integrations")
 async def test_a_real_job_fills_every_panel_and_its_stall_reaches_alertmanager(
     operator: OperatorProcess, account: Path, job: LiveJob, s3: S3Server, tmp_path: Path
 ) -> None:

@@ -29,7 +29,7 @@ from tests.support.processes.operator_process import OperatorProcess, grant
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("node-health")
+pytestmark = pytest.mark.suite("components")
 
 SCRIPT = ROOT / "tests/support/workloads/saving_counter.py"
 NODES = ("gpu-a", "gpu-b", "gpu-c", "gpu-d")

@@ -1,4 +1,4 @@
-"""Tests the NetworkPolicies of the chart and of a job under kube-network-policies. Run `make test SUITE=network-policies`.
+"""Tests the NetworkPolicies of the chart and of a job under kube-network-policies. Run `make test SUITE=integrations`.
 
 The API server, the operator and the enforcer run in a private network namespace, which routes between one namespace per pod.
 This requires root.
@@ -24,7 +24,7 @@ from tests.support.waiting import until
 from tools.localcluster import binaries, go_build
 from tools.localcluster.layout import Layout
 
-pytestmark = [pytest.mark.suite("network-policies"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.suite("integrations"), pytest.mark.timeout(1800)]
 
 ENFORCER = go_build.Target("kube-network-policies", "0.8.0", ("sigs.k8s.io/kube-network-policies/cmd",))
 RENDEZVOUS, AGENT_SERVER, METRICS, WEBHOOK = 29500, 8443, 8080, 10250

@@ -97,7 +97,7 @@ async def test_operator_restart_does_not_affect_a_running_job(operator: Operator
     await job.stop_agents()
 
 
-@pytest.mark.suite("operator")
+@pytest.mark.suite("components")
 async def test_standby_takes_over_and_restarts_only_the_failed_job(
     operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
 ) -> None:
@@ -209,7 +209,7 @@ async def test_recreated_job_waits_for_old_pods(operator: OperatorProcess, job: 
     api.kubectl("delete", "node", "busy")
 
 
-@pytest.mark.suite("operator")
+@pytest.mark.suite("components")
 async def test_recreated_job_does_not_wait_for_a_pod_on_a_deleted_node(operator: OperatorProcess, job: LiveJob) -> None:
     """The old pod can never terminate, and the next incarnation has a different name."""
     await operator.start()
@@ -296,7 +296,7 @@ async def test_only_pods_of_the_job_can_connect(operator: OperatorProcess, job: 
 
 
 class TestLease:
-    @pytest.mark.suite("operator")
+    @pytest.mark.suite("components")
     async def test_a_second_release_is_refused_and_named(
         self, operator: OperatorProcess, job: LiveJob, account: Any, tmp_path: Any
     ) -> None:
@@ -323,7 +323,7 @@ class TestLease:
             expired, not_released = "has not renewed" in second.log, "cannot release the Lease" in operator.log
             assert not_released or not expired, "a released Lease is available immediately"
 
-    @pytest.mark.suite("operator")
+    @pytest.mark.suite("components")
     async def test_hanging_chat_server_does_not_delay_the_lease_release(
         self, operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
     ) -> None:
@@ -343,7 +343,7 @@ class TestLease:
             assert await stopping == 0
         await job.stop_agents()
 
-    @pytest.mark.suite("operator")
+    @pytest.mark.suite("components")
     async def test_replaced_leader_does_not_act_and_leads_again_later(
         self, operator: OperatorProcess, job: LiveJob, account: Path, tmp_path: Path
     ) -> None:
@@ -368,7 +368,7 @@ class TestLease:
         await job.stop_agents()
         assert await operator.stop() == 0 and operator.logged_errors() == []
 
-    @pytest.mark.suite("operator")
+    @pytest.mark.suite("components")
     async def test_busy_loop_keeps_the_lease_until_it_counts_as_stalled(
         self, operator: OperatorProcess, api: ApiServer
     ) -> None:

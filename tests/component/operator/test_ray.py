@@ -21,7 +21,7 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("ray")
+pytestmark = pytest.mark.suite("frameworks")
 
 SMALL_NODE = "--num-cpus=1 --object-store-memory=80000000"
 HEAD, WORKER = "tiny-0-0", "tiny-1-1"

@@ -79,7 +79,7 @@ async def experiment(operator: OperatorProcess, job: LiveJob, tmp_path: Path) ->
     print(job.status(), pods.log())
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_changed_experiment_stops_and_both_choices_work(experiment: Experiment) -> None:
     job = experiment.job
     experiment.apply("--lr", "0.01", resumeArgs=RESUME_ARGS)
@@ -125,7 +125,7 @@ time.sleep(600)
 """
 
 
-@pytest.mark.suite("scripts")
+@pytest.mark.suite("components")
 async def test_directory_that_only_the_script_knows_is_restored_in_new_pods_and_jobs(
     experiment: Experiment, operator: OperatorProcess
 ) -> None:

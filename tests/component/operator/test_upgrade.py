@@ -30,7 +30,7 @@ from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 from tools.baseline import BASELINE_FILE, read_baseline
 
-pytestmark = pytest.mark.suite("upgrade")
+pytestmark = pytest.mark.suite("components")
 
 SOURCES = ("agent", "api", "operator")
 # A factory that msgspec does not know keeps the field from being omitted as a default.

@@ -12,7 +12,7 @@ from tests.component.operator.test_launching import Launch, launch
 from tests.support.waiting import eventually
 
 __all__ = ["launch"]
-pytestmark = pytest.mark.suite("scripts")
+pytestmark = pytest.mark.suite("components")
 
 WORKER = """
 import os, pathlib, sys, time

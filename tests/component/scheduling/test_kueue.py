@@ -1,4 +1,4 @@
-"""Jobs with the real Kueue controller, kube-scheduler, operator, agents and S3 server. Run with `make test SUITE=kueue`."""
+"""Jobs with the real Kueue controller, kube-scheduler, operator, agents and S3 server. Run with `make test SUITE=integrations`."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ from tests.support.processes.s3_server import S3Server
 from tests.support.processes.schedulers import KUEUE_API, RACK, add_node, create_objects, run_kube_scheduler, run_kueue
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("kueue")
+pytestmark = pytest.mark.suite("integrations")
 
 GPU = "example.com/gpu"
 NODES = ("a-1", "a-2", "b-1", "b-2", "b-3", "b-4")

@@ -1,4 +1,4 @@
-"""Gang scheduling by the real kube-scheduler of the newest Kubernetes. Run with `make test SUITE=newest`."""
+"""Gang scheduling by the real kube-scheduler of the newest Kubernetes. Run with `make test SUITE=integrations`."""
 
 from collections.abc import Iterator
 
@@ -11,7 +11,7 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.schedulers import RACK, add_node, run_kube_scheduler
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("newest")
+pytestmark = pytest.mark.suite("integrations")
 
 GATES = "--feature-gates=GenericWorkload=true,TopologyAwareWorkloadScheduling=true"
 TEMPLATE = {"spec": {"containers": [{"name": "trainer", "resources": {"limits": {"example.com/gpu": 1}}}]}}

@@ -1,4 +1,4 @@
-"""Gang scheduling, queues and topology with the real Volcano scheduler. Run with `make test SUITE=volcano`."""
+"""Gang scheduling, queues and topology with the real Volcano scheduler. Run with `make test SUITE=integrations`."""
 
 import json
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.schedulers import add_node, create_objects, run_volcano
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("volcano")
+pytestmark = pytest.mark.suite("integrations")
 
 VOLCANO = {"gangScheduler": "Volcano", "queue": "research"}
 

@@ -103,7 +103,7 @@ def test_gradients_match_a_single_process(context: ForkServerContext, data: Path
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_gradients_of_16_bits_are_summed_in_fp32(
     context: ForkServerContext, data: Path, tmp_path: Path, precision: str
 ) -> None:
@@ -147,7 +147,7 @@ def read_loads(first_step: int) -> None:
     trainer.LoadMonitor = FakeLoadMonitor
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_dynamic_accumulation_is_consistent_across_ranks_and_restarts(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
@@ -179,7 +179,7 @@ def use_fake_gpus(driver: Path, environment: dict[str, str]) -> None:
     trainer.LoadMonitor = partial(trainer.LoadMonitor, poll_seconds=0.005)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_dynamic_accumulation_averages_the_gpus_of_all_ranks(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -54,7 +54,7 @@ def list_uploads(attempt: Attempt) -> list[int]:
     return [record["step"] for record in attempt.records("checkpoint") if record["persist"]]
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 @pytest.mark.parametrize(
     ("started_with", "resumed_with", "uploads"),
     [(None, None, [5, 7, 8]), (False, None, [8]), (False, True, [5, 7, 8])],
@@ -98,7 +98,7 @@ def evaluate_plainly(model: Path, data: Path) -> float:
     return torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch.labels.flatten()).item()
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_full_evaluation_of_a_validation_file_and_intervals_in_epochs(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

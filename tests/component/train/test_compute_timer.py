@@ -47,7 +47,7 @@ def throttle_rank(attempt: Attempt, rank: int) -> Iterator[None]:
         thread.join()
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_only_the_straggler_reports_a_longer_compute_time(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
@@ -72,7 +72,7 @@ def is_slower(attempt: Attempt, times: float) -> bool:
     return len(seconds) == 2 and seconds[1] > times * seconds[0] > 0
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_injected_slowdown_increases_compute_time(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, {WINDOW_STEPS: "slow"}))

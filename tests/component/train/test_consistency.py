@@ -48,7 +48,7 @@ def test_mismatch_fails_the_attempt_before_a_checkpoint_is_written(
 
 
 @pytest.mark.parametrize("world_size", [1, 3])
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_every_world_size_starts_with_the_same_model_and_samples(
     context: ForkServerContext, data: Path, tmp_path: Path, world_size: int
 ) -> None:
@@ -89,7 +89,7 @@ def with_two_threads() -> None:
     os.environ["OMP_NUM_THREADS"] = "2"
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_deterministic_training_is_reproducible(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Otherwise two threads add the gradients of a token's four experts in any order."""
     short_run: dict[str, Any] = {

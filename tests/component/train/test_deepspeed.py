@@ -93,7 +93,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "Using bf16 instead of fp8, which cpu does not support",
             with_fp16,
             id="fp8 with parameter offload, on a device without it",
-            marks=pytest.mark.suite("trainer"),
+            marks=pytest.mark.suite("components"),
         ),
         pytest.param(
             FP8_BLOCK,
@@ -101,7 +101,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp8,
             id="fp8 with parameter offload",
-            marks=pytest.mark.suite("trainer"),
+            marks=pytest.mark.suite("components"),
         ),
         pytest.param(
             FP16_BLOCK,
@@ -119,7 +119,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp16,
             id="offload to a disk",
-            marks=pytest.mark.suite("trainer"),
+            marks=pytest.mark.suite("components"),
         ),
         pytest.param(
             AUTO_STAGE_3 | {"communication_data_type": "bf16", "bf16": {"enabled": True}},
@@ -127,7 +127,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp16,
             id="auto values with bf16 reduction",
-            marks=pytest.mark.suite("trainer"),
+            marks=pytest.mark.suite("components"),
         ),
         pytest.param(
             SHORT_NAMES,
@@ -135,7 +135,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
             "",
             with_fp16,
             id="short names and a subgroup for each parameter",
-            marks=pytest.mark.suite("trainer"),
+            marks=pytest.mark.suite("components"),
         ),
     ],
 )
@@ -186,7 +186,7 @@ def print_collectives() -> None:
     )
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_communication_settings_do_not_change_the_result(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
@@ -327,7 +327,7 @@ def test_a_changed_precision_has_its_own_loss_scale(context: ForkServerContext) 
     assert call(context, scales_after_a_change) == [2.0**7, 1.0, 16.0, *others, *others]
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_overflow_lowers_the_scale_without_triggering_the_guards(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
@@ -352,7 +352,7 @@ def test_overflow_lowers_the_scale_without_triggering_the_guards(
     }
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_loss_scale_increase_does_not_halve_gradients(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """By default, DeepSpeed raises the scale before it unscales the gradients."""
     scale = {"hysteresis": 1, "loss_scale_window": 2, "initial_scale_power": 4}
@@ -370,7 +370,7 @@ def test_loss_scale_increase_does_not_halve_gradients(context: ForkServerContext
     [({"loss_scale": 128}, 128), ({"initial_scale_power": 2, "min_loss_scale": 2, "hysteresis": 1}, 2)],
     ids=["a fixed scale", "the minimum scale"],
 )
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_overflows_at_the_lowest_scale_are_bad_steps(
     context: ForkServerContext, data: Path, tmp_path: Path, scale: dict[str, float], final_scale: int
 ) -> None:

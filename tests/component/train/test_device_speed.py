@@ -24,7 +24,7 @@ def slow_down_rank_1() -> None:
         timer.seconds = lambda self: SLOWDOWN * seconds(self)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_restore_replaces_weights_gathered_during_measurement(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -76,7 +76,7 @@ MASKS_WITHOUT_POSITIONS: dict[str, Any] = {
 }
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_model_without_document_isolation_needs_masking_off(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -22,7 +22,7 @@ from tests.support.processes.api_server import free_ports
 from tests.support.processes.prometheus import run_prometheus
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.suite("monitoring")
+pytestmark = pytest.mark.suite("integrations")
 
 Reading = tuple[int, int]
 """A reading holds the utilization and free memory of a device, in percent."""

@@ -27,7 +27,7 @@ def get_epoch_rng_state(epoch: int, rank: int) -> bytes:
     return bytes(torch.get_rng_state().numpy())
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_generators_are_reseeded_at_each_epoch(context: ForkServerContext, tmp_path: Path, s3: S3Server) -> None:
     text = tmp_path / "short.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values())[:20_000])

@@ -18,7 +18,7 @@ from tests.support.processes.ranks import Attempt, job
     [
         {"auxLossCoefficient": 0.01},
         pytest.param(
-            {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0}, marks=pytest.mark.suite("trainer")
+            {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0}, marks=pytest.mark.suite("components")
         ),
     ],
     ids=["V3", "V2"],
@@ -38,7 +38,7 @@ def test_resumes_from_a_checkpoint_without_expert_parallelism(
     assert_same_metrics(gathered, parallel)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_adjacent_ranks_shard_the_same_experts(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Each of two pairs of ranks holds half of the experts."""
     attempts = []

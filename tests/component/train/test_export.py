@@ -214,7 +214,7 @@ for directory in pathlib.Path(sys.argv[1]).iterdir():
 """
 
 
-@pytest.mark.suite("finetune")
+@pytest.mark.suite("frameworks")
 def test_transformers_4_computes_the_same_logits(tmp_path: Path, data: Path) -> None:
     rope = {"rope_parameters": {"rope_type": "yarn", "factor": 4.0, "rope_theta": 50.0}}
     models = {"deepseek_v3": Model(), "deepseek_v2": Model.model_validate({"scoringFunc": "softmax"})}

@@ -59,7 +59,7 @@ def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
             assert (newest.checkpoint, newest.persist) == (CheckpointId(STEPS, 1), True)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_stop_request_defers_evaluation_to_the_next_attempt(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

@@ -253,7 +253,7 @@ def open_hub_data(directory: Path, data: dict[str, Any], endpoint: str) -> tuple
     return open_data(directory, data)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_a_restart_needs_no_hub_and_repeats_the_omissions(context: ForkServerContext, tmp_path: Path) -> None:
     (tmp_path / "repository").mkdir()
     (tmp_path / "repository/train.jsonl").write_text('{"q": "a", "a": "b", "id": 1}\n{"q": "a"}\n')
@@ -273,7 +273,7 @@ def test_a_restart_needs_no_hub_and_repeats_the_omissions(context: ForkServerCon
         )
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_tokenizer_may_have_unused_tokens_that_the_model_lacks(context: ForkServerContext, tmp_path: Path) -> None:
     """The text-only Gemma 3 models have such a token."""
     model, file = write_tokenizer(tmp_path / "model", TEMPLATE), tmp_path / "chat.jsonl"

@@ -48,7 +48,7 @@ def test_training_resumes_at_the_saved_step_and_data_cursor(
     assert attempt.losses() == pytest.approx(NEXT_LOSSES, abs=1e-4)  # Processors round differently.
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_missing_data_cursor_fails_the_restore(context: ForkServerContext, tmp_path: Path) -> None:
     files = sorted(RUN_DIRECTORY.glob("steps/*/rank-?????"))
     shards = [bytearray(file.read_bytes().replace(b"consumed_samples", b"samples_consumed")) for file in files]

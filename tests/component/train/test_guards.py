@@ -95,7 +95,7 @@ def poisoned(
         yield running, attempt, samples, receive_all(receiver)
 
 
-@pytest.mark.parametrize("poisoned", [0.3, pytest.param(EPOCHS, marks=pytest.mark.suite("trainer"))], indirect=True)
+@pytest.mark.parametrize("poisoned", [0.3, pytest.param(EPOCHS, marks=pytest.mark.suite("components"))], indirect=True)
 def test_poisoned_sample_is_skipped_once_and_reported(poisoned: Any) -> None:
     _, attempt, samples, received = poisoned
     (record,) = guard_records(attempt)
@@ -113,7 +113,7 @@ def test_poisoned_sample_is_skipped_once_and_reported(poisoned: Any) -> None:
     assert records[0].message == line
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 @pytest.mark.parametrize("poisoned", [EPOCHS], indirect=True)
 def test_a_resumed_run_remembers_the_sample(poisoned: Any) -> None:
     """The run resumes after the first epoch, and would draw the sample again if the exclusion were lost."""
@@ -126,7 +126,7 @@ def test_a_resumed_run_remembers_the_sample(poisoned: Any) -> None:
     assert len(losses) == 8 and resumed.losses() == losses
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
@@ -162,7 +162,7 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
 
 
 @pytest.mark.parametrize(("faults", "codes"), [({7: "loss"}, (0, 0)), ({6: "large weights"}, (1, 1))])
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_persistent_loss_spike_is_attributed_to_model_or_data(
     context: ForkServerContext, data: Path, tmp_path: Path, faults: dict[int, str], codes: tuple[int, int]
 ) -> None:
@@ -208,7 +208,7 @@ def test_non_finite_weights_cause_a_rollback_that_skips_samples(
         assert [record["learning_rate"] for record in later.records("step")] == rates[-3:]
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """The request has no target step, because a rollback would only find more bad samples."""
     order = build_sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
@@ -232,7 +232,7 @@ def test_rank_with_a_faulty_device_exits(context: ForkServerContext, data: Path,
     assert expected in attempt.output(1) and expected not in attempt.output(0)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_injected_nan_moments_end_the_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, steps=9)) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, {3: "moment"}))

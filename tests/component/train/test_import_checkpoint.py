@@ -143,7 +143,7 @@ def test_job_with_frozen_weights_is_refused(context: ForkServerContext, tmp_path
     assert "training.freeze is set" in call(context, run_import, {}, arguments)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_training_resumes_from_an_imported_checkpoint(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
 ) -> None:
@@ -193,7 +193,7 @@ def test_training_resumes_from_an_imported_checkpoint(
     ],
     ids=["2 with round-robin gradients", "2 in bf16", "1 in bf16"],
 )
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_stages_below_3(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, settings: dict[str, Any]
 ) -> None:

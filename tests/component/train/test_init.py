@@ -93,7 +93,7 @@ def print_buffers() -> None:
     round_differently_on_rank_1()
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_buffers_but_no_matrices_are_broadcast_from_rank_0(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

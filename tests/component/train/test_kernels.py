@@ -183,7 +183,7 @@ def test_fused_adamw_is_checked_on_accelerators(context: ForkServerContext) -> N
     assert call(context, check_fused_adamw, True) == "the updates differ from the reference by 1"
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_kernels_train_under_zero_and_resume_exactly(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """The baseline has a faulty attention kernel, so it falls back to the reference implementations."""
     model = {"config": SIZES | {"model_type": "llama", "tie_word_embeddings": True}, "parameters": 60_000}

@@ -188,7 +188,7 @@ def test_checkpoint_is_not_merged_into_other_weights(
     assert list(tmp_path.iterdir()) == [changed]
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_resume_with_dropout_is_exact_and_needs_the_same_weights(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path
 ) -> None:
@@ -219,7 +219,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant_matches_a_plain_loop_and_resumes(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path, variant: str
@@ -277,7 +277,7 @@ def test_patterns_select_whole_name_components(context: ForkServerContext) -> No
     assert "matches only frozen layers" in frozen
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_adapters_train_equally_without_activation_checkpointing(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path, finished: tuple[Job, Attempt]
 ) -> None:

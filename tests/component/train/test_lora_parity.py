@@ -13,7 +13,7 @@ from tests.support import ROOT
 from tests.support.processes.ranks import call, job
 from tests.support.trl_reference import MODEL_ID, read_samples, train_with_trl
 
-pytestmark = [pytest.mark.suite("trl"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.suite("frameworks"), pytest.mark.timeout(1800)]
 CHAT_FILE = ROOT / "deploy/examples/chat.jsonl"
 
 

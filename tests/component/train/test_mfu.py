@@ -43,7 +43,7 @@ def print_cache_releases() -> None:
     device.Device.empty_cache = empty_cache
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_caches_are_emptied_before_the_first_step_and_after_evaluations(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:

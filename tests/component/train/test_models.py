@@ -16,7 +16,7 @@ from tests.component.train.patches import compare_with_pretrained, print_bytes_r
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
 
-MORE = pytest.mark.suite("trainer")
+MORE = pytest.mark.suite("components")
 SIZES = {
     "vocab_size": 1024,
     "hidden_size": 64,

@@ -110,7 +110,7 @@ def run_training(
 @pytest.mark.parametrize(
     "steps",
     [
-        pytest.param(SHORT_STEPS, marks=pytest.mark.suite("trainer")),
+        pytest.param(SHORT_STEPS, marks=pytest.mark.suite("components")),
         pytest.param(LONG_STEPS, marks=pytest.mark.suite("soak")),
     ],
 )
@@ -226,7 +226,7 @@ def test_no_router_is_in_fp8(context: ForkServerContext, model_type: str, sizes:
     assert actual and [name for name in actual if "router" in name] == []
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_layers_are_excluded_by_name(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     attempt = run_training(
         context, tmp_path, training(data, **SHORT_RUN | {"steps": 2} | MIXED), partial(with_fp8, print_layers)
@@ -253,7 +253,7 @@ def test_unmatched_layer_pattern_is_reported(context: ForkServerContext) -> None
 
 
 @pytest.mark.parametrize(("ranks", "expert_parallel"), [(2, 1), (4, 2)], ids=["gathered experts", "expert parallelism"])
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_no_gathered_weight_is_kept_for_the_backward_pass(
     context: ForkServerContext, data: Path, tmp_path: Path, ranks: int, expert_parallel: int
 ) -> None:

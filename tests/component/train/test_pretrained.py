@@ -84,7 +84,7 @@ def use_mirror(url: str, cache: Path) -> None:
     os.environ |= {"HF_ENDPOINT": url, "HF_HUB_CACHE": str(cache)}
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,7 +159,7 @@ def load_files(directory: Path) -> dict[str, torch.Tensor]:
     return {name: value for file in directory.glob("*.safetensors") for name, value in load_file(file).items()}
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_pods_share_the_download_and_the_export(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     published, exported = tmp_path / "published", tmp_path / "exported"
     save_like_deepseek_v3(published, tmp_path / "dequantized")
@@ -186,7 +186,7 @@ def test_pods_share_the_download_and_the_export(context: ForkServerContext, data
         torch.testing.assert_close(tensors[name].float(), value.float(), rtol=1e-6, atol=0)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_lora_on_two_pods_resumes_and_merges_a_model_from_a_hub(
     context: ForkServerContext, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

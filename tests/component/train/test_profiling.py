@@ -46,7 +46,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(
     scope="module",
-    params=[name if name == "stage 3" else pytest.param(name, marks=pytest.mark.suite("trainer")) for name in CASES],
+    params=[name if name == "stage 3" else pytest.param(name, marks=pytest.mark.suite("components")) for name in CASES],
 )
 def recorded(
     request: pytest.FixtureRequest, context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory

@@ -24,7 +24,7 @@ def limit_memory_of_rank_1(limit_bytes: int) -> None:
         cgroup_memory.read_memory_stats = read_fake_stats  # type: ignore[assignment]
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     training = {
         "steps": 4,

@@ -13,7 +13,7 @@ from tests.component.train.jobs import training
 from tests.support.fakes.agent_server import FakeAgentServer
 
 __all__ = ["agent_server", "new_agent"]
-pytestmark = pytest.mark.suite("trainer")
+pytestmark = pytest.mark.suite("components")
 
 
 @pytest.fixture

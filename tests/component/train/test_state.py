@@ -36,7 +36,7 @@ def read_state(directory: Path, attempt: int, rank: int) -> dict[str, str]:
     return {path: value for path, value in values.items() if not re.match(rf"({'|'.join(MAY_DIFFER)})(\.|$)", path)}
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_restored_rank_equals_an_uninterrupted_rank(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     fields = training(data, steps=STEPS, deepspeed={"fp16": FP16})
     patch = partial(with_fp16, partial(write_state, tmp_path, STEPS))

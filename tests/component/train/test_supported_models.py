@@ -20,7 +20,7 @@ from tests.component.train.published_configs import SUPPORTED, UNSUPPORTED, buil
 from tests.support.chat_models import get_template, make_messages, write_tokenizer
 from tests.support.processes.ranks import call, job
 
-pytestmark = pytest.mark.suite("models")
+pytestmark = pytest.mark.suite("components")
 PAGE = Path(__file__).parents[3] / "docs/supported-models.md"
 
 

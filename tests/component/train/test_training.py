@@ -166,7 +166,7 @@ def test_losses_are_identical_after_kill_stop_and_resume(
             assert shard_bytes(running, rank, name) == shard_bytes(clean[0], rank, name), name
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_a_changed_schedule_regroups_the_parameters(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """A restore compares digests by parameter, so a moment in the wrong place ends the attempt."""
     with job(context, tmp_path, training(data, steps=4, learningRate={}), memory_every=4) as running:

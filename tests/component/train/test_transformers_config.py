@@ -90,7 +90,7 @@ def test_a_model_without_positions_takes_samples_of_any_length() -> None:
     assert build_transformers_config(model, 64).max_position_embeddings == 32
 
 
-@pytest.mark.suite("models")
+@pytest.mark.suite("components")
 def test_no_model_has_a_batch_norm_that_would_differ_between_ranks() -> None:
     """A BatchNorm would need conversion to SyncBatchNorm. Only vision components have one, and they are not built."""
     directory = Path(models.__file__).parent

@@ -1,6 +1,6 @@
 """Compares preprocessing with TRL's on published chat templates, and the losses of a published model with a plain loop.
 
-Run it with `make test SUITE=trl`. It downloads the model.
+Run it with `make test SUITE=frameworks`. It downloads the model.
 """
 
 import json
@@ -22,7 +22,7 @@ from tests.component.train.test_fine_tuning import LINES, train_with_plain_loop
 from tests.support.chat_models import make_messages
 from tests.support.processes.ranks import call, job
 
-pytestmark = [pytest.mark.suite("trl"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.suite("frameworks"), pytest.mark.timeout(1800)]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEMPLATES = (

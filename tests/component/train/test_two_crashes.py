@@ -27,7 +27,7 @@ def list_complete_snapshots(running: Job) -> set[CheckpointId]:
     return find_complete_snapshots(reports, 2)
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_restored_shards_come_from_one_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, **SHORT_RUN | {"steps": STEP + 2}), memory_every=1) as running:
         second = running.start(2, patch=partial(kill_before_snapshot, 1, STEP, 1.1))

@@ -140,7 +140,7 @@ def test_from_two_ranks_to_one_and_three_and_back(run: Run) -> None:
             pass
 
 
-@pytest.mark.suite("trainer")
+@pytest.mark.suite("components")
 def test_shrunk_job_computes_the_same_losses(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """One rank has no sample in the last micro-step, in training and in evaluation."""
     settings = training(data, 1) | {"steps": 4, "microBatchSize": 1, "eval": {"everySteps": 4, "batches": 1}}

@@ -48,8 +48,8 @@ def test_closest_mark_decides_the_suite(tmp_path: Path) -> None:
 
 
 def test_test_that_no_suite_would_run_is_an_error(tmp_path: Path) -> None:
-    write_module(tmp_path, "unit/test_lost.py", "@pytest.mark.suite('kueue')\ndef test_lost(): pass")
-    assert "test_lost is outside the paths of the suite 'kueue'" in run_pytest(tmp_path)
+    write_module(tmp_path, "unit/test_lost.py", "@pytest.mark.suite('integrations')\ndef test_lost(): pass")
+    assert "test_lost is outside the paths of the suite 'integrations'" in run_pytest(tmp_path)
 
 
 def test_every_test_module_is_collected_by_a_suite() -> None:

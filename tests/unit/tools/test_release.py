@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.suites import ALL
 from tools import release
 from tools.localcluster import binaries, builds, conda_forge
 from tools.localcluster.layout import Layout
@@ -120,3 +121,10 @@ def test_workflows_pass_actionlint() -> None:
     command: list[str | Path] = [release.find_program(ACTIONLINT), *workflows]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_release_requires_the_suites_that_run_each_night() -> None:
+    nightly = yaml.safe_load((release.ROOT / ".github/workflows/nightly.yaml").read_text())
+    assert tuple(nightly["jobs"]["suite"]["strategy"]["matrix"]["suite"]) == ALL
+    jobs = yaml.safe_load((release.ROOT / ".github/workflows/release.yaml").read_text())["jobs"]
+    assert jobs[jobs["release"]["needs"]]["uses"] == "./.github/workflows/nightly.yaml"
