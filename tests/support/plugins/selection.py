@@ -24,15 +24,19 @@ They take longest, so they start first. Every other module is a group of its own
 """
 TRAINING_LIBRARIES = {
     "accelerate",
+    "datasets",
     "deepspeed",
     "huggingface_hub",
+    "peft",
     "pyarrow",
     "safetensors",
+    "tensorboardX",
     "tokenizers",
     "torch",
     "torchao",
     "tqdm",
     "transformers",
+    "trl",
 }
 HAS_TORCH = importlib.util.find_spec("torch") is not None
 
