@@ -17,14 +17,16 @@ verified against the digests in its first line.
 import argparse
 import difflib
 import hashlib
+import io
 import json
 import shutil
 import subprocess
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import matplotlib.style
 import yaml
+from matplotlib.figure import Figure
 
 from ciuic_api.codegen.crd import (
     custom_resource_definition,
@@ -36,7 +38,6 @@ from ciuic_api.codegen.docs import api_markdown, reasons_markdown, signatures_ma
 from ciuic_api.reasons import Reason, Text
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
-from ciuic_cli.views.lr_plot import render_image
 from ciuic_cli.views.lr_series import Chart, build_chart
 from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
@@ -87,9 +88,19 @@ def learning_rate_svg() -> str:
 
     curves = {schedule.value: drawn(schedule=schedule.value).series[0] for schedule in Schedule}
     curves["Cosine, layer 1 of 8 under warmup: LayerWise"] = drawn(warmup="LayerWise").series[0]
-    series = tuple(replace(result, label=label) for label, result in curves.items())
     title = "Schedules with peak 1.0, warmupSteps 200, minRatio 0.1"
-    return render_image(replace(drawn(), title=title, series=series), "svg").decode()
+    # With a fixed salt and without a date, the same curves always give the same file.
+    with matplotlib.style.context(["default", {"svg.hashsalt": "deepseekjob", "svg.fonttype": "none"}]):
+        figure = Figure(figsize=(9, 4.5), dpi=160, layout="constrained")
+        axes = figure.subplots()
+        for label, series in curves.items():
+            axes.plot(drawn().steps, series.values, label=label)
+        axes.set(title=title, xlabel="step", ylabel="learning rate", ylim=(0, None))
+        axes.grid(alpha=0.3)
+        figure.legend(loc="outside lower center", ncols=2, frameon=False)
+        file = io.BytesIO()
+        figure.savefig(file, format="svg", metadata={"Date": None, "Creator": None})
+    return file.getvalue().decode()
 
 
 def reasons_json() -> str:

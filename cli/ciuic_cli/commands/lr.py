@@ -20,7 +20,6 @@ PLOT_COLUMNS, PLOT_ROWS = 78, 20
 
 def plot_learning_rate(
     file: Annotated[Path, typer.Argument(help="YAML file with one or more jobs, or - for standard input.")],
-    output: Annotated[Path | None, typer.Option(help="Also save the plot to this .png or .svg file.")] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="The number of steps, for a job that sets epochs.")] = None,
 ) -> None:
     """Plot the learning rate schedule of a job file. No cluster is needed."""
@@ -35,10 +34,6 @@ def plot_learning_rate(
     }
     if not charts:
         raise CliError(f"{file} contains no job with spec.training; a custom script sets its own learning rate")
-    if output is not None and len(charts) > 1:
-        raise CliError(f"{file} contains {len(charts)} jobs, but --output saves only one plot; use a file with one job")
-    if output is not None and output.suffix not in (".png", ".svg"):
-        raise CliError(f"--output is {output}; the file name must end with .png or .svg")
     for name, training in trainings.items():
         if training and training.deepspeed_config_map:
             print_warning(f"The plot for {name} omits any optimizer or scheduler in training.deepspeedConfigMap.")
@@ -47,8 +42,6 @@ def plot_learning_rate(
         out.print(lr_plot.render_terminal(chart, PLOT_COLUMNS, PLOT_ROWS), crop=False, no_wrap=True)
         for landmark, step in chart.landmarks:
             out.print(f"{landmark:>20}  step {step:<10,} {', '.join(f'{rate:.3e}' for rate in chart.rates_at(step))}")
-        if output is not None:
-            output.write_bytes(lr_plot.render_image(chart, output.suffix.removeprefix(".")))
 
 
 def _with_steps(training: Training, steps: int | None) -> Training:

@@ -1,6 +1,5 @@
-"""Plots learning rate schedules. The plotting libraries are imported lazily to keep other subcommands fast."""
+"""Plots learning rate schedules. The plotting library is imported lazily to keep other subcommands fast."""
 
-import io
 import itertools
 
 from rich.text import Text
@@ -32,21 +31,3 @@ def render_terminal(chart: Chart, columns: int, rows: int) -> Text:
         figure.draw(figure.signal(list(chart.steps), list(series.values), marker=marker).lines())
         legend.append("━━ ".rjust(12), f"color({color})").append(f"{series.label}\n")
     return Text.assemble(Text.from_ansi(figure.build().string().rstrip("\n")), "\n", legend)
-
-
-def render_image(chart: Chart, image_format: str) -> bytes:
-    """Plot the learning rates as a `png` or `svg` image. The same input always gives the same bytes."""
-    import matplotlib.style
-    from matplotlib.figure import Figure
-
-    with matplotlib.style.context(["default", {"svg.hashsalt": "deepseekjob", "svg.fonttype": "none"}]):
-        figure = Figure(figsize=(9, 4.5), dpi=160, layout="constrained")
-        axes = figure.subplots()
-        for series in chart.series:
-            axes.plot(chart.steps, series.values, label=series.label)
-        axes.set(title=chart.title, xlabel="step", ylabel="learning rate", ylim=(0, None))
-        axes.grid(alpha=0.3)
-        figure.legend(loc="outside lower center", ncols=2, frameon=False)
-        file = io.BytesIO()
-        figure.savefig(file, format=image_format, metadata={"Date": None, "Creator": None})
-    return file.getvalue()

@@ -4,21 +4,18 @@ import os
 import re
 import subprocess
 import sys
-import xml.etree.ElementTree
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from matplotlib.colors import to_rgba
-from matplotlib.image import imread
 from typer.testing import CliRunner
 
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_cli import __main__ as main
 from ciuic_cli.common.errors import CliError
-from ciuic_cli.views.lr_plot import render_image, render_terminal
+from ciuic_cli.views.lr_plot import render_terminal
 from ciuic_cli.views.lr_series import build_chart
 from tests.support import ROOT
 
@@ -61,7 +58,7 @@ def test_plateau_minimum_is_plotted() -> None:
 def test_extreme_step_counts_can_be_plotted(steps: int, warmup: int) -> None:
     chart = build_chart(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
     assert chart.steps[0] == 1 and chart.steps[-1] == steps
-    assert render_terminal(chart, 60, 10).plain and render_image(chart, "svg")
+    assert render_terminal(chart, 60, 10).plain
 
 
 def test_terminal_plot_follows_the_schedule() -> None:
@@ -74,29 +71,8 @@ def test_terminal_plot_follows_the_schedule() -> None:
     assert heights[19] in (3, 4), "half way down half way through"
 
 
-def test_image_files_contain_the_curve(tmp_path: Path) -> None:
-    for name in ("lr.svg", "lr.png"):
-        result = CliRunner().invoke(main.app, ["lr", str(EXAMPLE), "--output", str(tmp_path / name)])
-        assert result.exit_code == 0, result.output
-    image = imread(tmp_path / "lr.png")
-    assert image.shape[:2] == (720, 1440) and (abs(image - to_rgba("tab:blue")) < 0.01).all(axis=2).any()
-    root = xml.etree.ElementTree.parse(tmp_path / "lr.svg").getroot()
-    paths = root.iterfind(".//{*}path[@clip-path]")
-    (line,) = (path for path in paths if "stroke: #1f77b4" in path.attrib["style"])
-    distances_from_top = [float(y) for y in line.attrib["d"].split()[2::3]]
-    assert len(distances_from_top) > 20
-    assert distances_from_top[0] > distances_from_top[-1] > min(distances_from_top)
-
-
-def test_svg_is_reproducible_and_labels_every_series() -> None:
-    chart = build_chart(training(warmup="LayerWise", warmupSteps=40), points=100)
-    svg = render_image(chart, "svg")
-    assert svg == render_image(chart, "svg")
-    assert all(series.label.encode() in svg for series in chart.series)
-
-
-def test_plotting_libraries_are_not_imported_at_startup() -> None:
-    code = "import sys, ciuic_cli.__main__; assert not {'matplotlib', 'plotext'} & sys.modules.keys()"
+def test_plotting_library_is_not_imported_at_startup() -> None:
+    code = "import sys, ciuic_cli.__main__; assert 'plotext' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
@@ -134,8 +110,6 @@ def test_reads_stdin_and_tolerates_a_limited_encoding() -> None:
             "spec.training.learningRate.schedul .* did you mean schedule",
         ),
         ([{"steps": 5, "learningRate": {"schedule": "cosine"}}], [], "spec.training.learningRate.schedule is 'cosine'"),
-        ([{"steps": 5}, {"steps": 6}], ["--output", "x.svg"], "2 jobs, but --output saves only one plot"),
-        ([{"steps": 5}], ["--output", "x.jpg"], "the file name must end with .png or .svg"),
     ],
 )
 def test_invalid_input_is_explained(
