@@ -86,9 +86,7 @@ class AttemptRunner:
             on_change=wakeup.set,
         )
         self.gpus = GpuMonitor(wakeup.set_threadsafe)
-        self.diagnostics = DiagnosticsRecorder(
-            checkpoints.store, launcher.diagnostics_dir, threads, wakeup.set, self.gpus.get_diagnostics
-        )
+        self.diagnostics = DiagnosticsRecorder(checkpoints.store, threads, wakeup.set, self.gpus.get_diagnostics)
         self._request_server: DataRequestServer | None = None
         self._log_uploader: LogUploader | None = None
         if config.store is not None:

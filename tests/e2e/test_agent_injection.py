@@ -64,7 +64,11 @@ def test_stock_image_runs_with_conflicting_settings_in_a_restricted_namespace(
     assert "wait_forever" in job.execute(0, "/ciuic/bin/py-spy", "dump", "--nonblocking", "--pid", pid)
     deepseek("chaos", "kill", "stock", "-n", namespace)
     job.wait("the next attempt runs", lambda status: (status["attempt"], status["state"]) == (2, "Running"))
-    assert "checked as 12345" in deepseek("diagnostics", "stock", "-n", namespace).stdout
+    wait_until(
+        "the operator has recorded the diagnostics",
+        lambda: "checked as 12345" in deepseek("diagnostics", "stock", "-n", namespace, check=False).stdout,
+        job.describe,
+    )
 
 
 def test_startup_hook_loads_although_the_command_overwrites_pythonpath(apply: Apply) -> None:

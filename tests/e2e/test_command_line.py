@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import counting_forever, restarts, script
+from tests.support.cluster.jobs import counting_forever, restarts, script, wait_until
 
 pytestmark = pytest.mark.suite("pods")
 
@@ -124,8 +124,13 @@ def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Com
     assert "recurEverySeconds" in status["failureHistory"][-1]["cause"]
     shown = " ".join(deepseek("history", "beats", "-n", namespace).stdout.split())
     assert "LogRuleTriggered" in shown and "rank 1" in shown
-    output = deepseek("diagnostics", "beats", "-n", namespace).stdout
-    assert "2 ranks from 2 pods: stored in the pods" in output, output
+
+    def read_diagnostics() -> str:
+        return deepseek("diagnostics", "beats", "-n", namespace, check=False).stdout
+
+    wait_until(
+        "the operator has recorded them", lambda: "from 2 pods: the operator's" in read_diagnostics(), read_diagnostics
+    )
 
 
 def _has_warning(status: dict[str, Any], kind: str) -> bool:

@@ -150,7 +150,7 @@ def test_hung_rank_is_identified_and_restarted(
     assert any("/diagnostics/a1/slot-00001" in key for key in s3.keys(run_name))
     assert "/diagnostics/a1/" in failure["diagnosticsURI"]
     kept = deepseek("diagnostics", "tiny", "-n", namespace).stdout
-    assert "2 ranks from 2 pods" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
+    assert "from 2 pods: s3://" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
     assert job.uids() == before
     assert_matches_trace("hung", job.all_events(), pod_transitions)
     assert_same_losses(job, uninterrupted.run)

@@ -27,8 +27,6 @@ from ciuic_store.repository import CheckpointRepository
 
 logger = logging.getLogger(__name__)
 
-MAX_LOCAL_FILES = 8
-"""The pod's disk retains only this many of the newest diagnostics files."""
 MAX_REMEMBERED_REQUESTS = 64
 PORTS_TIMEOUT_SECONDS = 5.0
 Collector = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
@@ -36,11 +34,9 @@ Collector = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
 
 @dataclass
 class DiagnosticsRecorder:
-    """Collects diagnostics, writes them to the pod's disk and uploads them to the store."""
+    """Collects diagnostics, summarizes them for the operator and uploads them to the store."""
 
     store: CheckpointRepository | None
-    directory: Path
-    """The directory in the pod that `kubectl deepseek diagnostics` reads if the store has no diagnostics."""
     threads: Executor
     on_change: Callable[[], None]
     """Called on the event loop when new diagnostics are ready to be reported."""
@@ -118,17 +114,13 @@ class DiagnosticsRecorder:
             logger.exception("collecting diagnostics failed with an unexpected error")
             stacks, details = (), {"error": repr(error)}
         self._publish(replace(summary, stacks=stacks))
+        if self.store is None:
+            return
         header = {"attempt": attempt, "number": number, "slot": slot, **self.describe_gpus()}
         with suppress(OSError):  # This includes TimeoutError.
             reading = loop.run_in_executor(self.port_thread, describe_ports)
             header["rdma_ports"] = await asyncio.wait_for(reading, PORTS_TIMEOUT_SECONDS)
         data = json.dumps(redact_document(header | details), indent=1).encode()
-        try:
-            await loop.run_in_executor(self.threads, lambda: self._write(f"a{attempt}-{number}.json", data))
-        except OSError as error:
-            logger.warning("diagnostics could not be written to %s: %s", self.directory, error)
-        if self.store is None:
-            return
         name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
         store = self.store
         try:
@@ -137,14 +129,6 @@ class DiagnosticsRecorder:
             logger.warning("diagnostics file %s could not be uploaded: %s", name, error)
             return
         self._publish(replace(summary, stacks=stacks, uri=uri))
-
-    def _write(self, name: str, data: bytes) -> None:
-        self.directory.mkdir(exist_ok=True)
-        unfinished = self.directory / f"{name}.unfinished"
-        unfinished.write_bytes(data)
-        unfinished.rename(self.directory / name)
-        for old in sorted(self.directory.glob("*.json"), key=lambda file: file.stat().st_mtime_ns)[:-MAX_LOCAL_FILES]:
-            old.unlink()
 
     def _publish(self, diagnostics: Diagnostics) -> None:
         """Include the diagnostics in future reports, unless newer ones were collected during their upload."""

@@ -97,7 +97,6 @@ class Launcher:
         self.scratch_dir = scratch_dir
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
-        self.diagnostics_dir = scratch_dir / "diagnostics"
         self.trackers = [kind for kind in (config.training or {}).get("trackers", []) if kind != "JsonStdout"]
         """The trackers that write files to `log_dir`."""
         self.checkpoint_environ: dict[str, str] = {}

@@ -1,9 +1,10 @@
 """Reads the DeepSeekJobRecords of a job. Each function returns None if the operator has not written the record."""
 
+from collections.abc import Callable
 from typing import TypeVar
 
 from ciuic_api.records import RECORD_PLURAL, Failures, History, Part, RankTable, parse_record, record_name
-from ciuic_cli.common.errors import NotFoundError
+from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
 
 from .kube import JOBS, Cluster, Json
 
@@ -20,6 +21,16 @@ def read_history(cluster: Cluster, job: Json) -> History | None:
 
 def read_failures(cluster: Cluster, job: Json) -> Failures | None:
     return _read_record(cluster, job, Part.FAILURES, Failures)
+
+
+def read_if_allowed(read: Callable[[Cluster, Json], T | None], cluster: Cluster, job: Json) -> tuple[T | None, str]:
+    """Return a record, or the reason why it is forbidden. A custom role may grant access to jobs only."""
+    try:
+        return read(cluster, job), ""
+    except ApiRejectedError as error:
+        if error.code != 403:
+            raise
+        return None, str(error)
 
 
 def _read_record(cluster: Cluster, job: Json, part: Part, model: type[T]) -> T | None:

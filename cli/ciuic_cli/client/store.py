@@ -15,7 +15,6 @@ import urllib.parse
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 
 from ciuic_api import names
 from ciuic_api.spec.checkpoint import PVC_SCHEME
@@ -184,13 +183,3 @@ def _accepts_connections(endpoint: str) -> bool:
     thread.start()
     thread.join(CONNECT_SECONDS)
     return connected.is_set()
-
-
-def read_diagnostics(cluster: Cluster, job: Json, directory: str) -> dict[str, bytes]:
-    """Return the files in a directory of the job's store, which is given as a URI, by file name. Raises CliError."""
-    location = RunLocation.from_job(job)
-    if location is None or not directory.startswith(f"{location.root_uri}/"):  # A pod has reported the URI.
-        raise CliError(f"{directory} is not in the job's store")
-    with open_run_store(cluster, location) as store:
-        keys = store.list_files(f"{directory.removeprefix(f'{location.root_uri}/')}/")
-        return {Path(key).name: content for key, content in zip(keys, store.get_all(keys), strict=True)}

@@ -1,10 +1,7 @@
-"""Combines the failures in a job's status with the operator's longer and more detailed record of them."""
+"""Describes a job's failures and stalls with their outcome and the stages of their recovery."""
 
 import enum
-from collections.abc import Iterable
-from datetime import datetime
 
-from msgspec.structs import replace
 from pydantic.alias_generators import to_camel
 
 from ciuic_api.reasons import Reason
@@ -25,28 +22,6 @@ class IncidentState(enum.StrEnum):
     INTERRUPTED = "interrupted"
     """Another failure or a suspension came before the next step."""
     FATAL = "fatal"
-
-
-def merge_incidents(job: JobSummary, recorded: Iterable[Incident]) -> list[Incident]:
-    """Return all known incidents, oldest first. The status takes precedence, because the record is written later."""
-    by_attempt = {incident.attempt: incident for incident in recorded}
-    for failure in job.failure_history:
-        problem, known = failure.to_json(), by_attempt.get(failure.attempt)
-        if known is None or not known.is_failure:
-            known = Incident(failure.attempt, _to_seconds(failure.failed_at or failure.at), problem, is_failure=True)
-        # Both places shorten old causes, but at different ages.
-        problem["cause"] = max(failure.cause, known.problem.get("cause", ""), key=len)
-        by_attempt[failure.attempt] = replace(known, problem=problem)
-    has_failed = job.last_failure is not None and job.last_failure.attempt == job.attempt
-    if job.reason == Reason.NO_PROGRESS and job.problem is not None and not has_failed:
-        since = job.wait.since if job.wait is not None else job.state_since
-        known = by_attempt.get(job.attempt) or Incident(job.attempt, _to_seconds(since), {}, is_failure=False)
-        by_attempt[job.attempt] = replace(known, problem=known.problem | job.problem.to_json())
-    return [by_attempt[attempt] for attempt in sorted(by_attempt)]
-
-
-def _to_seconds(time: str | None) -> float:
-    return datetime.fromisoformat(time).timestamp() if time else 0.0
 
 
 def find_outcome(incident: Incident, job: JobSummary) -> IncidentState:

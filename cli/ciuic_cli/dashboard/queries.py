@@ -5,28 +5,28 @@ The results contain no part of the job's pod template, because its environment v
 
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 
 from ciuic_api.names import LABEL_JOB, LABEL_JOB_UID, LABEL_SLOT
 from ciuic_api.pod_log import LogLine, parse_line, parse_marker
-from ciuic_api.records import History, Incident
+from ciuic_api.records import History
 from ciuic_cli.client import records
+from ciuic_cli.client.diagnostics import read_incidents
 from ciuic_cli.client.job_log import JobLog, LogFilter, read_archived_log
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.store import RunLocation
-from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
+from ciuic_cli.common.errors import NotFoundError
 from ciuic_store.backends.base import StoreError
 from ciuic_store.run_archive import RunArchive, RunSummary, list_runs
 
 from . import advice
-from .incidents import describe_incident, merge_incidents
+from .incidents import describe_incident
 from .lost_time import break_down_time
 from .rank_grid import build_rank_grid
 from .runs import ID_SEPARATOR, Stores, describe_archived_run, describe_job_run
@@ -37,8 +37,6 @@ MAX_LOG_LINES, MAX_LOG_LINE_CHARACTERS = 500, 2000
 LINES_PER_PAGE = 2000
 LAST_PAGE = "last"
 TERMINAL_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-
-T = TypeVar("T")
 
 
 def list_jobs(cluster: Cluster) -> Json:
@@ -52,8 +50,8 @@ def list_all_jobs(cluster: Cluster) -> Json:
 def describe_job(cluster: Cluster, name: str) -> Json:
     job, now = cluster.get_job(name), datetime.now(UTC)
     summary, status = summarize_job(job, ()), job.get("status") or {}
-    incidents, records_error = _read_incidents(cluster, job)
-    table, _ = _read_if_allowed(records.read_ranks, cluster, job)
+    incidents, records_error = read_incidents(cluster, job)
+    table, _ = records.read_if_allowed(records.read_ranks, cluster, job)
     return {
         "job": _serialize_job(summary),
         "run": describe_job_run(job, summary),
@@ -68,18 +66,18 @@ def describe_job(cluster: Cluster, name: str) -> Json:
 
 def get_history(cluster: Cluster, name: str) -> Json:
     job = cluster.get_job(name)
-    history = _read_if_allowed(records.read_history, cluster, job)[0] or History()
+    history = records.read_if_allowed(records.read_history, cluster, job)[0] or History()
     return _serialize_history(history) | {"run": describe_job_run(job, summarize_job(job, ()))}
 
 
 def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
     job = cluster.get_job(name)
     summary = summarize_job(job, ())
-    incidents, records_error = _read_incidents(cluster, job)
+    incidents, records_error = read_incidents(cluster, job)
     incident = next((incident for incident in incidents if incident.attempt == int(attempt)), None)
     if incident is None:
         raise NotFoundError(f"job {name} has no recorded failure in attempt {attempt}")
-    table, _ = _read_if_allowed(records.read_ranks, cluster, job)
+    table, _ = records.read_if_allowed(records.read_ranks, cluster, job)
     return {
         "job": _serialize_job(summary),
         "incident": describe_incident(incident, summary),
@@ -217,18 +215,3 @@ def _serialize_job(job: JobSummary) -> Json:
     last_failure = job.last_failure.model_dump(mode="json") if job.last_failure is not None else None
     warnings = [warning.model_dump(mode="json") for warning in job.other_warnings]
     return fields | {"last_failure": last_failure, "started": job.started, "other_warnings": warnings}
-
-
-def _read_incidents(cluster: Cluster, job: Json) -> tuple[list[Incident], str]:
-    failures, error = _read_if_allowed(records.read_failures, cluster, job)
-    return merge_incidents(summarize_job(job, ()), failures.incidents if failures else ()), error
-
-
-def _read_if_allowed(read: Callable[[Cluster, Json], T | None], cluster: Cluster, job: Json) -> tuple[T | None, str]:
-    """Return a record, or the reason why it is forbidden. A custom role may grant access to jobs only."""
-    try:
-        return read(cluster, job), ""
-    except ApiRejectedError as error:
-        if error.code != 403:
-            raise
-        return None, str(error)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,10 +18,9 @@ import pytest
 
 from ciuic_agent.diagnostics import collect
 from ciuic_agent.diagnostics.collect import MAX_CHILDREN, _read_cpu_seconds, inspect_ranks
-from ciuic_agent.diagnostics.recorder import MAX_LOCAL_FILES, DiagnosticsRecorder
+from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_agent.ranks.reporting import RankInfo
 from ciuic_api.wire.messages import MAX_OUTPUT_LINES, Diagnostics, Report, Stack
-from ciuic_cli.commands.diagnostics import build_read_command, parse_diagnostics
 from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, start_ranks
@@ -277,39 +277,7 @@ async def test_failure_diagnostics_are_uploaded(
     assert stored["memory"].keys() >= {"used_bytes", "limit_bytes"}
 
 
-async def test_diagnostics_are_available_in_the_pod_without_a_store(
-    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
-) -> None:
-    """`kubectl deepseek diagnostics` reads the attempt's newest file from the pod."""
-    trigger = tmp_path / "crash"
-    agent = new_agent(command=rank_command("crash-on", trigger, "KeyError: 'x'"))
-    running = await start_ranks(agent_server, agent)
-    environment = os.environ | {"CIUIC_SCRATCH_PATH": str(agent.scratch)}
-
-    def newest() -> dict[str, Any]:
-        _, *arguments = build_read_command(running.attempt)
-        result = subprocess.run([sys.executable, *arguments], env=environment, capture_output=True)
-        return parse_diagnostics({"pod.json": result.stdout})[0]["ranks"][0] if result.returncode == 0 else {}
-
-    assert newest() == {}
-    await request_diagnostics(agent_server, running)
-    await eventually("the stall diagnostics", lambda: "stacks" in newest())
-    trigger.touch()
-    await eventually("the failure diagnostics", lambda: newest().get("exit_code") == 1)
-
-
-async def test_only_the_newest_local_files_are_retained(tmp_path: Path) -> None:
-    with ThreadPoolExecutor(1) as threads:
-        recorder = DiagnosticsRecorder(None, tmp_path / "diagnostics", threads, lambda: None, dict)
-        for attempt in range(1, MAX_LOCAL_FILES + 3):
-            recorder.record_failure(attempt, 0, lambda: ())
-            await eventually("the file is written", (recorder.directory / f"a{attempt}-0.json").exists)
-    assert {file.name for file in recorder.directory.iterdir()} == {
-        f"a{attempt}-0.json" for attempt in range(3, MAX_LOCAL_FILES + 3)
-    }
-
-
-async def test_late_upload_does_not_replace_newer_diagnostics(tmp_path: Path) -> None:
+async def test_late_upload_does_not_replace_newer_diagnostics() -> None:
     unblocked = threading.Event()
 
     def put(name: str, _: bytes) -> str:
@@ -317,7 +285,7 @@ async def test_late_upload_does_not_replace_newer_diagnostics(tmp_path: Path) ->
 
     store = SimpleNamespace(put_diagnostics=put)
     with ThreadPoolExecutor(1) as threads:
-        recorder = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
+        recorder = DiagnosticsRecorder(store, threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
             recorder.record_failure(attempt, 0, lambda: ())
         await eventually("the newer upload finishes", lambda: recorder.newest is not None and bool(recorder.newest.uri))
@@ -326,14 +294,18 @@ async def test_late_upload_does_not_replace_newer_diagnostics(tmp_path: Path) ->
     assert recorder.newest is not None and recorder.newest.attempt == 2
 
 
-async def test_blocked_uploads_do_not_occupy_the_shared_threads(tmp_path: Path) -> None:
+def is_collected(recorder: DiagnosticsRecorder, attempt: int) -> bool:
+    return recorder.newest is not None and recorder.newest.attempt == attempt
+
+
+async def test_blocked_uploads_do_not_occupy_the_shared_threads() -> None:
     unblocked = threading.Event()
     store = SimpleNamespace(put_diagnostics=lambda *_: unblocked.wait(60))
     with ThreadPoolExecutor(1) as threads:
-        recorder = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
+        recorder = DiagnosticsRecorder(store, threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):
             recorder.record_failure(attempt, 0, lambda: ())
-            await eventually("the file is written", (recorder.directory / f"a{attempt}-0.json").exists)
+            await eventually("it is collected", partial(is_collected, recorder, attempt))
         assert not recorder.is_done()
         unblocked.set()
         await eventually("all uploads finish", recorder.is_done)

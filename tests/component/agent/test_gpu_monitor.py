@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import GpuFault, Report, Throttle
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce, start_ranks
@@ -85,6 +86,7 @@ async def test_gpu_state_is_included_in_failure_diagnostics(
     trigger = tmp_path / "crash"
     agent = new_agent(
         command=rank_command("crash-on", trigger, "CUDA error"),
+        store=StoreConfig(bucket="runs", prefix="tiny", directory=str(tmp_path)),
         accelerator="nvidia",
         environment=set_driver_state(driver, "0 0"),
     )
@@ -92,7 +94,7 @@ async def test_gpu_state_is_included_in_failure_diagnostics(
     set_driver_state(driver, "1 95")
     await wait_for_faults(agent_server, GpuFault(gpu=0, xid=95, recovery=1))
     trigger.touch()
-    file = agent.scratch / "diagnostics" / "a1-0.json"
+    file = tmp_path / "tiny/diagnostics/a1/slot-00000.json"
     await eventually("the file is written", file.exists)
     diagnostics = json.loads(file.read_text())
     assert diagnostics["gpus"][0].items() >= {"gpu": 0, "xid": 95, "recovery": 1, "unresponsive": False}.items()

@@ -1,10 +1,11 @@
 """A secret that a rank prints or sends appears in no report, diagnostics file or log of a real agent."""
 
 import sys
+from pathlib import Path
 
 from ciuic_agent.ranks.exit_cause import LINE_CHARACTERS
 from ciuic_agent.ranks.log_watch import QUOTED_CHARACTERS
-from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX
+from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, StoreConfig
 from ciuic_api.wire.messages import LogPattern
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
@@ -26,16 +27,17 @@ sys.exit(error.ljust({LINE_CHARACTERS - 8}, ".") + token)
 """
 
 
-async def test_secrets_do_not_leave_the_pod(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
+async def test_secrets_do_not_leave_the_pod(agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path) -> None:
     token = "HIDDEN-0123456789-token"
     environment = {"TOKEN": token, f"{REDACT_ENV_PREFIX}TOKEN": token, "AWS_SECRET_ACCESS_KEY": "HIDDEN-store-key"}
-    agent = new_agent(command=(sys.executable, "-c", SCRIPT), environment=environment)
+    store = StoreConfig(bucket="runs", prefix="tiny", directory=str(tmp_path))
+    agent = new_agent(command=(sys.executable, "-c", SCRIPT), environment=environment, store=store)
     ready = await quiesce(agent_server, agent, 1)
     await agent_server.send_directive(
         0, start_directive(1, ready.rendezvous, log_patterns=(LogPattern(name="login", pattern="9-token"),))
     )
     report = await agent_server.wait_for_report(0, "the failure", lambda report: report.failure is not None)
-    diagnostics = agent.scratch / "diagnostics" / "a1-0.json"
+    diagnostics = tmp_path / "tiny/diagnostics/a1/slot-00000.json"
     await eventually("the diagnostics file exists", diagnostics.exists)
     await agent.wait_for_log("[agent] WARNING rank 0: Login: denied for ***")
     await agent.wait_for_log("[rank 0] RuntimeError")

@@ -15,7 +15,6 @@ import urllib3
 from kubernetes import client, stream
 from typer.testing import CliRunner
 
-from ciuic_api import records
 from ciuic_cli import __main__ as main
 from ciuic_cli.client.job_summary import summarize_job
 from ciuic_cli.client.kube import Cluster
@@ -354,100 +353,21 @@ def test_chaos_rejects_invalid_targets(monkeypatch: pytest.MonkeyPatch, chaos_ap
     assert error(chaos_api).startswith("rank 0 of tiny has no active pod (Running: ")
 
 
-def test_diagnostics_are_read_from_pods_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An unresponsive pod does not block the diagnostics of the other pods."""
+def test_unresponsive_pod_does_not_block_a_command_in_other_pods(monkeypatch: pytest.MonkeyPatch) -> None:
     both, end = threading.Barrier(2), threading.Event()
 
     def execute(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
         both.wait(10.0)
-        if pod == "tiny-1-1":
+        if pod == "stuck":
             end.wait(60.0)
-        return 0, json.dumps({"number": 0, "slot": 0, "ranks": [{"rank": 0, "exit_code": 3, "last_lines": ["boom"]}]})
+        return 0, "output"
 
     monkeypatch.setattr(Cluster, "execute", execute)
     monkeypatch.setattr("ciuic_cli.client.kube.wait", lambda requests, _: wait(requests, return_when=FIRST_COMPLETED))
     try:
-        result = run(monkeypatch, FakeApi(responses("restarting")), "diagnostics", "tiny")
+        assert Cluster(FakeApi({}), "x").execute_in_pods(["stuck", "healthy"], ["true"]) == {"healthy": (0, "output")}
     finally:
         end.set()
-    assert result.exit_code == 0, result.exception
-    assert "Diagnostics of 1 rank from 1 pod: " in result.stdout and "boom" in result.stdout
-    assert result.stderr == "warning: 1 of 2 pods did not respond\n"
-
-
-def test_diagnostics_fall_back_to_pods_without_s3_access(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pods have the same files, which helps if the bucket is only reachable inside the cluster."""
-    text = json.dumps({"number": 0, "slot": 0, "ranks": [{"rank": 0, "exit_code": 3, "last_lines": ["boom"]}]})
-    monkeypatch.setattr(Cluster, "execute", lambda *_: (0, text))
-    data = responses("restarting")
-    job = data[f"GET {TINY}"][1]
-    job["status"]["failureHistory"][-1]["diagnosticsURI"] = "s3://ckpt/x/tiny/diagnostics/a1.json"
-    job["spec"]["checkpoint"] |= {"path": "s3://ckpt", "secretName": "keys"}
-    result = run(monkeypatch, FakeApi(data), "diagnostics", "tiny")
-    assert result.exit_code == 0 and "boom" in result.stdout, result.exception
-    assert "Secret keys does not exist" in result.stderr and "from the pods instead" in result.stderr
-
-
-def test_diagnostics_are_found_in_the_store_without_a_recorded_uri(monkeypatch: pytest.MonkeyPatch) -> None:
-    text = json.dumps({"number": 0, "slot": 0, "ranks": [{"rank": 0, "exit_code": 3, "last_lines": ["boom"]}]})
-
-    def read(_: Cluster, job: Any, directory: str) -> dict[str, bytes]:
-        assert directory.startswith(job["spec"]["checkpoint"]["path"]) and directory.endswith("/tiny/diagnostics/a3")
-        return {"slot-00000.json": text.encode()}
-
-    monkeypatch.setattr("ciuic_cli.commands.diagnostics.read_diagnostics", read)
-    data = responses("restarting")
-    data[f"GET {TINY}"][1]["status"]["failureHistory"][-1]["attempt"] = 3
-    result = run(monkeypatch, FakeApi(data), "diagnostics", "tiny")
-    assert result.exit_code == 0 and "boom" in result.stdout, result.exception
-
-
-def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An ongoing stall takes precedence over the last failure and is stored under the current attempt."""
-    content = ""
-
-    def execute(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        assert 'glob("diagnostics/a7-*.json")' in command[-1]
-        return (0, content) if content else (1, "cat: '': No such file or directory")
-
-    monkeypatch.setattr(Cluster, "execute", execute)
-    message = "No rank has made progress for 700 s. The job is not restarted because watchdog.notifyOnly covers hangs."
-    failed = load_recording("restarting")["job"]["status"]["failureHistory"]
-    stalled = FakeApi(
-        responses(
-            "running",
-            reason="NoProgress",
-            problem={"reason": "NoProgress", "cause": message},
-            attempt=7,
-            failureHistory=failed,
-        )
-    )
-    early = run(monkeypatch, stalled, "diagnostics", "tiny")
-    assert str(early.exception).startswith("the pods have not collected diagnostics for the stall yet")
-    content = json.dumps(
-        {"number": 1, "slot": 0, "ranks": [{"rank": 0, "stacks": [[{"frames": ["reader.py:7 read"]}]]}]}
-    )
-    result = run(monkeypatch, stalled, "diagnostics", "tiny")
-    assert (
-        f"NoProgress, attempt 7: {message}" in " ".join(result.stdout.split()) and "reader.py:7 read" in result.stdout
-    )
-
-
-def test_diagnostics_fall_back_to_the_operators_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "execute", lambda *_: (1, ""))
-    canned = responses("crash-loop")
-    job = canned[f"GET {TINY}"][1]
-    metadata, failure = job["metadata"], job["status"]["failureHistory"][-1]
-    failure["attempt"] = 3
-    evidence = records.Evidence(False, 1, output=(records.RankLines(1, ("Traceback", "ValueError: bad")),))
-    failures = records.Failures((records.Incident(3, 0.0, failure, True, evidence),))
-    record = records.build_record(
-        metadata["namespace"], metadata["name"], metadata["uid"], records.Part.FAILURES, failures
-    )
-    path = f"{JOBS}/namespaces/{metadata['namespace']}/{records.RECORD_PLURAL}/{record['metadata']['name']}"
-    api = FakeApi(canned | {f"GET {path}": (200, record)})
-    assert "ValueError: bad" in run(monkeypatch, api, "diagnostics", "tiny").stdout
-    assert "ValueError: bad" in run(monkeypatch, api, "diagnostics", "tiny", "-o", "json").stdout
 
 
 def test_list_says_that_a_namespace_does_not_exist(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -455,24 +375,6 @@ def test_list_says_that_a_namespace_does_not_exist(monkeypatch: pytest.MonkeyPat
     missing = run(monkeypatch, FakeApi(empty | {"GET /api/v1/namespaces/x": (404, {})}), "list")
     assert str(missing.exception).startswith("there is no namespace x; ")
     assert run(monkeypatch, FakeApi(empty | {"GET /api/v1/namespaces/x": (403, {})}), "list").exit_code == 0
-
-
-def test_missing_diagnostics_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    def execute(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        return 1, "cat: '': No such file or directory"
-
-    monkeypatch.setattr(Cluster, "execute", execute)
-    for recording, name in (("restarting", "tiny"), ("crash-loop", "crashing")):
-        error = str(run(monkeypatch, FakeApi(responses(recording)), "diagnostics", "tiny").exception)
-        assert error.startswith("no diagnostics exist for the failure at ")
-        assert error.endswith(f"; `kubectl deepseek logs {name} -n x --rank all` shows the ranks' output")
-
-    def refuse(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        raise ApiRejectedError(f"the API server refused to run a command in pod {pod}: Forbidden")
-
-    monkeypatch.setattr(Cluster, "execute", refuse)
-    refused = run(monkeypatch, FakeApi(responses("restarting")), "diagnostics", "tiny")
-    assert str(refused.exception).endswith("Forbidden")
 
 
 def test_submit_uses_server_side_apply(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -2,27 +2,24 @@
 
 import json
 from collections.abc import Sequence
+from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from ciuic_cli.commands.diagnostics import (
-    explain_missing,
-    format_ranges,
-    list_failures,
-    parse_diagnostics,
-    render_diagnostics,
-)
+from ciuic_api import records
+from ciuic_api.records import Incident
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_cli.client.diagnostics import parse_diagnostics
+from ciuic_cli.client.store import open_run_store
+from ciuic_cli.commands.diagnostics import format_ranges, render_diagnostics
 from ciuic_cli.common.console import create_console
 from ciuic_cli.common.errors import CliError
-from tests.unit.cli.recordings import load_recording
+from ciuic_store.backends.directory import DirectoryStore
+from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
 
-FAILURE = {
-    "reason": "Hang",
-    "message": "Rank 5 has not joined the collective.",
-    "attempt": 2,
-    "at": "2026-11-30T12:00:00Z",
-}
+FAILURE = {"reason": "Hang", "cause": "Rank 5 has not joined the collective."}
 WAITING_THREADS = (
     {
         "name": "MainThread",
@@ -64,16 +61,18 @@ HUNG: list[dict[str, Any]] = [
 
 
 def render(entries: list[dict[str, Any]], nodes: int = 2, **failure: object) -> str:
+    files = {f"{entry['slot']}.json": json.dumps({"number": 0} | entry).encode() for entry in entries}
+    diagnostics = parse_diagnostics(Incident(2, 0, FAILURE | failure, True), "s3://b/runs/tiny/diagnostics/a2", files)
     screen = create_console(width=110, color_system=None)
     with screen.capture() as capture:
-        screen.print(render_diagnostics(FAILURE | failure, entries, "s3://b/runs/tiny/diagnostics/a2", nodes))
+        screen.print(render_diagnostics(diagnostics, nodes))
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
 def test_identical_stacks_are_grouped_with_outliers_first() -> None:
     text = render(HUNG)
     assert text.index("\nrank 5 ") < text.index("\nrank 7 ") < text.index("\nranks 0-4, 6 ")
-    assert "Diagnostics of 8 ranks from 2 pods: s3://b/runs/tiny/diagnostics/a2" in text
+    assert "Diagnostics from 2 pods: s3://b/runs/tiny/diagnostics/a2" in text
     assert "rank 5  in uninterruptible sleep, 5% CPU\n    data/[b]/reader.py:7 read" in text
     assert "rank 7  stopped by a signal, 7% CPU\n    its stack could not be read: no Python" in text
     assert "ranks 0-4, 6  sleeping, 6% CPU; last collective: all_reduce #26\n    torch/distributed/" in text
@@ -140,52 +139,16 @@ def test_rank_failure_takes_precedence_over_the_newest_stall() -> None:
         for slot in (1, 0)
         for number in (10, 2)
     }
-    assert [(entry["slot"], entry["number"]) for entry in parse_diagnostics(stalled)] == [(0, 10), (1, 10)]
-    ended = {"slot-00001.json": json.dumps({"slot": 1, "number": 0}).encode()}
-    assert [(entry["slot"], entry["number"]) for entry in parse_diagnostics(stalled | ended)] == [(1, 0)]
+
+    def parse(files: dict[str, bytes]) -> list[tuple[int, int]]:
+        return [
+            (pod["slot"], pod["number"]) for pod in parse_diagnostics(Incident(2, 0, FAILURE, True), "", files).pods
+        ]
+
+    assert parse(stalled) == [(0, 10), (1, 10)]
+    assert parse(stalled | {"slot-00001.json": json.dumps({"slot": 1, "number": 0}).encode()}) == [(1, 0)]
     with pytest.raises(CliError, match=r"slot-00000\.json is not a valid diagnostics file"):
-        parse_diagnostics({"slot-00000.json": b"<html>"})
-
-
-@pytest.mark.parametrize(
-    ("spec", "annotations", "explanation"),
-    [
-        ({}, {}, "nothing was uploaded because checkpoint.path is not set"),
-        ({"checkpoint": {"memory": {"everySteps": 5}}}, {}, "nothing was uploaded because checkpoint.path is not set"),
-        ({"checkpoint": {"path": "s3://b/c"}}, {}, "the upload to the store failed"),
-        ({}, {"ciuic.io/checkpoint-path": "s3://b/c"}, "the upload to the store failed"),
-    ],
-)
-def test_missing_diagnostics_are_explained(spec: dict[str, Any], annotations: dict[str, str], explanation: str) -> None:
-    job = load_recording("crash-loop")["job"]
-    job["spec"] |= spec
-    job["metadata"]["annotations"] = annotations
-    assert explain_missing(job, list_failures(job)[0]) == (
-        "no diagnostics exist for the failure at 2026-11-30T23:34:20Z: either RankFailed produces none, or the pods have"
-        f" terminated and {explanation}"
-    )
-
-
-def test_job_without_failures_is_an_error() -> None:
-    with pytest.raises(CliError, match="no failure has been recorded for tiny"):
-        list_failures(load_recording("running")["job"])
-
-
-def test_earlier_failures_with_diagnostics_are_candidates() -> None:
-    job = load_recording("crash-loop")["job"]
-    history: list[dict[str, Any]] = [
-        {"reason": "RankFailed", "attempt": 3, "diagnosticsURI": "s3://b/a3/x"},
-        {"reason": "Hang"},
-        {"reason": "PodDeleted"},
-    ]
-    job["status"] |= {"failureHistory": [{"cause": "", "at": ""} | entry for entry in history]}
-    assert [entry["reason"] for entry in list_failures(job)] == ["PodDeleted", "RankFailed"]
-    problem = {"reason": "NoProgress", "cause": "stands"}
-    stalled = problem | {"since": "", "diagnosticsURI": "s3://b/a5/y"}
-    job["status"] |= {"reason": "NoProgress", "problem": problem, "attempt": 5, "warnings": [stalled]}
-    assert list_failures(job) == [
-        {"reason": "NoProgress", "cause": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}
-    ]
+        parse({"slot-00000.json": b"<html>"})
 
 
 def test_long_traceback_is_shown_from_its_start() -> None:
@@ -193,3 +156,92 @@ def test_long_traceback_is_shown_from_its_start() -> None:
     lines = ["step 1", "[rank0]: Traceback (most recent call last):", *frames, "[rank0]: RuntimeError: wrong shape"]
     text = render([{"slot": 0, "ranks": [rank(0, (), exit_code=1, last_lines=lines)]}])
     assert "/scripts/train.py" in text and "wrong shape" in text and "step 1\n" not in text
+
+
+@pytest.fixture
+def api(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeApi:
+    """Serve a job whose attempt 3 has failed. Its run is the directory `run` of `tmp_path`."""
+    store = DirectoryStore(StoreConfig(bucket="runs", prefix="run", directory=str(tmp_path)))
+    monkeypatch.setattr("ciuic_cli.client.diagnostics.open_run_store", lambda *_: nullcontext(store))
+    failure = {"reason": "RankFailed", "cause": "It exited.", "attempt": 3, "rank": 0, "at": "2026-11-30T12:00:00Z"}
+    canned = responses("running", attempt=4, failureHistory=[failure])
+    canned[f"GET {TINY}"][1]["spec"]["checkpoint"] = {"path": "pvc://runs", "run": "run"}
+    return FakeApi(canned)
+
+
+def get_job(api: FakeApi) -> dict[str, Any]:
+    job: dict[str, Any] = api.responses[f"GET {TINY}"][1]
+    return job
+
+
+def store_file(tmp_path: Path, attempt: int, number: int, entry: dict[str, Any]) -> None:
+    path = tmp_path / f"run/diagnostics/a{attempt}/slot-00000-{number}.json"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps({"number": number, "slot": 0, "ranks": [entry]}))
+
+
+def record_evidence(api: FakeApi) -> str:
+    """Add the operator's record of the job's last failure, and return the request for it."""
+    job = get_job(api)
+    metadata, failure = job["metadata"], job["status"]["failureHistory"][-1]
+    evidence = records.Evidence(False, 1, output=(records.RankLines(1, ("Traceback", "ValueError: bad")),))
+    failures = records.Failures((Incident(3, 0.0, failure, True, evidence),))
+    record = records.build_record(metadata["namespace"], "tiny", metadata["uid"], records.Part.FAILURES, failures)
+    request = f"GET {JOBS}/namespaces/{metadata['namespace']}/{records.RECORD_PLURAL}/{record['metadata']['name']}"
+    api.responses[request] = (200, record)
+    return request
+
+
+def test_files_in_the_store_replace_the_summary(monkeypatch: pytest.MonkeyPatch, api: FakeApi, tmp_path: Path) -> None:
+    record_evidence(api)
+    store_file(tmp_path, 3, 0, rank(0, (), exit_code=3, last_lines=["boom"]))
+    store_file(tmp_path, 30, 0, rank(0, (), exit_code=3, last_lines=["another attempt"]))
+    text = run(monkeypatch, api, "diagnostics", "tiny", f"--save={tmp_path / 'saved'}").stdout
+    assert "pvc://runs/run/diagnostics/a3\n" in text and "boom" in text and "ValueError" not in text
+    assert [file.name for file in (tmp_path / "saved").iterdir()] == ["slot-00000-0.json"]
+
+
+@pytest.mark.parametrize("checkpoint", [{}, {"path": "s3://ckpt", "secretName": "keys"}])
+def test_summary_is_shown_without_a_usable_store(
+    monkeypatch: pytest.MonkeyPatch, api: FakeApi, tmp_path: Path, checkpoint: dict[str, str]
+) -> None:
+    monkeypatch.setattr("ciuic_cli.client.diagnostics.open_run_store", open_run_store)
+    get_job(api)["spec"]["checkpoint"] = checkpoint
+    request = record_evidence(api)
+    result = run(monkeypatch, api, "diagnostics", "tiny", f"--save={tmp_path}")
+    assert "the operator's summary" in result.stdout and "ValueError: bad" in result.stdout
+    assert ("Secret keys does not exist" if checkpoint else "set checkpoint.path") in result.stderr
+    assert "ValueError: bad" in (tmp_path / "summary.json").read_text()
+    assert "ValueError: bad" in run(monkeypatch, api, "diagnostics", "tiny", "-o", "yaml").stdout
+    api.responses[request] = (403, {"message": "Forbidden"})
+    assert "cannot be read: Forbidden" in str(run(monkeypatch, api, "diagnostics", "tiny").exception)
+
+
+def test_ongoing_stall_takes_precedence(monkeypatch: pytest.MonkeyPatch, api: FakeApi, tmp_path: Path) -> None:
+    record_evidence(api)
+    get_job(api)["status"] |= {"reason": "NoProgress", "problem": {"reason": "NoProgress", "cause": "It stands."}}
+    early = run(monkeypatch, api, "diagnostics", "tiny")
+    assert str(early.exception).startswith("the pods have not collected diagnostics for the stall yet")
+    store_file(tmp_path, 4, 1, rank(0, READING_THREADS))
+    text = run(monkeypatch, api, "diagnostics", "tiny").stdout
+    assert text.startswith("NoProgress, attempt 4: It stands.") and "reader.py:7 read" in text
+
+
+def test_failure_without_diagnostics_shows_an_earlier_one(
+    monkeypatch: pytest.MonkeyPatch, api: FakeApi, tmp_path: Path
+) -> None:
+    assert str(run(monkeypatch, api, "diagnostics", "tiny").exception) == (
+        "no diagnostics exist for the failure in attempt 3: either RankFailed produces none, or the pods have not"
+        " delivered them; `kubectl deepseek logs tiny -n x --rank all` shows the ranks' output"
+    )
+    record_evidence(api)
+    store_file(tmp_path, 4, 1, rank(0, READING_THREADS))  # This stall ended before the pod was deleted.
+    deletion = {"reason": "PodDeleted", "cause": "", "attempt": 4, "at": "2026-11-30T13:00:00Z"}
+    get_job(api)["status"]["failureHistory"].append(deletion)
+    result = run(monkeypatch, api, "diagnostics", "tiny")
+    assert "ValueError: bad" in result.stdout and "Showing attempt 3 instead" in result.stderr
+
+
+def test_job_without_failures_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = run(monkeypatch, FakeApi(responses("running")), "diagnostics", "tiny")
+    assert str(result.exception).startswith("no failure has been recorded for tiny")

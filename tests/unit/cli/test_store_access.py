@@ -15,7 +15,7 @@ from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import LEASE_PATH
-from ciuic_cli.client.store import RunLocation, locate_run, open_run_store, read_diagnostics
+from ciuic_cli.client.store import RunLocation, locate_run, open_run_store
 from ciuic_cli.common.errors import CliError
 from ciuic_store.backends import remote
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError, WriteConflictError
@@ -118,14 +118,3 @@ def test_default_keys_are_used_only_for_the_default_store(api: FakeApi) -> None:
     assert locate_run(cluster, "gone", {"path": "s3://bucket/runs/"}).secret_name == "keys"
     other = locate_run(cluster, "gone", {"path": "s3://other"})
     assert (other.secret_name, other.s3, other.prefix) == (None, {}, "x/gone")
-
-
-def test_diagnostics_come_from_one_directory_of_the_own_store(api: FakeApi) -> None:
-    cluster = Cluster(api, "x")
-    job = {"metadata": {"namespace": "x", "name": "tiny"}, "spec": {"checkpoint": {"path": VOLUME.path}}}
-    with open_run_store(cluster, VOLUME) as store:
-        for name in ("a1/0.json", "a10/1.json"):
-            store.put(f"{VOLUME.prefix}/{name}", b"text")
-    assert read_diagnostics(cluster, job, f"{VOLUME.uri}/a1") == {"0.json": b"text"}
-    with pytest.raises(CliError, match="not in the job's store"):
-        read_diagnostics(cluster, job, "pvc://shared-2/runs/x/tiny/a1")
