@@ -23,7 +23,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
-from ciuic.ipc import ray_cluster, workers
+from ciuic.ipc import ray_cluster
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.system import cgroup_memory
 
 OPTIONS_ENV, HEAD_OPTIONS_ENV = "RAY_START_OPTIONS", "RAY_HEAD_OPTIONS"
@@ -66,7 +67,7 @@ def main(arguments: Sequence[str]) -> None:
         sys.exit(exit_code)
     threading.Thread(target=_announce_port, args=(listener, head_port), daemon=True).start()
     # The check connects as a driver, but its success is not the job's, so it runs without the startup hook.
-    environ = {name: value for name, value in os.environ.items() if name != workers.ATTEMPT_DIR}
+    environ = {name: value for name, value in os.environ.items() if name != ATTEMPT_DIR}
     if exit_code := subprocess.call([sys.executable, "-m", "ciuic.ray_node", WAIT_OPTION], env=environ):
         sys.exit(exit_code)
     os.environ[ray_cluster.MEMBER_ENV] = ray_cluster.COMMAND

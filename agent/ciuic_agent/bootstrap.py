@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from ciuic.ipc import workers
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR
 from ciuic_agent import log
 from ciuic_agent.ranks import processes
 from ciuic_agent.ranks.launch import Launcher
@@ -71,8 +71,8 @@ PTH_FILE = "deepseekjob-hook.pth"
 _PATTERNS = ("lib/python3*/*-packages", "envs/*/lib/python3*/site-packages")
 # `site` runs this line before it imports `sitecustomize`.
 _PTH_LINE = (
-    f"import os, sys; {workers.ATTEMPT_DIR!r} in os.environ and not sys.flags.ignore_environment"
-    f" and sys.path.insert(0, {str(workers.SITE_DIR)!r})\n"
+    f"import os, sys; {ATTEMPT_DIR!r} in os.environ and not sys.flags.ignore_environment"
+    f" and sys.path.insert(0, {str(SITE_DIR)!r})\n"
 )
 
 

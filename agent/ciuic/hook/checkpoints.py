@@ -19,12 +19,10 @@ Invariants
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import threading
 import time
-import uuid
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -34,8 +32,10 @@ from pathlib import Path
 from typing import Any, Union
 
 from ciuic.ipc import checkpoint_directory as records
-from ciuic.ipc import ray_cluster, workers
+from ciuic.ipc import processes, ray_cluster
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Finding, Observations, Save, Scope, TrainingStage
+from ciuic.ipc.files import read_json, write_json
 
 from .patching import after_fork, guarded, log
 
@@ -47,8 +47,6 @@ SAVE_TIMEOUT_SECONDS = 10.0
 """The agent secures a save before the next one can overwrite or delete it. Usually it has done so long before."""
 FETCH_TIMEOUT_SECONDS = 6 * 3600.0
 MAX_ENTRIES = 64
-REPORTING_STAGE_FILE = "reporting-stage"
-"""While this file exists, a stage reports all saves of the pod, so followers report none."""
 _NUMBERED_NAME = re.compile(r"(.*(step|epoch|iter|checkpoint|ckpt)[a-z]*[-_=]?)?\d{1,9}")
 """Matches a directory that holds one save, such as `step-100`. The next save goes beside it."""
 
@@ -61,7 +59,7 @@ class CheckpointEvents:
 
     def reset(self) -> None:
         self._lock = threading.RLock()
-        self._observations = Observations(os.getpid())
+        self._observations = Observations()
         self._depth = threading.local()
         self._has_unsecured_save = False
         self._failed_saves: list[str] = []
@@ -72,11 +70,11 @@ class CheckpointEvents:
 
     @property
     def _attempt_dir(self) -> Path:
-        return Path(os.environ[workers.ATTEMPT_DIR])
+        return Path(os.environ[ATTEMPT_DIR])
 
     @cached_property
     def _briefing(self) -> Briefing | None:
-        return records.read_briefing(self._attempt_dir) if workers.ATTEMPT_DIR in os.environ else None
+        return read_instruction(self._attempt_dir, Briefing) if ATTEMPT_DIR in os.environ else None
 
     @property
     def _stage(self) -> TrainingStage | None:
@@ -114,10 +112,10 @@ class CheckpointEvents:
         Pass `has_generated_directory=True` if the directory has a new name after each start. A resumed stage then keeps its
         earlier one, and the adapter must direct the saves to `stage_directory`.
         """
-        if workers.ATTEMPT_DIR not in os.environ or self.is_follower:
+        if ATTEMPT_DIR not in os.environ or self.is_follower:
             return None
         if reports_saves:
-            (self._attempt_dir / REPORTING_STAGE_FILE).touch()
+            Fact.REPORTING_STAGE.record(self._attempt_dir)
         resolved = None if directory is None else str(Path(directory).resolve())
         begun = self._list_begun_stages()
         location = None if has_generated_directory else records.mask_timestamps(resolved or "")
@@ -163,11 +161,9 @@ class CheckpointEvents:
             return last
         return None
 
-    def _list_begun_stages(self) -> list[TrainingStage]:
+    def _list_begun_stages(self) -> tuple[TrainingStage, ...]:
         """Return the stages that this rank has run in this attempt, in this process or in an earlier one."""
-        with suppress(FileNotFoundError):
-            return [TrainingStage(**fields) for fields in json.loads(self._get_stages_file().read_text())]
-        return []
+        return read_json(self._get_stages_file(), tuple[TrainingStage, ...]) or ()
 
     def _get_stages_file(self) -> Path:
         return self._attempt_dir / f"stages-{_read_local_rank() or 0}.json"
@@ -188,12 +184,12 @@ class CheckpointEvents:
         if stage is None:
             return
         finished = [*self._list_begun_stages(), replace(stage, step=max(stage.offset, self._job_step))]
-        records.write_json(self._get_stages_file(), [vars(item) for item in finished[-records.MAX_STAGES :]])
+        write_json(self._get_stages_file(), finished[-records.MAX_STAGES :])
         if self._has_unsecured_save:
             self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
             self._has_unsecured_save = False
         self._update(stage_is_running=False)
-        (self._attempt_dir / REPORTING_STAGE_FILE).unlink(missing_ok=True)
+        Fact.REPORTING_STAGE.clear(self._attempt_dir)
         restored = self._briefing.stages if self._briefing else ()
         for location in (stage, *(earlier for earlier in restored if earlier.identity == stage.identity)):
             if marker := self._get_finished_marker(location):
@@ -244,7 +240,7 @@ class CheckpointEvents:
         """
         if self._briefing is None or (not names_directory and self._is_reporting_stage):
             return
-        if self.is_follower and (self._attempt_dir / REPORTING_STAGE_FILE).exists():
+        if self.is_follower and Fact.REPORTING_STAGE.read(self._attempt_dir):
             return
         path, observations = str(Path(path).resolve()), self._observations
         if not self._is_watched(path):
@@ -394,17 +390,13 @@ class CheckpointEvents:
         wanted = {path: list(spans) for path, spans in ranges.items() if str(Path(path).resolve()) in remote}
         if not wanted:
             return {}
-        request = self._attempt_dir / records.RANGE_REQUESTS_GLOB.replace("*", uuid.uuid4().hex)
-        records.write_json(request, {str(Path(path).resolve()): spans for path, spans in wanted.items()})
-        response, deadline = request.with_suffix(".response"), time.monotonic() + FETCH_TIMEOUT_SECONDS
-        while not response.exists():
-            if time.monotonic() > deadline:
-                raise OSError(f"the agent did not download {', '.join(wanted)}; see the log of the pod")
-            time.sleep(0.02)
-        answer = json.loads(response.read_text())
-        if "error" in answer:
-            raise OSError(f"{answer['error']}; the agent cannot download {', '.join(wanted)}")
-        return {path: answer["files"][str(Path(path).resolve())] for path in wanted}
+        resolved = {str(Path(path).resolve()): spans for path, spans in wanted.items()}
+        reply = processes.ask(self._attempt_dir, FETCH_TIMEOUT_SECONDS, ranges=resolved)
+        if reply is None:
+            raise OSError(f"the agent did not download {', '.join(wanted)}; see the log of the pod")
+        if reply.error:
+            raise OSError(f"{reply.error}; the agent cannot download {', '.join(wanted)}")
+        return {path: reply.files[str(Path(path).resolve())] for path in wanted}
 
     @guarded
     def warn(self, cause: str, remedy: str, *, affects_resume: bool = False) -> None:
@@ -430,30 +422,21 @@ class CheckpointEvents:
         with self._lock:
             local_rank = self._observations.local_rank
             changes["local_rank"] = _read_local_rank() if local_rank is None else local_rank
-            self._observations = replace(self._observations, **changes)
+            self._observations = replace(self._observations, updated_at=time.monotonic(), **changes)
             if self._briefing is not None:
-                records.write_observations(self._attempt_dir, self._observations)
+                processes.publish(self._attempt_dir, checkpoints=self._observations)
 
     def _wait_for_agent(self, timeout_seconds: float) -> None:
-        if self._briefing is None:
-            return
-        request, deadline = self._observations.request + 1, time.monotonic() + timeout_seconds
-        self._update(request=request, is_waiting=True)
-        file = records.get_acknowledgment_file(self._attempt_dir, os.getpid())
-        while time.monotonic() < deadline:
-            with suppress(FileNotFoundError):
-                if json.loads(file.read_text()) >= request:
-                    break
-            time.sleep(0.01)
-        self._update(is_waiting=False)
+        if self._briefing is not None:
+            processes.ask(self._attempt_dir, timeout_seconds)
 
 
 def _read_local_rank() -> int | None:
     if ray_cluster.MEMBER_ENV in os.environ:
         return None
-    for worker in workers.read_workers(Path(os.environ[workers.ATTEMPT_DIR])).values():
-        if worker.pid == os.getpid():
-            return worker.local_rank
+    worker = processes.read_record(Path(os.environ[ATTEMPT_DIR]), os.getpid()).worker
+    if worker.stage:
+        return worker.local_rank
     text = os.environ.get("LOCAL_RANK", "")
     return int(text) if text.isdecimal() else None
 

@@ -22,8 +22,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import workers
-from ciuic.ipc.workers import Program, Role
+from ciuic.ipc import processes
+from ciuic.ipc.exits import get_own_code_file
+from ciuic.ipc.processes import ProcessRecord, Program, Role
 from ciuic.system import procfs
 
 from .patching import after_fork, before_call, guarded, wrap
@@ -34,46 +35,39 @@ _libc = ctypes.CDLL(None)
 _libc.fopen.restype = ctypes.c_void_p
 
 
-def format_uncaught_exception() -> tuple[str, str] | None:
-    """Return the summary and the traceback of the exception that has ended the main thread, or None."""
+def format_uncaught_exception() -> str:
+    """Return the traceback of the exception that has ended the main thread, or an empty string."""
     error = getattr(sys, "last_value", None)  # The interpreter sets this even if a library has replaced sys.excepthook.
     if error is None:
-        return None
-    summary = "".join(traceback.format_exception_only(type(error), error)).strip()
-    text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
-    return summary[:MAX_TEXT_CHARACTERS], text[-MAX_TEXT_CHARACTERS:]
+        return ""
+    return "".join(traceback.format_exception(type(error), error, error.__traceback__))[-MAX_TEXT_CHARACTERS:]
 
 
-def find_recorded_ancestor(directory: Path) -> Program | None:
+def find_recorded_ancestor(directory: Path) -> ProcessRecord | None:
     """Return the nearest Python program above this process, or None if there are only shells and other programs."""
-    programs = (workers.read_program(directory, pid) for pid in procfs.list_ancestors(os.getpid()))
-    return next(filter(None, programs), None)
+    records = (processes.read_record(directory, pid) for pid in procfs.list_ancestors(os.getpid()))
+    return next((record for record in records if record.program.role), None)
 
 
 class ExitRecorder:
-    """Writes the record of one process. It has no effect in forked children."""
+    """Records the role and the exit of one process. It has no effect in forked children."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._pid = os.getpid()
         self._stream: ctypes.c_void_p | None = None
+        self._program = Program()
 
     def assume_role(self, role: Role, local_rank: int) -> None:
         """Record what this process does for the job, and watch for its end."""
-        program = workers.read_program(self._directory, self._pid)
-        if program is None or self._stream is None:
-            is_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # A shell does this for `command &`.
-            program = Program(self._pid, local_rank, role, time.monotonic(), is_background)
         if self._stream is None:
+            is_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # A shell does this for `command &`.
+            self._program = Program(started_at=time.monotonic(), is_background=is_background)
             self._watch_exit()
-        workers.write_program(self._directory, replace(program, role=role, local_rank=local_rank))
-
-    def resign(self) -> None:
-        """Remove the record, because a child takes over."""
-        workers.remove_program(self._directory, self._pid)
+        processes.publish(self._directory, program=replace(self._program, role=role, local_rank=local_rank))
 
     def _watch_exit(self) -> None:
-        path = workers.get_exit_code_file(self._directory, self._pid)
+        path = get_own_code_file(self._directory, self._pid)
         path.write_bytes(b"")
         self._stream = ctypes.c_void_p(_libc.fopen(bytes(path), b"ae"))
         if not self._stream:
@@ -107,8 +101,8 @@ class ExitRecorder:
         self._record_code(1 if exception else 0)
         # Handlers run in reverse order, so this one precedes the destructors of libraries, which sometimes abort.
         self._register_c_handler()
-        if exception and (program := workers.read_program(self._directory, self._pid)):
-            workers.write_program(self._directory, replace(program, traceback=exception[1]))
+        if exception:
+            processes.publish(self._directory, traceback=exception)
 
     def _exec(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Count handing over to another program as a clean end. A Python program starts a new record."""
@@ -121,4 +115,4 @@ class ExitRecorder:
     @guarded
     def _forget_code(self) -> None:
         if self._pid == os.getpid():
-            workers.get_exit_code_file(self._directory, self._pid).write_bytes(b"")
+            get_own_code_file(self._directory, self._pid).write_bytes(b"")

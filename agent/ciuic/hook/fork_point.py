@@ -38,8 +38,11 @@ from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
-from ciuic.ipc import checkpoint_directory, fault_injection, flight_recorder, fork_points
-from ciuic.ipc.fork_points import Access, Plan, Request
+from ciuic.ipc import fault_injection, flight_recorder, fork_points, processes
+from ciuic.ipc.attempt_directory import read_instruction
+from ciuic.ipc.files import write_json
+from ciuic.ipc.fork_points import Access, ForkPlan, Request
+from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
 from . import forking, registration
@@ -67,7 +70,7 @@ _ARGUMENT_METHODS = (
 
 def install(attempt_dir: Path, restart: Callable[[Path, int], None], *, is_first_stage: bool) -> None:
     """Watch this worker for its fork point. `restart` registers a new worker, given its attempt and local rank."""
-    plan, local_rank = fork_points.read_plan(attempt_dir), registration.get().local_rank
+    plan, local_rank = read_instruction(attempt_dir, ForkPlan), registration.get().local_rank
     if plan is None or local_rank is None:
         return
     names = (procfs.read_file(pid, "comm").strip() for pid in procfs.list_ancestors(os.getpid()))
@@ -76,8 +79,7 @@ def install(attempt_dir: Path, restart: Callable[[Path, int], None], *, is_first
     if is_first_stage:
         _ForkPoint(plan, attempt_dir, local_rank, restart).watch()
     else:  # A restore may remove what the earlier stage has left, and the command would not create it again.
-        obstacle = "it belongs to a later stage of the command"
-        fork_points.write_parent(Path(plan.directory), local_rank, fork_points.Parent(os.getpid(), obstacle=obstacle))
+        processes.publish(attempt_dir, fork_point=ForkPoint(obstacle="it belongs to a later stage of the command"))
 
 
 def _is_installed(filename: str) -> bool:
@@ -130,7 +132,9 @@ class _Builtin:
 class _ForkPoint:
     """The observations of one worker before its fork point."""
 
-    def __init__(self, plan: Plan, attempt_dir: Path, local_rank: int, restart: Callable[[Path, int], None]) -> None:
+    def __init__(
+        self, plan: ForkPlan, attempt_dir: Path, local_rank: int, restart: Callable[[Path, int], None]
+    ) -> None:
         self._plan = plan
         self._attempt_dir = attempt_dir
         self._local_rank = local_rank
@@ -165,7 +169,8 @@ class _ForkPoint:
         self._observe(os, "getpid", _may_keep_pid)
         self._observe(threading.Thread, "start", _always)
         self._observe(_thread, "start_new_thread", _always)
-        self._observe(registration, "get", _always)  # The hook is about to record something for this attempt.
+        for module, name in ((registration, "get"), (processes, "publish")):
+            self._observe(module, name, _always)  # The hook is about to record something for this attempt.
         after_import("subprocess", lambda module: self._observe(module.Popen, "__init__", self._is_scripts_call))
         after_import("random", self._watch_generator)
         after_import("numpy.random", self._watch_generator)
@@ -358,16 +363,18 @@ class _ForkPoint:
             obstacle = f"the startup hook has failed with {error!r}"
         if obstacle is not None:
             log(f"restarts will be cold, because {obstacle}")
-            with suppress(OSError):
-                fork_points.write_parent(directory, self._local_rank, fork_points.Parent(self._pid, obstacle=obstacle))
+            attempt_dir, fork_point = self._attempt_dir, ForkPoint(obstacle=obstacle)
             process.start_monitor()
         else:
             process.resign()
-            if (request := parent.serve(self._attempt_dir)) is not None:
+            attempt_dir, fork_point = self._attempt_dir, parent.fork_point
+            if (request := parent.serve(attempt_dir)) is not None:
+                attempt_dir = Path(request.attempt_dir)
                 self._enter_attempt(request)
             run_fork_callbacks()
-            self._restart(Path(request.attempt_dir) if request else self._attempt_dir, self._local_rank)
+            self._restart(attempt_dir, self._local_rank)
         with suppress(OSError):
+            processes.publish(attempt_dir, fork_point=fork_point)
             flight_recorder.start_dump_server(os.environ)
             fault_injection.install_handler(os.environ)
 
@@ -394,7 +401,7 @@ class _ForkPoint:
                 elif not _is_installed(path) and not _is_generated(path):
                     self._inputs[path, Access.CODE] = "changed while it was imported"
         inputs = [(path, access, description) for (path, access), description in self._inputs.items()]
-        checkpoint_directory.write_json(fork_points.get_inputs_file(directory, self._local_rank), inputs)
+        write_json(fork_points.get_inputs_file(directory, self._local_rank), inputs)
 
     def _enter_attempt(self, request: Request) -> None:
         """Give a later worker what a new process would have found."""

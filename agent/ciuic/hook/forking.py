@@ -30,12 +30,14 @@ import threading
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ciuic.ipc import fork_points, launchers, rank_env
+from ciuic.ipc import fork_points, processes, rank_env
+from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.exits import record_child_exit
 from ciuic.ipc.fork_points import Request
+from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
 FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
@@ -126,10 +128,10 @@ class Parent:
 
     def __init__(self, directory: Path, name: object, agent_pid: int) -> None:
         self._directory = directory
-        self._name = name
         self._agent_pid = agent_pid
         self._is_standby = name == fork_points.STANDBY
-        self._record = fork_points.Parent(os.getpid(), arguments=tuple(sys.argv))
+        self.fork_point = ForkPoint(os.getpid(), arguments=tuple(sys.argv))
+        """Each worker publishes this, so that the agent finds its parent."""
         self._process_name = procfs.read_file(os.getpid(), "comm").strip()
         self._offsets = _read_file_offsets()
         self._children: dict[int, Path] = {}
@@ -171,7 +173,8 @@ class Parent:
         return request
 
     def _wait_for_request(self) -> Request:
-        fork_points.write_parent(self._directory, self._name, self._record)
+        if self._is_standby:  # It has no worker yet that could tell the agent that it is ready.
+            processes.publish(self._directory, fork_point=self.fork_point)
         while True:
             received = signal.sigtimedwait(signal.valid_signals(), POLL_SECONDS)
             if received is not None and received.si_signo not in (signal.SIGCHLD, fork_points.WAKE_SIGNAL):
@@ -196,7 +199,6 @@ class Parent:
                 return request
         for descriptor in descriptors:
             os.close(descriptor)
-        fork_points.write_parent(self._directory, self._name, self._record)
         return None
 
     def _fork(self, attempt_dir: Path) -> bool:
@@ -204,7 +206,6 @@ class Parent:
         is_leader = os.getpgrp() == os.getpid()
         if child := _clone_process():
             self._children[child] = attempt_dir
-            self._record = replace(self._record, child_pid=child)
             return False
         self._listener.close()
         _libc.prctl(_PR_SET_NAME, self._process_name, 0, 0, 0)
@@ -232,8 +233,8 @@ class Parent:
                     os.waitpid(ended.si_pid, 0)
                     continue
                 self._exit_code = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
-                self._is_stopping |= launchers.get_stop_marker(attempt_dir).exists()
-                launchers.write_exit(attempt_dir, ended.si_pid, self._exit_code, time.monotonic())
+                self._is_stopping |= bool(Fact.STOPPING.read(attempt_dir))
+                record_child_exit(attempt_dir, ended.si_pid, self._exit_code)
                 os.waitpid(ended.si_pid, 0)
                 if not self._is_standby:
                     self._exit_unless_needed(attempt_dir, ended.si_pid)
@@ -242,7 +243,7 @@ class Parent:
         if self._exit_code and not self._is_stopping and fork_points.has_trained(attempt_dir, child):
             return
         # A launcher would kill the workers that are still saving. The agent ends this wait within the grace period.
-        while launchers.get_stop_marker(attempt_dir).exists():
+        while Fact.STOPPING.read(attempt_dir):
             time.sleep(STOP_POLL_SECONDS)
         self._exit()
 
@@ -289,7 +290,7 @@ def apply_variables(request: Request) -> None:
 def stand_by(directory: Path) -> None:
     """Become the parent of all ranks of this pod, and return in each of them. Exits if this process cannot be forked."""
     if obstacle := find_obstacle(inherited=(0, 1, 2)):
-        fork_points.write_parent(directory, fork_points.STANDBY, fork_points.Parent(os.getpid(), obstacle=obstacle))
+        processes.publish(directory, fork_point=ForkPoint(obstacle=obstacle))
         os._exit(0)
     request = Parent(directory, fork_points.STANDBY, os.getppid()).serve(None)
     assert request is not None

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from ciuic import progress
+from ciuic.ipc.processes import Stage
 from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source
 from ciuic.ipc.rank_env import ATTEMPT, PROGRESS_FILE
-from ciuic.ipc.workers import Stage
 from ciuic.protocol.named_values import STANDARD_NAMES, is_valid_name
 
 from . import registration

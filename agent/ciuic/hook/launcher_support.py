@@ -13,7 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import launchers, rank_env, workers
+from ciuic.ipc import launchers, processes, rank_env
+from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.exits import record_child_exit
 from ciuic.ipc.launchers import Topology
 
 from .patching import after_import, before_call, guarded, log, wrap
@@ -43,10 +45,10 @@ def remove_node_position() -> None:
 
 def check_world_size(directory: Path, topology: Topology, world_size: int) -> None:
     """Record the world size of a worker. This does not return if the first workers of the attempt have the wrong one."""
-    launchers.write_world_size(directory, world_size)
+    Fact.WORLD_SIZE.record(directory, world_size)
     if world_size == topology.world_size:
         return
-    if launchers.read_world_size(directory) not in (0, topology.world_size):
+    if Fact.WORLD_SIZE.read_number(directory) not in (0, topology.world_size):
         hold_worker(f"its world size is {world_size}, but nodes x ranksPerNode is {topology.world_size}")
 
 
@@ -78,7 +80,7 @@ def install(directory: Path) -> None:
         wrap(sys, "excepthook", print_torchrun_exception)
         configure_torchrun(topology, config)
         # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
-        launchers.write_world_size(directory, config.max_nodes * config.nproc_per_node)
+        Fact.WORLD_SIZE.record(directory, config.max_nodes * config.nproc_per_node)
 
     after_import("torch.distributed.launcher.api", lambda module: before_call(module, "launch_agent", start_torchrun))
     after_import(
@@ -176,7 +178,7 @@ def redirect_output(directory: Path, local_rank: int) -> None:
 def _poll_child(directory: Path, original: Callable[[Any], int | None], child: Any) -> int | None:
     """Record a worker's exit. During a graceful stop, hide it, or the launcher would kill workers that are still saving."""
     exit_code = original(child)
-    if exit_code is None or child.pid not in {worker.pid for worker in workers.read_workers(directory).values()}:
+    if exit_code is None or child.pid not in {worker.pid for worker in processes.read_workers(directory).values()}:
         return exit_code
-    launchers.write_exit(directory, child.pid, exit_code, time.monotonic())
-    return None if launchers.get_stop_marker(directory).exists() else exit_code
+    record_child_exit(directory, child.pid, exit_code)
+    return None if Fact.STOPPING.read(directory) else exit_code

@@ -25,17 +25,18 @@ from pathlib import Path
 from typing import Any
 
 from ciuic import progress
-from ciuic.ipc import flight_recorder, ray_cluster, workers
+from ciuic.ipc import flight_recorder, processes, ray_cluster
 from ciuic.ipc import progress as progress_files
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, Fact
+from ciuic.ipc.processes import Stage
 from ciuic.ipc.rank_env import PROGRESS_FILE
-from ciuic.ipc.ray_cluster import JOB_SUPERVISOR, RayProcess, Role
-from ciuic.ipc.workers import Stage
+from ciuic.ipc.ray_cluster import JOB_SUPERVISOR, MAX_NAME_CHARACTERS, RayProcess, Role
 from ciuic.system import procfs, ptrace
 
 from . import exits, launcher_support, registration
 from .activity import ActivitySampler
 from .checkpoints import checkpoints
-from .patching import after_import, before_call, get_argument, guarded
+from .patching import after_import, before_call, get_argument
 
 DRIVER_MODE, WORKER_MODE = 0, 1
 """These are the values of Ray's SCRIPT_MODE and WORKER_MODE."""
@@ -63,7 +64,7 @@ def install() -> None:
 
 
 def _get_attempt_dir() -> Path:
-    return Path(os.environ[workers.ATTEMPT_DIR])
+    return Path(os.environ[ATTEMPT_DIR])
 
 
 def _is_ray_program() -> bool:
@@ -86,14 +87,14 @@ def _register_node(*_args: Any, **kwargs: Any) -> None:
 def _keep_hook(context: Any, *_args: Any, **_kwargs: Any) -> None:
     """Keep the hook in a worker whose runtime environment replaces PYTHONPATH."""
     path = context.env_vars.get("PYTHONPATH")
-    if path is not None and str(workers.SITE_DIR) not in path.split(os.pathsep):
-        context.env_vars["PYTHONPATH"] = os.pathsep.join((str(workers.SITE_DIR), path))
+    if path is not None and str(SITE_DIR) not in path.split(os.pathsep):
+        context.env_vars["PYTHONPATH"] = os.pathsep.join((str(SITE_DIR), path))
 
 
 def _attach_job_client(module: Any) -> None:
     def mark_detached(*_args: Any, **_kwargs: Any) -> None:
         if "--no-wait" in sys.argv and ray_cluster.get_directory(_get_attempt_dir()).exists():
-            ray_cluster.get_detached_marker(_get_attempt_dir()).touch()
+            Fact.DETACHED_DRIVER.record(_get_attempt_dir())
 
     before_call(module.JobSubmissionClient, "submit_job", mark_detached)
 
@@ -111,8 +112,9 @@ def _register_connection(*args: Any, **kwargs: Any) -> None:
         return
     if "LOCAL_RANK" in os.environ and not is_member():
         return
-    ancestors = filter(None, (ray_cluster.read_process(directory, pid) for pid in procfs.list_ancestors(os.getpid())))
-    if all(ancestor.name == JOB_SUPERVISOR for ancestor in ancestors):  # An actor's child may connect too.
+    ancestors = (processes.read_record(directory, pid).ray for pid in procfs.list_ancestors(os.getpid()))
+    # An actor's child may connect too.
+    if all(ancestor.role is Role.NONE or ancestor.name == JOB_SUPERVISOR for ancestor in ancestors):
         checkpoints.lead()
         _get_member().become_driver()
 
@@ -122,7 +124,7 @@ def _register_actor(_title: str, next_title: str) -> None:
     if is_member() and next_title != IDLE_TITLE:
         member = _get_member()
         if member.record.role is not Role.ACTOR:
-            member.update(role=Role.ACTOR, name=next_title.removeprefix("ray::"))
+            member.update(role=Role.ACTOR, name=next_title.removeprefix("ray::")[:MAX_NAME_CHARACTERS])
             if member.record.name == JOB_SUPERVISOR:
                 os.environ[ray_cluster.MEMBER_ENV] = ray_cluster.COMMAND
 
@@ -141,18 +143,18 @@ class Member(registration.Registration):
     def __init__(self, directory: Path, position: registration.Position | None) -> None:
         super().__init__(directory, position)
         self._topology = None  # Ray's process groups may have any size.
-        self.record = RayProcess(self._pid, Role.CHILD)
+        self.record = RayProcess(Role.CHILD)
 
     def has_training_ancestor(self) -> bool:
         return False
 
     def register_program(self, is_tool: bool) -> None:
         if not is_tool and exits.find_recorded_ancestor(self._directory) is None:
-            self._exit_recorder.assume_role(workers.Role.PROGRAM, 0)
+            self._exit_recorder.assume_role(processes.Role.PROGRAM, 0)
 
     def become_driver(self) -> None:
         """Make the job depend on how this process ends."""
-        self._exit_recorder.assume_role(workers.Role.WORKER, 0)
+        self._exit_recorder.assume_role(processes.Role.WORKER, 0)
         self.update(role=Role.DRIVER)
 
     def register_launcher(self, name: str) -> None:
@@ -174,7 +176,7 @@ class Member(registration.Registration):
             if self._monitor is None:
                 self._open_files()
             self.record = replace(self.record, **changes)
-            ray_cluster.write_process(self._directory, self.record)
+            processes.publish(self._directory, ray=self.record)
 
     def _open_files(self) -> None:
         progress_file = ray_cluster.get_progress_file(self._directory, self._pid)
@@ -187,11 +189,6 @@ class Member(registration.Registration):
         sampler = ActivitySampler(progress_file)
         self._monitor = threading.Thread(target=_sample_forever, args=(sampler,), name="ciuic-monitor", daemon=True)
         self._monitor.start()
-
-    @guarded
-    def _record_end(self) -> None:
-        if self._pid == os.getpid():
-            self.update(has_ended=True)
 
 
 def _sample_forever(sampler: ActivitySampler) -> None:

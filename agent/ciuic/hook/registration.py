@@ -16,14 +16,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from ciuic import progress
-from ciuic.ipc import fault_injection, flight_recorder, launchers, workers
+from ciuic.ipc import fault_injection, flight_recorder, launchers, processes
+from ciuic.ipc.attempt_directory import Fact, RankVariables, read_instruction
+from ciuic.ipc.processes import ProcessRecord, Program, Role, Stage, Worker
 from ciuic.ipc.rank_env import PROGRESS_FILE
-from ciuic.ipc.workers import Role, Stage, Worker
 from ciuic.system import procfs, ptrace
 
 from . import exits
@@ -89,6 +89,8 @@ class Registration:
         self._sampler: ActivitySampler | None = None
         self._monitor: threading.Thread | None = None
         self._monitor_stop = threading.Event()
+        self._has_ended = False
+        self._crashed_at: float | None = None
 
     @property
     def local_rank(self) -> int | None:
@@ -97,24 +99,28 @@ class Registration:
 
     def resign(self) -> None:
         """Give up the rank and the exit record, so that a child can take them as if it were a new process."""
-        self._exit_recorder.resign()
+        processes.publish(self._directory, program=Program())
         with self._lock_workers():
             if self._worker is not None:
-                workers.remove_worker(self._directory, self._worker)
+                self._vacate(self._worker.local_rank)
             self._worker = None
+
+    def _vacate(self, local_rank: int) -> None:
+        processes.publish(self._directory, worker=Worker(Stage.NONE, local_rank, claimed_at=time.monotonic()))
 
     def has_training_ancestor(self) -> bool:
         """Return whether a training worker has started this process, for example to evaluate a checkpoint."""
         return self._has_ancestor_at(Stage.TRAINING)
 
     def _has_ancestor_at(self, stage: Stage) -> bool:
-        pids = {worker.pid for worker in workers.read_workers(self._directory).values() if worker.stage >= stage}
+        workers = processes.read_workers(self._directory).values()
+        pids = {record.pid for record in workers if record.worker.stage >= stage}
         return bool(pids) and not pids.isdisjoint(procfs.list_ancestors(self._pid))
 
     def register_program(self, is_tool: bool) -> None:
         """Record a Python program that is neither a launcher nor a child from `multiprocessing`."""
         parent = exits.find_recorded_ancestor(self._directory)
-        if parent is None or parent.role is Role.LAUNCHER:
+        if parent is None or parent.program.role is Role.LAUNCHER:
             is_orphan = os.getsid(0) not in (self._pid, *procfs.list_ancestors(self._pid))
             self._exit_recorder.assume_role(
                 Role.TOOL if is_tool or is_orphan else Role.PROGRAM, self._find_local_rank()
@@ -125,7 +131,7 @@ class Registration:
         if parent is not None and is_per_node():
             self._name_launcher("a Python program")
         self.advance(Stage.STARTED)
-        if is_per_node() and workers.read_launcher(self._directory) is not None:
+        if is_per_node() and Fact.LAUNCHER.read(self._directory):
             self._check_world_size(self._position[1])
 
     def register_launcher(self, name: str) -> None:
@@ -137,14 +143,15 @@ class Registration:
         pids = {self._pid, *procfs.list_ancestors(self._pid)}
         with self._lock_workers() as registered:
             self._worker = None
-            for worker in registered.values():
-                if worker.pid in pids:
-                    workers.remove_worker(self._directory, worker)
+            for local_rank, holder in registered.items():
+                if holder.pid in pids:
+                    self._vacate(local_rank)
 
     def register_mpi_process(self) -> None:
         """Record that MPI has started this process. It cannot reach other pods, so each pod would train alone."""
         if self._topology is not None and self._topology.nodes > 1:
-            workers.write_launcher(self._directory, launchers.MPI_LAUNCHER)
+            Fact.LAUNCHER.clear(self._directory)
+            Fact.LAUNCHER.record(self._directory, launchers.MPI_LAUNCHER)
             hold_worker("mpirun cannot start processes in other pods")
         self._report_launcher_above(launchers.MPI_LAUNCHER)
 
@@ -176,7 +183,7 @@ class Registration:
     def _claim_rank(self) -> None:
         if self.has_training_ancestor():
             return
-        environs = workers.read_rank_environs(self._directory)
+        environs = self._read_rank_environs()
         rank, world_size = self._group or _read_position() or (0, 1)
         is_proven = self._stage == Stage.TRAINING or (self._stage == Stage.JOINED and self._is_job_size(world_size))
         if is_proven and (is_per_node() or self._stage == Stage.TRAINING):
@@ -184,13 +191,13 @@ class Registration:
         local_rank = _read_number("LOCAL_RANK", rank % max(1, len(environs)))
         if self._worker is not None:
             local_rank = self._worker.local_rank  # Some scripts reset LOCAL_RANK after selecting a device.
-        worker = Worker(self._pid, local_rank, rank, world_size, Stage(self._stage))
         with self._lock_workers() as registered:
-            holder = registered.get(local_rank, worker)
-            if holder.pid != self._pid and holder.stage >= worker.stage and procfs.is_running(holder.pid):
+            worker = Worker(Stage(self._stage), local_rank, rank, world_size, claimed_at=time.monotonic())
+            holder = registered.get(local_rank, ProcessRecord(self._pid))
+            if holder.pid != self._pid and holder.worker.stage >= worker.stage and procfs.is_running(holder.pid):
                 self._worker = None
                 return
-            workers.write_worker(self._directory, worker)
+            processes.publish(self._directory, worker=worker)
             is_new, self._worker = self._worker is None, worker
         if is_new and local_rank < len(environs):
             self._open_rank_files(environs[local_rank])
@@ -212,11 +219,14 @@ class Registration:
             self._exit_recorder.assume_role(Role.WORKER, self._find_local_rank())
         elif worker.stage is Stage.TRAINING and (parent := exits.find_recorded_ancestor(self._directory)):
             # A pool may terminate its processes, so only their parent knows whether the work has failed.
-            workers.write_program(self._directory, replace(parent, role=Role.WORKER))
+            processes.publish(self._directory, trains_for=parent.pid)
+
+    def _read_rank_environs(self) -> tuple[dict[str, str], ...]:
+        return (read_instruction(self._directory, RankVariables) or RankVariables()).environs
 
     def _find_local_rank(self) -> int:
         """Return the local rank whose files this process uses. Unlike these, LOCAL_RANK is often changed by scripts."""
-        files = [environ[PROGRESS_FILE] for environ in workers.read_rank_environs(self._directory)]
+        files = [environ[PROGRESS_FILE] for environ in self._read_rank_environs()]
         if os.environ.get(PROGRESS_FILE) in files:
             return files.index(os.environ[PROGRESS_FILE])
         return _read_number("LOCAL_RANK", 0)
@@ -235,7 +245,7 @@ class Registration:
             world_size = self._topology.world_size  # Every rank exists, and works by itself on purpose.
         self._check_world_size(world_size)
         if not self._is_job_size(world_size):
-            launchers.write_world_size(self._directory, world_size, is_later_stage=True)
+            Fact.LATER_WORLD_SIZE.record(self._directory, world_size)
 
     def _is_spawned_worker(self, rank: int, world_size: int) -> bool:
         """Return whether the parent starts the pod's workers. An inference engine inside a rank also spawns a group."""
@@ -248,20 +258,18 @@ class Registration:
     def _report_launcher_above(self, name: str) -> None:
         self._name_launcher(name)
         has_copies = self._topology is not None and self._topology.ranks_per_node > 1 and not is_per_node()
-        if has_copies and not launchers.read_world_size(self._directory):
+        if has_copies and not Fact.WORLD_SIZE.read(self._directory):
             hold_worker(f"every rank of this pod starts its own workers with {name}")
 
     def _name_launcher(self, name: str) -> None:
         """Record the launcher of the attempt's first workers. A later one, such as for an evaluation, changes nothing."""
-        with self._lock_workers():
-            if workers.read_launcher(self._directory) is None and not launchers.read_world_size(self._directory):
-                workers.write_launcher(self._directory, name)
+        if not Fact.WORLD_SIZE.read(self._directory):
+            Fact.LAUNCHER.record(self._directory, name)
 
     @guarded
     def _request_rank_after_crash(self) -> None:
-        exception = exits.format_uncaught_exception()
-        if exception and self._pid == os.getpid() and self._worker is None and _NEEDS_RANK.search(exception[1]):
-            launchers.get_rank_request_marker(self._directory).touch()
+        if self._pid == os.getpid() and self._worker is None and _NEEDS_RANK.search(exits.format_uncaught_exception()):
+            Fact.NEEDS_RANK.record(self._directory)
 
     def _open_rank_files(self, environ: dict[str, str]) -> None:
         if os.environ.get(PROGRESS_FILE) != environ[PROGRESS_FILE]:
@@ -272,10 +280,10 @@ class Registration:
         self._sampler = ActivitySampler(Path(environ[PROGRESS_FILE]))
 
     @contextmanager
-    def _lock_workers(self) -> Iterator[dict[int, Worker]]:
+    def _lock_workers(self) -> Iterator[dict[int, ProcessRecord]]:
         with self._lock, (self._directory / "workers.lock").open("ab") as file:
             fcntl.lockf(file, fcntl.LOCK_EX)
-            yield workers.read_workers(self._directory)
+            yield processes.read_workers(self._directory)
 
     def start_monitor(self) -> None:
         self._monitor_stop.clear()
@@ -300,31 +308,24 @@ class Registration:
     @guarded
     def _record_end(self) -> None:
         """Record that the main thread has ended, with its uncaught exception if there is one."""
-        if self._pid != os.getpid() or self._worker is None or self._worker.ended_at is not None:
+        if self._pid != os.getpid() or self._has_ended:
             return
-        threads = [
-            thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.main_thread()
-        ]
-        names = tuple(thread.name for thread in threads[:MAX_THREAD_NAMES])
-        worker = replace(self._worker, ended_at=time.monotonic(), blocking_threads=names)
-        if exception := exits.format_uncaught_exception():
-            worker = replace(worker, exception=exception[0], traceback=exception[1])
-        with self._lock_workers() as registered:
-            holder = registered.get(worker.local_rank)
-            if holder is not None and holder.pid == self._pid:
-                workers.write_worker(self._directory, worker)
-            self._worker = worker
+        self._has_ended, traceback = True, exits.format_uncaught_exception()
+        if traceback:
+            self._crashed_at = time.monotonic()
+        processes.publish(self._directory, has_ended=True, traceback=traceback)
 
     def _exit_if_stuck(self) -> None:
-        """Exit if the main thread has crashed and something else keeps the process alive."""
-        worker = self._worker
-        if worker is None or worker.ended_at is None or not worker.exception:
+        """Exit if the main thread of a worker has crashed and something else keeps the process alive."""
+        if self._worker is None or self._crashed_at is None:
             return
-        if time.monotonic() - worker.ended_at >= EXIT_TIMEOUT_SECONDS:
-            blockers = ", ".join(worker.blocking_threads) or "an exit handler"
+        if time.monotonic() - self._crashed_at >= EXIT_TIMEOUT_SECONDS:
+            main = threading.main_thread()
+            names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]
+            blockers = ", ".join(names[:MAX_THREAD_NAMES]) or "an exit handler"
             log(
                 f"exiting because the main thread crashed {EXIT_TIMEOUT_SECONDS:.0f} s ago"
-                f" and the process is still waiting for {blockers}\n{worker.traceback.rstrip()}"
+                f" and the process is still waiting for {blockers}\n{exits.format_uncaught_exception().rstrip()}"
             )
             os._exit(1)
 

@@ -33,8 +33,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ciuic.ipc import processes
 from ciuic.ipc import save_requests as records
-from ciuic.ipc import workers
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
 from ciuic.ipc.checkpoint_directory import Finding
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import ATTEMPT
@@ -163,7 +164,7 @@ class SaveRequests:
         self.reset()
 
     def reset(self) -> None:
-        self._state = SaverState(os.getpid())
+        self._state = SaverState()
         self._loop: _Loop | None = None
         self._loop_count = 0
 
@@ -239,8 +240,8 @@ class SaveRequests:
     def _publish(self, **changes: Any) -> None:
         state = replace(self._state, **changes)
         if state != self._state:
-            self._state = state
-            records.write_state(Path(os.environ[workers.ATTEMPT_DIR]), state)
+            self._state = replace(state, updated_at=time.monotonic())
+            processes.publish(Path(os.environ[ATTEMPT_DIR]), saver=self._state)
 
 
 class _Loop:
@@ -441,8 +442,8 @@ class _Loop:
 
 
 def _read_orders() -> Orders | None:
-    directory = os.environ.get(workers.ATTEMPT_DIR)
-    return records.read_orders(Path(directory)) if directory else None
+    directory = os.environ.get(ATTEMPT_DIR)
+    return read_instruction(Path(directory), Orders) if directory else None
 
 
 def _open_meetings(saver: Saver, prefix: str) -> Meetings | None:

@@ -15,7 +15,8 @@ Invariants
 ----------
 - The hook never imports a library for the script. An earlier import could change which settings the library reads.
 - A bug in the hook does not reach the script. `guarded` reports it, and the script continues unobserved.
-- The hook talks to the agent only through files, so the agent can still read them when a worker hangs or has been killed.
+- The hook talks to the agent only through files (see `ipc.attempt_directory`), so the agent can still read them when a
+  worker hangs or has been killed.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from pathlib import Path
 from typing import Any
 
 from ciuic import progress
-from ciuic.ipc import launchers, workers
+from ciuic.ipc import launchers, processes
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 
 from . import activity, adapters, fork_point, launcher_support, numa_binding, ray_support, registration, trackers
 from .patching import after_import, before_call, guarded
@@ -52,8 +54,8 @@ FRONT_ENDS = frozenset({"trl", "swift", "llamafactory-cli", "axolotl"})
 @guarded
 def install() -> None:
     """Install the hook in this process, if it belongs to an attempt. Further calls have no effect."""
-    if workers.ATTEMPT_DIR in os.environ:
-        _install(Path(os.environ[workers.ATTEMPT_DIR]))
+    if ATTEMPT_DIR in os.environ:
+        _install(Path(os.environ[ATTEMPT_DIR]))
 
 
 def find_program(arguments: Sequence[str]) -> str | None:
@@ -105,7 +107,7 @@ def _watch_rendezvous(module: Any) -> None:
 
 def _watch_progress_api() -> None:
     for function in ("step", "restored"):
-        before_call(progress, function, lambda *_args, **_kwargs: registration.get().advance(workers.Stage.TRAINING))
+        before_call(progress, function, lambda *_args, **_kwargs: registration.get().advance(processes.Stage.TRAINING))
     before_call(progress, "step", lambda *_args, **_kwargs: step_timer.complete_step())
 
 
@@ -129,8 +131,9 @@ def _install(directory: Path) -> None:
     process = registration.get()
     if process.has_training_ancestor():
         return
-    earlier = workers.read_workers(directory)
+    earlier: dict[int, processes.ProcessRecord] = {}
     if not ray_support.is_member():  # A launcher in an actor starts that actor's workers, not the job's.
+        earlier = processes.read_workers(directory)
         if mpi_variables:
             process.register_mpi_process()
         _register_command_line(process)
@@ -151,7 +154,7 @@ def _install(directory: Path) -> None:
         numa_binding.install()
     if not mpi_variables and not ray_support.is_member():
         previous = earlier.get(process.local_rank or 0)
-        is_first_stage = previous is None or previous.stage is workers.Stage.STARTED
+        is_first_stage = previous is None or previous.worker.stage is processes.Stage.STARTED
         fork_point.install(directory, _register_forked_worker, is_first_stage=is_first_stage)
 
 

@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import workers
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.rank_env import RUN_ID
 
 from .patching import after_import, get_argument, guarded, log, replace_argument, wrap
@@ -54,9 +54,9 @@ class _RunIds:
         labels = [_VARYING_TEXT.sub("", str(label or "")) for label in (project, name)]
         identity = "\0".join([os.environ[RUN_ID], library, *position, *labels])
         run_id = hashlib.sha256(identity.encode(errors="replace")).hexdigest()[:16]
-        if workers.ATTEMPT_DIR in os.environ:  # A shell script may start several programs.
+        if ATTEMPT_DIR in os.environ:  # A shell script may start several programs.
             try:
-                Path(os.environ[workers.ATTEMPT_DIR], f"tracker-{run_id}").touch(exist_ok=False)
+                Path(os.environ[ATTEMPT_DIR], f"tracker-{run_id}").touch(exist_ok=False)
             except OSError:
                 return None
         return run_id

@@ -1,8 +1,7 @@
-"""The variables and files through which a script's processes and their agent agree on checkpoints.
+"""The variables and types with which a script's processes and their agent agree on checkpoints.
 
-The agent writes a `Briefing` before the ranks start. Each process that an adapter observes keeps one `Observations` record
-up to date, and the agent acknowledges the records that it has acted on. All of them are in the attempt's directory, so they
-outlive a killed process. Any process in the pod can write there, so the agent ignores invalid records.
+The agent writes a `Briefing` instruction before the ranks start. Each process that an adapter observes keeps the `Observations`
+in its record up to date, and asks the agent for an acknowledgment when it must not continue before the agent has acted on them.
 
 Steps in these records are the job's steps: a framework's own step plus the offset of its stage.
 """
@@ -10,21 +9,16 @@ Steps in these records are the job's steps: a framework's own step plus the offs
 from __future__ import annotations
 
 import enum
-import json
 import os
 import re
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 DIRECTORY_ENV = "CIUIC_CHECKPOINT_DIR"
 """Holds `checkpoint.directory`, or an empty string if the directory is discovered."""
 RESUME_ENV = "CIUIC_RESUME_FROM"
 """Holds the path of the restored checkpoint or an empty string. It is unset unless the job uses a directory."""
 STATE_PREFIX = ".ciuic"
-BRIEFING_FILE = "checkpoint-briefing.json"
-OBSERVATIONS_GLOB = "observations-*.json"
-RANGE_REQUESTS_GLOB = "ranges-*.request"
 MAX_STAGES = 64
 
 _TIMESTAMP = re.compile(
@@ -87,11 +81,10 @@ class Finding:
 class Observations:
     """Everything that one process has observed about checkpoints in the current attempt."""
 
-    pid: int
+    updated_at: float = 0.0
+    """The monotonic time of the last change, or 0 if the process has observed nothing."""
     local_rank: int | None = None
     """None for a process that is not a worker, such as a driver."""
-    request: int = 0
-    """Increases whenever the process waits for the agent, which then acknowledges this number."""
     stages: tuple[TrainingStage, ...] = ()
     """The stages that the process has begun, oldest first."""
     stage_is_running: bool = False
@@ -103,8 +96,6 @@ class Observations:
     """The paths of the saves that have begun and have not finished. A save that failed stays open."""
     save: Save | None = None
     """The save that finished last."""
-    is_waiting: bool = False
-    """Whether the process writes nothing until `request` is acknowledged."""
     loaded: tuple[str, ...] = ()
     """The absolute paths that the process has loaded."""
     first_steps: dict[str, int] = field(default_factory=dict)
@@ -114,7 +105,7 @@ class Observations:
 
 @dataclass(frozen=True)
 class Briefing:
-    """The facts about the restored checkpoint that the hook needs."""
+    """The instruction that describes the restored checkpoint. It is missing if the job has no checkpoint directory."""
 
     job_uid: str
     stages: tuple[TrainingStage, ...] = ()
@@ -136,32 +127,3 @@ def find_state_dir(root: Path, job_uid: str) -> Path:
     parent = next(path for path in root.parents if path.exists())
     fits_beside = not root.is_mount() and os.access(parent, os.W_OK)
     return (root.with_name(f"{STATE_PREFIX}-{root.name}") if fits_beside else root / STATE_PREFIX) / job_uid
-
-
-def get_acknowledgment_file(attempt_dir: Path, pid: int) -> Path:
-    return attempt_dir / f"acknowledged-{pid}"
-
-
-def write_json(path: Path, value: Any) -> None:
-    """Replace a file atomically."""
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
-    partial.write_text(json.dumps(value))
-    partial.replace(path)
-
-
-def write_observations(attempt_dir: Path, observations: Observations) -> None:
-    write_json(attempt_dir / OBSERVATIONS_GLOB.replace("*", str(observations.pid)), asdict(observations))
-
-
-def write_briefing(attempt_dir: Path, briefing: Briefing) -> None:
-    write_json(attempt_dir / BRIEFING_FILE, asdict(briefing))
-
-
-def read_briefing(attempt_dir: Path) -> Briefing | None:
-    """Return the briefing, or None if the job has no checkpoint directory."""
-    try:
-        fields = json.loads((attempt_dir / BRIEFING_FILE).read_text())
-    except FileNotFoundError:
-        return None
-    stages = tuple(TrainingStage(**stage) for stage in fields["stages"])
-    return Briefing(fields["job_uid"], stages, tuple(fields["remote_files"]), fields["automatic_directory"])

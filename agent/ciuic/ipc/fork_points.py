@@ -1,24 +1,22 @@
 """The files and messages with which the agent and the parents at their fork points work together. See docs/design/scripts.md.
 
 A parent listens on a socket in the pod's parent directory, which outlives the attempts. To get a worker, the agent connects,
-sends a `Request` and wakes the parent with a signal. The new worker replies with its PID. Any process in the pod can write
-these files, so the agent ignores invalid ones.
+sends a `Request` and wakes the parent with a signal. The new worker replies with its PID, and names its parent in its record.
 """
 
 from __future__ import annotations
 
 import enum
-import json
 import os
 import signal
 import stat
 import zlib
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
-from . import checkpoint_directory, fault_injection, flight_recorder, rank_env, workers
+from . import checkpoint_directory, fault_injection, flight_recorder, processes, rank_env
+from .attempt_directory import ATTEMPT_DIR
 
 STANDBY_ENV = "CIUIC_STANDBY_DIR"
 """If the built-in trainer finds a parent directory in this variable, it becomes the parent of all ranks of the pod."""
@@ -31,37 +29,24 @@ RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 ATTEMPT_VARIABLES = frozenset(
     {
         *(rank_env.ATTEMPT, rank_env.RESTORE, rank_env.SKIPPED_SAMPLES, rank_env.PROGRESS_FILE),
-        *(rank_env.DATA_DIR, rank_env.LOG_DIR, checkpoint_directory.RESUME_ENV, workers.ATTEMPT_DIR),
+        *(rank_env.DATA_DIR, rank_env.LOG_DIR, checkpoint_directory.RESUME_ENV, ATTEMPT_DIR),
         *(flight_recorder.ENV, fault_injection.ENV, "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT"),
     }
 )
 """The variables that change between attempts, so that a parent must not read them."""
-_PLAN_FILE = "fork-plan.json"
 
 
 @dataclass(frozen=True)
-class Plan:
-    """The instructions for the workers of a cold start. Without this file in the attempt's directory, none of them forks."""
+class ForkPlan:
+    """The instruction for the workers of a cold start. Without it, none of them forks."""
 
     directory: str
     """The pod's parent directory."""
     agent_pid: int
-    command: Sequence[str] = ()
-    volatile_paths: Sequence[str] = ()
+    command: tuple[str, ...] = ()
+    volatile_paths: tuple[str, ...] = ()
     """The files and directories that change between attempts, such as the checkpoint directory."""
     has_resume_args: bool = False
-
-
-@dataclass(frozen=True)
-class Parent:
-    """The record of a process that has reached its fork point."""
-
-    pid: int
-    child_pid: int = 0
-    """The latest worker, or 0 if there is none."""
-    obstacle: str = ""
-    """Completes the sentence "Rank 0 has no fork point because". The process then continues as the worker itself."""
-    arguments: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -99,30 +84,12 @@ def get_socket(directory: Path, name: object) -> Path:
     return directory / f"{name}.sock"
 
 
-def get_record_file(directory: Path, name: object) -> Path:
-    return directory / f"{name}.json"
-
-
 def get_inputs_file(directory: Path, name: object) -> Path:
     """Return the file that lists the path, the `Access` and the description of everything that a parent has depended on."""
     return directory / f"{name}.inputs"
 
 
-def write_parent(directory: Path, name: object, parent: Parent) -> None:
-    checkpoint_directory.write_json(get_record_file(directory, name), asdict(parent))
-
-
-def write_plan(attempt_dir: Path, plan: Plan) -> None:
-    checkpoint_directory.write_json(attempt_dir / _PLAN_FILE, asdict(plan))
-
-
-def read_plan(attempt_dir: Path) -> Plan | None:
-    with suppress(FileNotFoundError):
-        return Plan(**json.loads((attempt_dir / _PLAN_FILE).read_text()))
-    return None
-
-
 def has_trained(attempt_dir: Path, pid: int) -> bool:
     """Return whether a process is a worker that has begun to train. Only then does its parent outlive its failure."""
-    registered = workers.read_workers(attempt_dir).values()
-    return any(worker.pid == pid and worker.stage is workers.Stage.TRAINING for worker in registered)
+    workers = processes.read_workers(attempt_dir).values()
+    return any(record.pid == pid and record.worker.stage is processes.Stage.TRAINING for record in workers)

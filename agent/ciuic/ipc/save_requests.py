@@ -1,28 +1,23 @@
-"""The files through which an agent asks a script for saves, and through which the script's processes answer.
+"""The instruction with which an agent asks a script for saves, and the section of a process's record that answers it.
 
-Both kinds of file are in the attempt's directory and hold a complete state, so a missed update is harmless. Steps are the
-job's steps. `hook/save_requests.py` describes the protocol.
+Steps are the job's steps. `hook/save_requests.py` describes the protocol.
 """
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass
-from pathlib import Path
+from dataclasses import dataclass
 
 from ciuic.protocol.records import StopSave as StopSave
 
-from .checkpoint_directory import Finding, write_json
+from .checkpoint_directory import Finding
 
-ORDERS_FILE = "save-orders.json"
-STATES_GLOB = "saver-*.json"
 MIN_INTERVAL_ENV = "CIUIC_MIN_SAVE_INTERVAL_SECONDS"
 """Overrides the shortest time between automatic saves. The overhead budget then no longer applies, so only tests set it."""
 
 
 @dataclass(frozen=True)
 class Orders:
-    """The saves that the agent wants from the pod's ranks."""
+    """The saves that the agent wants from the pod's ranks. There are no orders if the job has no checkpoint directory."""
 
     request_id: str = ""
     """Identifies a request from a user. The ranks answer each one once."""
@@ -62,7 +57,8 @@ class Answer:
 class SaverState:
     """The answer of one process that runs a training loop."""
 
-    pid: int
+    updated_at: float = 0.0
+    """The monotonic time of the last change, or 0 if the process runs no loop."""
     stop: StopSave = StopSave.IMPOSSIBLE
     accepts_requests: bool = False
     limitation: Finding | None = None
@@ -84,19 +80,3 @@ class SaverState:
     """The time for which all automatic saves, and the meetings about them, have paused the training."""
     training_seconds: float = 0.0
     """The time from the first step to the last update of `total_seconds`."""
-
-
-def write_orders(attempt_dir: Path, orders: Orders) -> None:
-    write_json(attempt_dir / ORDERS_FILE, asdict(orders))
-
-
-def read_orders(attempt_dir: Path) -> Orders | None:
-    """Return the orders, or None if the job has no checkpoint directory."""
-    try:
-        return Orders(**json.loads((attempt_dir / ORDERS_FILE).read_bytes()))
-    except FileNotFoundError:
-        return None
-
-
-def write_state(attempt_dir: Path, state: SaverState) -> None:
-    write_json(attempt_dir / STATES_GLOB.replace("*", str(state.pid)), asdict(state))

@@ -29,7 +29,8 @@ from pathlib import Path
 
 import msgspec
 
-from ciuic.ipc.checkpoint_directory import TrainingStage, read_briefing
+from ciuic.ipc.attempt_directory import read_instruction
+from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.save_requests import AutomaticSave
 from ciuic.protocol.units import format_bytes
 from ciuic.snapshots.memory_tier import MemoryTierError
@@ -40,7 +41,7 @@ from ciuic_agent.checkpoints.source import CheckpointSource, Ending, Shard, Sour
 from ciuic_agent.directories import restore
 from ciuic_agent.directories.confinement import PathSigner
 from ciuic_agent.directories.processes import ProcessObserver
-from ciuic_agent.directories.requests import SaveRequester, read_states
+from ciuic_agent.directories.requests import SaveRequester, read_savers
 from ciuic_agent.directories.restore import RestoredAutomaticSave
 from ciuic_agent.directories.source import DirectorySource
 from ciuic_agent.ranks.ray_cluster import has_ray_node
@@ -140,7 +141,7 @@ class AutomaticSaveSource(CheckpointSource):
             self._worker.sleep(POLL_SECONDS)
 
     def _poll(self, attempt: _Attempt, directory: Path) -> None:
-        has_exited, states = attempt.has_exited, read_states(directory)
+        has_exited, states = attempt.has_exited, [record.saver for record in read_savers(directory)]
         try:
             saves = {
                 state.automatic for state in states if state.automatic and state.automatic.step not in attempt.steps
@@ -197,7 +198,8 @@ class AutomaticSaveSource(CheckpointSource):
         """Raises ValueError if the save could not be restored."""
         root = Path(save.directory).resolve()
         name = Path(save.path).resolve().relative_to(root)
-        processes, briefing = ProcessObserver(attempt_dir, self._config.ranks_per_node), read_briefing(attempt_dir)
+        briefing = read_instruction(attempt_dir, Briefing)
+        processes = ProcessObserver(attempt_dir, self._config.ranks_per_node)
         processes.refresh()
         known = (*(briefing.stages if briefing else ()), *processes.list_stages())
         part = Part(
@@ -221,7 +223,7 @@ class AutomaticSaveSource(CheckpointSource):
         attempt = self._attempt
         if attempt is None or attempt.directory is None:
             return False
-        reported = (state.automatic.step for state in read_states(attempt.directory) if state.automatic)
+        reported = (record.saver.automatic.step for record in read_savers(attempt.directory) if record.saver.automatic)
         return step in (*reported, *attempt.steps, attempt.restored_step)
 
     def _drop_collisions(self) -> None:

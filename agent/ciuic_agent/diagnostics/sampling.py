@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from ciuic.ipc import workers
+from ciuic.ipc.processes import read_workers
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic.system import procfs
 from ciuic_agent.diagnostics.collect import Frame, format_frame, is_wrapper, read_threads, skip_parent
@@ -43,7 +43,7 @@ _WAITING_CALL = re.compile(r"\.(item|tolist|cpu|wait|synchronize)\(")
 
 def find_rank_pids(attempt_dir: Path) -> dict[int, int | None]:
     """Return the process of each of the pod's ranks by global rank, or None if it is unknown or has exited."""
-    registered, pids = workers.read_workers(attempt_dir), {}
+    registered, pids = read_workers(attempt_dir), {}
     for local_rank, file in enumerate(sorted(attempt_dir.glob("progress-" + "[0-9]" * 5))):
         with closing(ProgressReader(file)) as reader:
             progress = reader.read()

@@ -9,34 +9,16 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
-import msgspec
 from inotify_simple import INotify, flags
 
-from ciuic.ipc import checkpoint_directory as records
-from ciuic.ipc import workers
+from ciuic.ipc import processes
 from ciuic.ipc.checkpoint_directory import Observations, Scope, TrainingStage
+from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
 from ciuic_agent.directories.saves import Activity, select_newest_save
 from ciuic_agent.ranks.ray_cluster import ClusterProgress, has_ray_node
-
-Record = TypeVar("Record")
-MAX_RECORDS = 1024
-
-
-def read_records(attempt_dir: Path, pattern: str, kind: type[Record]) -> list[Record]:
-    """Return the valid records in the files that match a pattern, the most recently written one last."""
-    dated = []
-    for path in attempt_dir.glob(pattern):
-        with suppress(OSError):
-            dated.append((path.stat().st_mtime_ns, path))
-    valid = []
-    for _, path in sorted(dated)[-MAX_RECORDS:]:
-        with suppress(msgspec.DecodeError, UnicodeDecodeError):
-            valid.append(msgspec.json.decode(workers.read_file(path), type=kind))
-    return valid
 
 
 class ProcessObserver:
@@ -46,16 +28,18 @@ class ProcessObserver:
         self._directory = attempt_dir
         self._ranks_per_node = ranks_per_node
         self._readers: dict[Path, ProgressReader] = {}
-        self._acknowledged: dict[int, int] = {}
+        self._records: list[ProcessRecord] = []
         self.observations: list[Observations] = []
-        """The records as of the last `refresh`, the most recently written one last."""
+        """The observations as of the last `refresh`, the most recently changed ones last."""
         self.progress: list[Progress | None] = []
         """The progress of each local rank. With Ray, there is one entry for the whole pod."""
         self._cluster = ClusterProgress(attempt_dir)
         self.uses_ray = False
 
     def refresh(self) -> None:
-        self.observations = self._read_observations()
+        observed = (record for record in processes.read_records(self._directory) if record.checkpoints.updated_at)
+        self._records = sorted(observed, key=lambda record: record.checkpoints.updated_at)
+        self.observations = [record.checkpoints for record in self._records]
         self.uses_ray = has_ray_node(self._directory)
         if self.uses_ray:
             self._cluster.refresh()
@@ -66,23 +50,22 @@ class ProcessObserver:
                 self._readers[path] = ProgressReader(path)
         self.progress = [reader.read() for reader in self._readers.values()]
 
-    def _read_observations(self) -> list[Observations]:
-        return read_records(self._directory, records.OBSERVATIONS_GLOB, Observations)
+    def count_requests(self) -> int:
+        """Return a number that increases whenever a process begins to wait for the agent."""
+        return sum(record.request.number for record in self._records)
 
     def has_new_request(self) -> bool:
         """Return whether a process has begun to wait since the last `refresh`. This touches no volume."""
-        seen = {(record.pid, record.request) for record in self.observations}
-        return any(
-            record.is_waiting and (record.pid, record.request) not in seen for record in self._read_observations()
-        )
+        seen = {(record.pid, record.request.number) for record in self._records}
+        waiting = (record for record in processes.read_records(self._directory) if record.awaits_acknowledgment)
+        return any((record.pid, record.request.number) not in seen for record in waiting)
 
     def acknowledge(self, *, except_savers: bool) -> None:
         """Let the processes continue that were waiting at the last `refresh`."""
-        for record in self.observations:
-            is_held = except_savers and record.save is not None
-            if not is_held and record.request > self._acknowledged.get(record.pid, 0):
-                records.write_json(records.get_acknowledgment_file(self._directory, record.pid), record.request)
-                self._acknowledged[record.pid] = record.request
+        for record in processes.select_waiting(self._directory, self._records):
+            is_held = except_savers and record.checkpoints.save is not None
+            if record.awaits_acknowledgment and not is_held:
+                processes.answer(self._directory, record)
 
     def list_stages(self) -> list[TrainingStage]:
         """Return the stages that have begun, the most recent one last."""
@@ -115,7 +98,8 @@ class ProcessObserver:
 
     def describe_activity(self, open_files: frozenset[str], *, has_exited: bool) -> Activity:
         # A save that a finished process has left open is never continued.
-        active = [record for record in self.observations if has_exited or procfs.is_running(record.pid)]
+        active = [record for record in self._records if has_exited or procfs.is_running(record.pid)]
+        saving = [record for record in active if record.checkpoints.open_saves]
         latest = self.list_latest()
         steps = [progress.step for progress in self.list_stepped()]
         readers = self._cluster.readers if self.uses_ray else self._readers
@@ -124,9 +108,10 @@ class ProcessObserver:
         has_other_loop |= any(record.save.scope is Scope.FILES and record.save.step for record in latest if record.save)
         return Activity(
             open_files=open_files,
-            open_saves=frozenset(path for record in active for path in record.open_saves),
-            is_saving=any(record.open_saves and (has_exited or not record.is_waiting) for record in active),
-            is_waiting=not has_exited and any(record.is_waiting and record.save for record in active),
+            open_saves=frozenset(path for record in saving for path in record.checkpoints.open_saves),
+            is_saving=any(has_exited or not record.awaits_acknowledgment for record in saving),
+            is_waiting=not has_exited
+            and any(record.awaits_acknowledgment and record.checkpoints.save for record in active),
             save=select_newest_save([record.save for record in latest if record.save], self._ranks_per_node),
             reports_saves=any(record.reports_saves and record.stage_is_running for record in latest),
             is_after_stage=not has_other_loop and any(record.reports_saves for record in latest),

@@ -8,10 +8,10 @@ import logging
 from dataclasses import replace
 from pathlib import Path
 
-from ciuic.ipc import save_requests as records
+from ciuic.ipc.attempt_directory import write_instruction
+from ciuic.ipc.processes import ProcessRecord, read_records
 from ciuic.ipc.save_requests import Orders, SaverState, StopSave
 from ciuic.system import procfs
-from ciuic_agent.directories.processes import read_records
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.messages import Directive, Finding, SaveReport
 from ciuic_store.redaction import redact
@@ -31,8 +31,8 @@ class SaveRequester:
         self._written: Orders | None = None
         self._attempt_dir: Path | None = None
         self._errors = OnceLogger(logger)
-        self._states: tuple[SaverState, ...] = ()
-        """The answers of this attempt's processes as of the last `poll`, including those that have exited."""
+        self._savers: list[ProcessRecord] = []
+        """The processes of this attempt that have answered as of the last `poll`, including those that have exited."""
         self.automatic_directory: Path | None = None
         """The directory to which the ranks may write an automatic save, or None while there is no room."""
         self.automatic_obstacle: Finding | None = None
@@ -40,7 +40,7 @@ class SaveRequester:
 
     def begin_attempt(self, attempt_dir: Path) -> None:
         """Write the first orders. Call this before the ranks start."""
-        self._attempt_dir, self._orders, self._written, self._states = attempt_dir, self._initial, None, ()
+        self._attempt_dir, self._orders, self._written, self._savers = attempt_dir, self._initial, None, []
         self.poll()
 
     def end_attempt(self) -> None:
@@ -66,7 +66,7 @@ class SaveRequester:
         if self._attempt_dir is None:
             return
         self._write_orders()
-        self._states = read_states(self._attempt_dir)
+        self._savers = read_savers(self._attempt_dir)
 
     def _write_orders(self) -> None:
         directory = self.automatic_directory
@@ -74,22 +74,25 @@ class SaveRequester:
         if self._attempt_dir is None or orders == self._written:
             return
         try:
-            records.write_orders(self._attempt_dir, orders)
+            write_instruction(self._attempt_dir, orders)
             self._written = orders
         except OSError as error:
             self._errors.log(f"cannot ask the ranks for a save: {error}", key=type(error).__name__)
 
     def get_stop_save(self) -> StopSave | None:
         """Return how far the save for a stop is, or None if no process in this pod runs a loop that has answered."""
-        found = {state.stop for state in self._states if state.stop is StopSave.SAVED or procfs.is_running(state.pid)}
+        found = set()
+        for record in self._savers:
+            if record.saver.stop is StopSave.SAVED or procfs.is_running(record.pid):
+                found.add(record.saver.stop)
         return next((stop for stop in _URGENCY if stop in found), None)
 
     def describe(self) -> SaveReport | None:
         """Summarize the answers of the latest training loop, or return None if there are none."""
-        if self._attempt_dir is None or not self._states:
+        if self._attempt_dir is None or not self._savers:
             return None
-        latest = self._states[-1]
-        answers = [state.answer for state in self._states if state.answer is not None]
+        latest = self._savers[-1].saver
+        answers = [record.saver.answer for record in self._savers if record.saver.answer is not None]
         answer = next((item for item in answers if item.request_id == self._orders.request_id), None)
         saved_step = answer.step if answer is not None else None
         return SaveReport(
@@ -97,7 +100,7 @@ class SaveRequester:
             accepts_requests=latest.accepts_requests,
             limitation=_clean(latest.limitation.cause, latest.limitation.remedy) if latest.limitation else None,
             answered_id=answer.request_id if answer is not None else "",
-            answered_step=saved_step if saved_step is not None and 0 <= saved_step < 2**62 else None,
+            answered_step=saved_step if saved_step is not None and saved_step >= 0 else None,
             has_automatic_saves=latest.has_automatic_saves,
             automatic_obstacle=self._describe_automatic_obstacle(latest),
             interval_seconds=_limit(latest.interval_seconds),
@@ -114,9 +117,10 @@ class SaveRequester:
         return _clean(f"The last automatic save failed: {state.automatic_error}.", "See the log of the ranks.")
 
 
-def read_states(attempt_dir: Path) -> tuple[SaverState, ...]:
-    """Return the valid answers in an attempt's directory, the most recently written one last."""
-    return tuple(read_records(attempt_dir, records.STATES_GLOB, SaverState))
+def read_savers(attempt_dir: Path) -> list[ProcessRecord]:
+    """Return the records of the processes that have run a training loop, the one with the most recent answer last."""
+    savers = (record for record in read_records(attempt_dir) if record.saver.updated_at)
+    return sorted(savers, key=lambda record: record.saver.updated_at)
 
 
 def _clean(cause: str, remedy: str) -> Finding:

@@ -17,9 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
-from ciuic.ipc import checkpoint_directory as records
+from ciuic.ipc import processes
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.checkpoints.source import RestoreDelayedError
 from ciuic_agent.directories.names import (
@@ -394,15 +392,14 @@ class RangeServer:
 
     def serve(self, attempt_dir: Path) -> None:
         """Answer all open requests. Raises StoreError if the store is unavailable, so that they are tried again."""
-        for request in attempt_dir.glob(records.RANGE_REQUESTS_GLOB):
+        for record in processes.select_waiting(attempt_dir, processes.read_records(attempt_dir)):
+            if not (wanted := record.request.ranges):
+                continue
             try:
-                wanted = msgspec.json.decode(request.read_bytes(), type=dict[str, list[tuple[int, int]]])
                 paths = run_concurrently(lambda item: self._fetch(*item), wanted.items())
-                answer: dict[str, object] = {"files": dict(zip(wanted, paths, strict=True))}
-            except (msgspec.DecodeError, KeyError, OSError, DamagedCheckpointError, ObjectNotFoundError) as error:
-                answer = {"error": str(error)}
-            records.write_json(request.with_suffix(".response"), answer)
-            request.unlink()
+                processes.answer(attempt_dir, record, files=dict(zip(wanted, paths, strict=True)))
+            except (ValueError, KeyError, OSError, DamagedCheckpointError, ObjectNotFoundError) as error:
+                processes.answer(attempt_dir, record, error=str(error) or repr(error))
 
     def _fetch(self, path: str, spans: Sequence[tuple[int, int]]) -> str:
         file, fetched = self._plan.files[path], self._fetched.setdefault(path, set())

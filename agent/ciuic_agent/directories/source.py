@@ -23,13 +23,13 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import (
     DIRECTORY_ENV,
     RESUME_ENV,
     STATE_PREFIX,
     Briefing,
     TrainingStage,
-    write_briefing,
 )
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -331,7 +331,7 @@ class DirectorySource(CheckpointSource):
                 self._config.job_uid, stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
             )
         attempt_dir.mkdir(parents=True, exist_ok=True)
-        write_briefing(attempt_dir, briefing)
+        write_instruction(attempt_dir, briefing)
         self._attempt_dir = attempt_dir
         self._watcher.handle_ranks_starting(attempt_dir)
         self._last_started = self._watcher

@@ -275,7 +275,7 @@ class AttemptWatcher:
             stages=tuple(processes.list_stages()),
             is_stage_running=any(record.stage_is_running for record in processes.list_latest()),
             probe=probe,
-            requests=sum(record.request for record in processes.observations),
+            requests=processes.count_requests(),
             may_have_read=may_have_read,
             has_failed_rank=self.has_failed_rank,
             ending=exit_.ending if exit_ else None,

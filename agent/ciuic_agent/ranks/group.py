@@ -11,7 +11,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from ciuic.ipc import fault_injection, messages, workers
+from ciuic.ipc import fault_injection, messages
+from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.processes import ProcessRecord, read_workers
 from ciuic.ipc.progress import Activity, ProgressReader
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.ranks import ray_cluster
@@ -284,20 +286,20 @@ class RankGroup:
         running = self._read_running_workers()
         return tuple(self._observe_script(state, running.get(state.rank), now) for state in states)
 
-    def _read_running_workers(self) -> dict[int, workers.Worker]:
+    def _read_running_workers(self) -> dict[int, ProcessRecord]:
         """Return the running processes that the startup hook has registered, keyed by global rank."""
-        registered = workers.read_workers(self._launcher.get_attempt_dir(self._attempt))
+        registered = read_workers(self._launcher.get_attempt_dir(self._attempt))
         first_rank = min(self._readers, default=0)
         return {first_rank + index: worker for index, worker in registered.items() if procfs.is_running(worker.pid)}
 
-    def _observe_script(self, state: RankState, worker: workers.Worker | None, now: float) -> RankState:
+    def _observe_script(self, state: RankState, worker: ProcessRecord | None, now: float) -> RankState:
         rank, reader = self.processes.members[state.rank], self._readers[state.rank]
         state = add_step_origin(state, reader.read())
         # Until a worker starts, the pod's command does the work, such as downloading a model.
         pid = rank.running_pid or (rank.launcher or rank).running_pid
         if pid is None or rank.exit_code is not None:
             return state
-        state = replace(state, main_thread_ended=worker is not None and worker.ended_at is not None)
+        state = replace(state, main_thread_ended=worker is not None and worker.has_ended)
         return self._activity[state.rank].update(state, pid, reader.read_activity(), rank.last_output_at, now)
 
     def measure_command_idle_seconds(self, now: float) -> float | None:
@@ -342,7 +344,7 @@ class RankGroup:
         oom_kill = cgroup_memory.detect_oom_kill(self._memory_at_start, cgroup_memory.read_memory_stats())
         ranks = list(self.processes.members.values())
         failure = find_first_failure(ranks, now, oom_kill, idle_gpus)
-        if failure is None or not workers.get_megatron_marker(self._launcher.get_attempt_dir(self._attempt)).exists():
+        if failure is None or not Fact.MEGATRON.read(self._launcher.get_attempt_dir(self._attempt)):
             return failure
         signature = recognize_megatron_exit(failure.exit_code, [line for rank in ranks for line in list(rank.lines)])
         if signature is None:

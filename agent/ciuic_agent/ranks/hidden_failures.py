@@ -10,17 +10,15 @@ commands without the hook have only their exit code.
 """
 
 import logging
-import os
 import signal
 from collections.abc import Container
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ciuic.ipc import launchers, workers
-from ciuic.ipc.workers import Program, Role
-from ciuic.system import procfs
+from ciuic.ipc import exits, processes
+from ciuic.ipc.processes import ProcessRecord, Program, Role
+from ciuic_agent.ranks.exit_codes import find_exit
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, signal_group
-from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE
 from ciuic_store.redaction import redact
 
 logger = logging.getLogger(__name__)
@@ -31,7 +29,9 @@ PROPAGATION_SECONDS = 2.0
 
 @dataclass(frozen=True)
 class ProgramExit:
+    pid: int
     program: Program
+    traceback: str
     exit_code: int
     seen_at: float
 
@@ -40,7 +40,7 @@ class ProgramExit:
 
 
 class ProgramExits:
-    """Consumes the records of the programs that have ended in one attempt."""
+    """Consumes the records of the processes that have ended in one attempt."""
 
     def __init__(self, attempt_dir: Path, ranks_per_node: int) -> None:
         self._directory = attempt_dir
@@ -50,17 +50,30 @@ class ProgramExits:
         """The first failed worker or launcher of each local rank."""
         self._latest: dict[int, ProgramExit] = {}
         """The most recently started program of each local rank, among those that have ended."""
+        self._trainers: set[int] = set()
+        """The programs whose `multiprocessing` children have trained."""
+        self._ended: set[int] = set()
+        """The processes whose exit has been seen and whose record still exists."""
 
-    def poll(self, now: float, children: Container[int | None]) -> None:
-        """Read the new exits. `children` are the PIDs of the agent's own children, which cannot hide a failure."""
-        for pid in workers.list_program_pids(self._directory):
-            stat = procfs.read_stat(pid)
-            if stat is not None and stat.is_alive:
+    def poll(self, now: float, children: Container[int | None]) -> list[ProcessRecord]:
+        """Return the processes that have just ended. `children` are the agent's own, which cannot hide a failure."""
+        # The exits are found first, so that the records of these processes are final.
+        found = {pid: find_exit(self._directory, pid, now) for pid in processes.list_pids(self._directory)}
+        records = processes.read_records(self._directory)
+        self._trainers.update(record.trains_for for record in records)
+        holders = {record.pid for record in processes.select_claims(records).values()}
+        newly_ended, seen, self._ended = [], self._ended, set()
+        for record in records:
+            if (ended := found.get(record.pid)) is None:
                 continue
-            program = workers.read_program(self._directory, pid)
-            if program is not None and program.role is not Role.TOOL:
-                self._add(ProgramExit(program, 0 if pid in children else self._read_exit_code(program, stat), now))
-            workers.remove_program(self._directory, pid)
+            if record.pid not in seen:
+                newly_ended.append(record)
+                self._add(record, 0 if record.pid in children else ended.code, now)
+            if record.pid in holders or record.checkpoints.updated_at or record.saver.updated_at:
+                self._ended.add(record.pid)
+            else:
+                processes.remove_record(self._directory, record.pid)
+        return newly_ended
 
     def find_failure(self, local_rank: int, has_command_ended: bool) -> ProgramExit | None:
         if local_rank in self._failures:
@@ -71,27 +84,25 @@ class ProgramExits:
         return None
 
     def has_running_worker(self, local_rank: int) -> bool:
-        programs = (workers.read_program(self._directory, pid) for pid in workers.list_program_pids(self._directory))
-        return any(
-            program.role is Role.WORKER
-            and program.local_rank == local_rank
-            and workers.read_exit_code(self._directory, program.pid) is None
-            for program in filter(None, programs)
-        )
+        for record in processes.read_records(self._directory):
+            program = self._describe_program(record)
+            is_worker = program.role is Role.WORKER and program.local_rank == local_rank
+            if is_worker and record.pid not in self._ended and exits.read_own_code(self._directory, record.pid) is None:
+                return True
+        return False
 
-    def _read_exit_code(self, program: Program, zombie: procfs.Stat | None) -> int:
-        if zombie is not None:
-            exit_code = os.waitstatus_to_exitcode(zombie.wait_status)
-        elif record := launchers.read_exit(self._directory, program.pid):
-            exit_code, _ = record
-        else:
-            recorded = workers.read_exit_code(self._directory, program.pid)
-            exit_code = UNKNOWN_SIGNAL_EXIT_CODE if recorded is None else recorded
+    def _describe_program(self, record: ProcessRecord) -> Program:
+        if record.pid in self._trainers:
+            return replace(record.program, role=Role.WORKER)
+        return record.program
+
+    def _add(self, record: ProcessRecord, exit_code: int, now: float) -> None:
+        program = self._describe_program(record)
+        self._trainers.discard(record.pid)
+        if program.role in (Role.NONE, Role.TOOL):
+            return
         is_stopped_service = exit_code < 0 and program.is_background and program.role is Role.PROGRAM
-        return 0 if is_stopped_service else exit_code
-
-    def _add(self, ended: ProgramExit) -> None:
-        program = ended.program
+        ended = ProgramExit(record.pid, program, record.traceback, 0 if is_stopped_service else exit_code, now)
         local_rank = program.local_rank % self._ranks_per_node
         self._has_worker = self._has_worker or program.role is Role.WORKER
         if program.started_at >= self._latest.get(local_rank, ended).program.started_at:
@@ -109,7 +120,7 @@ def add_traceback(rank: RankProcess, traceback: str) -> None:
 
 def log_hidden_failure(rank: RankProcess, failure: ProgramExit) -> None:
     role = failure.program.role.name.lower()
-    logger.warning("rank %s: the %s with PID %s failed, but the command did not", rank.rank, role, failure.program.pid)
+    logger.warning("rank %s: the %s with PID %s failed, but the command did not", rank.rank, role, failure.pid)
 
 
 class PerRankProcesses(RankProcesses):
@@ -135,7 +146,7 @@ class PerRankProcesses(RankProcesses):
                 if rank.exit_code == 0 or rank.rank in self._killed:
                     self._correct_exit(rank, local_rank)
                 elif rank.has_parent and (failure := self._exits.find_failure(local_rank, has_command_ended=False)):
-                    add_traceback(rank, failure.program.traceback)
+                    add_traceback(rank, failure.traceback)
             elif rank.running_pid is not None and not rank.terminated:
                 failure = self._exits.find_failure(local_rank, has_command_ended=False)
                 if failure is not None and failure.is_overdue(now):
@@ -148,7 +159,7 @@ class PerRankProcesses(RankProcesses):
             log_hidden_failure(rank, failure)
             rank.exit_code = rank.reaped_code = failure.exit_code
             rank.exited_at = min(failure.seen_at, rank.exited_at or failure.seen_at)
-            add_traceback(rank, failure.program.traceback)
+            add_traceback(rank, failure.traceback)
         elif self._exits.has_running_worker(local_rank):
             rank.exit_code = rank.reaped_code = 1
             rank.lines.append("The command ended while its worker was still running. Remove `&`, or add `wait`.")

@@ -16,7 +16,8 @@ from typing import Any
 
 import psutil
 
-from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env, workers
+from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
 from ciuic.ipc.checkpoint_directory import RESUME_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
@@ -52,6 +53,10 @@ class RankSpec:
 
 def get_pod_address(environ: Mapping[str, str]) -> str:
     return environ.get("CIUIC_POD_IP") or "127.0.0.1"
+
+
+def _select_own_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environ.items() if name.startswith("CIUIC_")}
 
 
 def find_interface_name(address: str) -> str | None:
@@ -246,7 +251,7 @@ class Launcher:
         base = self.build_environ() | self.checkpoint_environ
         base.setdefault(rank_env.RUN_ID, link.run_id or derive_run_id(self._config.job_uid))
         if self._uses_startup_hook:
-            base[workers.ATTEMPT_DIR] = str(directory)
+            base[ATTEMPT_DIR] = str(directory)
         if self._config.numa_binding:
             base[numa.ENV] = str(self._config.ranks_per_node)
         if self.command:
@@ -303,7 +308,7 @@ class Launcher:
                 environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, number))
             specs.append(RankSpec(number, self._build_command(environ), environ, progress_file))
         if self._uses_startup_hook:
-            workers.write_rank_environs(directory, [spec.environ for spec in specs])
+            write_instruction(directory, RankVariables(tuple(_select_own_variables(spec.environ) for spec in specs)))
         shell.record_environs(directory, self._environ, {spec.number: spec.environ for spec in specs})
         return specs
 
@@ -389,7 +394,7 @@ class Launcher:
         base["PYTHONPATH"] = build_python_path(base)
         base |= {variable.name: variable.value for variable in self.list_variables()}
         if self._uses_startup_hook:
-            base["PYTHONPATH"] = os.pathsep.join(filter(None, (str(workers.SITE_DIR), base.get("PYTHONPATH"))))
+            base["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SITE_DIR), base.get("PYTHONPATH"))))
         return base
 
 

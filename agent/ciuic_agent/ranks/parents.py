@@ -27,18 +27,20 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from ciuic.ipc import fork_points, launchers, workers
-from ciuic.ipc.checkpoint_directory import OBSERVATIONS_GLOB, Observations
-from ciuic.ipc.fork_points import Access, Parent, Plan, Request
+from ciuic.ipc import fork_points, launchers, processes
+from ciuic.ipc.attempt_directory import write_instruction
+from ciuic.ipc.checkpoint_directory import Observations
+from ciuic.ipc.files import read_file
+from ciuic.ipc.fork_points import Access, ForkPlan, Request
+from ciuic.ipc.processes import ProcessRecord, Stage
 from ciuic.system import procfs
+from ciuic_agent.ranks.exit_codes import ExitNotifier, find_exit
 from ciuic_agent.ranks.launch import Launcher, RankSpec
-from ciuic_agent.ranks.per_node import notify_on_exit
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, send_signal, signal_group
 from ciuic_api.launchers import runs_script_directly
 from ciuic_api.wire.agent_config import AgentConfig
@@ -52,18 +54,10 @@ IMPORT_TIMEOUT_SECONDS = 300.0
 RESPONSE_TIMEOUT_SECONDS = 10.0
 RELEASE_TIMEOUT_SECONDS = 60.0
 MAX_VOLATILE_PATHS = 64
-MAX_INPUTS_BYTES = 32 << 20
 SINGLE_THREAD_ENV = dict.fromkeys(
     ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1"
 )
 """Keeps the built-in trainer's imports from starting threads. Each rank then sets its own number."""
-
-
-def read_parent(directory: Path, name: object) -> Parent | None:
-    with suppress(msgspec.DecodeError, UnicodeDecodeError):
-        record = msgspec.json.decode(workers.read_file(fork_points.get_record_file(directory, name)), type=Parent)
-        return record if 0 < record.pid < 2**31 and 0 <= record.child_pid < 2**31 else None
-    return None
 
 
 def request_worker(directory: Path, name: object, pid: int, request: Request, descriptors: Sequence[int] = ()) -> int:
@@ -86,15 +80,6 @@ def request_worker(directory: Path, name: object, pid: int, request: Request, de
 def compare_variables(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, Sequence[str | None]]:
     names = {name for name, _ in old.items() ^ new.items()} | {*fork_points.RENDEZVOUS_VARIABLES}
     return {name: (old.get(name), new.get(name)) for name in names}
-
-
-def read_worker_exit(attempt_dir: Path, pid: int) -> int | None:
-    """Return the exit code of a parent's child, or None while it runs."""
-    stat = procfs.read_stat(pid)
-    if stat is not None:
-        return None if stat.is_alive else os.waitstatus_to_exitcode(stat.wait_status)
-    record = launchers.read_exit(attempt_dir, pid)
-    return None if record is None else record[0]
 
 
 class Standby:
@@ -130,10 +115,11 @@ class Standby:
         if self._is_ready or self.obstacle is not None or not self._deadline:
             return False
         has_exited = not procfs.is_running(self._survivors.standby or 0)
-        if (record := read_parent(self._directory, fork_points.STANDBY)) is not None:
-            self._is_ready = not record.obstacle
-            if record.obstacle:
-                self._give_up(record.obstacle)
+        records = processes.read_records(self._directory)
+        if records and (fork_point := records[0].fork_point) is not None:
+            self._is_ready = not fork_point.obstacle
+            if fork_point.obstacle:
+                self._give_up(fork_point.obstacle)
         elif has_exited:
             self._give_up("it has exited during its imports")
         elif now > self._deadline:
@@ -165,19 +151,15 @@ class ForkedRanks(RankProcesses):
     def __init__(self, survivors: Survivors, attempt_dir: Path, wake: Callable[[], None]) -> None:
         super().__init__(survivors=survivors)
         self._attempt_dir = attempt_dir
-        self._wake = wake
-        self._watched: set[int] = set()
+        self._notifier = ExitNotifier(wake)
 
     def reap(self, now: float) -> list[RankProcess]:
         for rank in self.members.values():
             if (pid := rank.running_pid) is None:
                 continue
-            if pid not in self._watched:
-                self._watched.add(pid)
-                notify_on_exit(pid, self._wake)
-            if (exit_code := read_worker_exit(self._attempt_dir, pid)) is not None:
-                record = launchers.read_exit(self._attempt_dir, pid)
-                rank.record_exit(exit_code, min(now, record[1]) if record else now)
+            self._notifier.watch(pid)
+            if ended := find_exit(self._attempt_dir, pid, now):
+                rank.record_exit(ended.code, ended.seen_at)
         return super().reap(now)
 
 
@@ -198,12 +180,11 @@ class CommandParents:
         self._launcher = launcher
         self._config = config
         self._survivors = survivors
-        self._wake = wake
+        self._notifier = ExitNotifier(wake)
         self._directory = launcher.scratch_dir / "parents"
         self._origin: _Origin | None = None
         self._attempt_dir = launcher.scratch_dir
         self._volatile = [config.checkpoint_directory] if config.checkpoint_directory else []
-        self._watched: set[int] = set()
         self._is_decided = True
         self._kept_pids: set[int] = set()
         """All processes of the command that have outlived its last attempt."""
@@ -211,8 +192,10 @@ class CommandParents:
         self.obstacle: str | None = "The command has not run in this pod yet."
         """The reason why the next start must be cold, or None while the parents are kept for it."""
 
-    def _read_parents(self) -> list[Parent | None]:
-        return [read_parent(self._directory, local_rank) for local_rank in range(self._config.ranks_per_node)]
+    def _read_workers(self) -> list[ProcessRecord]:
+        """Return the record of each local rank's worker, which is empty if there is none."""
+        workers = processes.read_workers(self._attempt_dir)
+        return [workers.get(local_rank, ProcessRecord()) for local_rank in range(self._config.ranks_per_node)]
 
     # --- While the workers run ---
 
@@ -226,28 +209,25 @@ class CommandParents:
         self._attempt_dir = self._launcher.get_attempt_dir(directive.attempt)
         environs = [spec.environ for spec in specs]
         self._origin = _Origin(directive, self._attempt_dir, environs, self._launcher.expand_resume_args(environs[0]))
-        self._is_decided, self._watched = False, set()
+        self._is_decided = False
         config = self._config
-        plan = Plan(str(self._directory), os.getpid(), config.command, self._volatile, bool(config.resume_args))
-        fork_points.write_plan(self._attempt_dir, plan)
+        plan = ForkPlan(str(self._directory), os.getpid(), config.command, (*self._volatile,), bool(config.resume_args))
+        write_instruction(self._attempt_dir, plan)
 
     def detect_failures(self, ranks: Sequence[RankProcess], now: float) -> None:
         """Record the exits that parents hide from the command, which would otherwise end."""
-        for rank, parent in zip(ranks, self._read_parents(), strict=False):
-            if parent is None or not parent.child_pid or rank.has_parent or rank.terminated:
+        for rank, record in zip(ranks, self._read_workers(), strict=False):
+            if record.fork_point is None or record.worker.stage is not Stage.TRAINING:
                 continue
-            if parent.child_pid not in self._watched:
-                self._watched.add(parent.child_pid)
-                notify_on_exit(parent.child_pid, self._wake)
-            exit_code = read_worker_exit(self._attempt_dir, parent.child_pid)
-            if exit_code and procfs.is_running(parent.pid) and self._has_trained(parent):
+            if rank.has_parent or rank.terminated or not procfs.is_running(record.fork_point.parent_pid):
+                continue
+            ended = find_exit(self._attempt_dir, record.pid, now)
+            if ended is None:
+                self._notifier.watch(record.pid)
+            elif ended.code:
                 rank.has_parent = True
                 if rank.reaped_code is None:
-                    record = launchers.read_exit(self._attempt_dir, parent.child_pid)
-                    rank.record_exit(exit_code, min(now, record[1]) if record else now)
-
-    def _has_trained(self, parent: Parent) -> bool:
-        return fork_points.has_trained(self._attempt_dir, parent.child_pid)
+                    rank.record_exit(ended.code, ended.seen_at)
 
     # --- Between attempts ---
 
@@ -255,29 +235,29 @@ class CommandParents:
         """Let the parents survive the end of the attempt if a warm restart is possible. Call this before each kill."""
         if not self._is_decided:
             self._is_decided = True
-            parents = self._read_parents()
-            self.obstacle = self._find_obstacle(parents, ranks, has_stepped)
+            workers = self._read_workers()
+            self.obstacle = self._find_obstacle(workers, ranks, has_stepped)
             if self.obstacle is None:
-                self._survivors.parents = tuple(parent.pid for parent in parents if parent is not None)
+                self._survivors.parents = tuple(record.fork_point.parent_pid for record in workers if record.fork_point)
         elif not all(map(procfs.is_running, self._survivors.parents)):
             self.release("The parent of a worker has exited.")
 
     def _find_obstacle(
-        self, parents: Sequence[Parent | None], ranks: Sequence[RankProcess], has_stepped: bool
+        self, workers: Sequence[ProcessRecord], ranks: Sequence[RankProcess], has_stepped: bool
     ) -> str | None:
         assert self._origin is not None
         if not has_stepped:
             return "No step was seen in the previous attempt."
-        for rank, parent in zip(ranks, parents, strict=False):
-            if parent is None:
-                return f"Rank {rank.rank} has no fork point, because it was not started as a Python program with LOCAL_RANK."
-            if parent.obstacle:
-                return f"Rank {rank.rank} has no fork point, because {redact(parent.obstacle)}."
-            if rank.terminated or not procfs.is_running(parent.pid):
+        for rank, record in zip(ranks, workers, strict=False):
+            if (fork_point := record.fork_point) is None:
+                return f"Rank {rank.rank} has no fork point, because it trains outside the Python program that got LOCAL_RANK."
+            if fork_point.obstacle:
+                return f"Rank {rank.rank} has no fork point, because {redact(fork_point.obstacle)}."
+            if rank.terminated or not procfs.is_running(fork_point.parent_pid):
                 return f"The program of rank {rank.rank} has ended."
-            if not self._has_trained(parent):
+            if record.worker.stage is not Stage.TRAINING:
                 return f"Rank {rank.rank} did not train in the process that has its fork point."
-            if (tail := self._origin.resume_args) and parent.arguments[-len(tail) :] != tail:
+            if (tail := self._origin.resume_args) and fork_point.arguments[-len(tail) :] != tail:
                 return "The command does not pass checkpoint.resumeArgs on to the script unchanged."
         for name in sorted(fork_points.ATTEMPT_VARIABLES - {*fork_points.RENDEZVOUS_VARIABLES}):
             if any(f"$({name})" in word for word in self._config.command):
@@ -286,19 +266,15 @@ class CommandParents:
             return None
         if self._config.resume_args and not self._origin.resume_args:
             return "The command is a shell script or a wrapper, which has not seen checkpoint.resumeArgs yet."
-        if not all(self._can_verify_resume(parent) for parent in parents if parent is not None):
+        if not all(self._can_verify_resume(record.checkpoints) for record in workers):
             return "The command is a shell script or a wrapper that may choose the checkpoint, and the resume cannot be verified."
         return None
 
-    def _can_verify_resume(self, parent: Parent) -> bool:
+    def _can_verify_resume(self, seen: Observations) -> bool:
         config = self._config
         if not config.capabilities.has_checkpoint_directory:  # With snapshots, `checkpoint.load` asks the agent.
             return bool(config.checkpoint_every_steps or config.memory_every_steps)
-        file = self._attempt_dir / OBSERVATIONS_GLOB.replace("*", str(parent.child_pid))
-        with suppress(msgspec.DecodeError, UnicodeDecodeError):
-            seen = msgspec.json.decode(workers.read_file(file), type=Observations)
-            return bool(seen.stages and seen.reports_saves and seen.first_steps)
-        return False
+        return bool(seen.stages and seen.reports_saves and seen.first_steps)
 
     def begin_attempt(self) -> None:
         """Note which processes were kept, before the agent starts its own checks."""
@@ -309,7 +285,7 @@ class CommandParents:
         """Return which of the parents' inputs has changed, or None. Later parents fork before they use such a path."""
         inputs: set[tuple[str, Access, str]] = set()
         for local_rank in range(len(self._survivors.parents)):
-            content = workers.read_file(fork_points.get_inputs_file(self._directory, local_rank), MAX_INPUTS_BYTES)
+            content = read_file(fork_points.get_inputs_file(self._directory, local_rank))
             try:
                 inputs |= msgspec.json.decode(content, type=set[tuple[str, Access, str]])
             except (msgspec.DecodeError, UnicodeDecodeError):
@@ -374,4 +350,4 @@ class CommandParents:
                 request = Request(str(self._attempt_dir), variables, origin.resume_args, resume_args)
                 request_worker(self._directory, local_rank, pid, request)
         finally:
-            self._survivors.parents, self._kept_pids, self._watched, self._is_decided = (), set(), set(), False
+            self._survivors.parents, self._kept_pids, self._is_decided = (), set(), False

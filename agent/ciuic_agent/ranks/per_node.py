@@ -5,7 +5,6 @@ SIGCHLD for them. It cannot wait for the launcher to report a failure either, be
 workers up to 30 seconds to exit.
 """
 
-import asyncio
 import logging
 import os
 import signal
@@ -17,10 +16,12 @@ from pathlib import Path
 
 import psutil
 
-from ciuic.ipc import launchers, workers
-from ciuic.ipc.workers import Role, Stage, Worker
+from ciuic.ipc import launchers, processes
+from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.processes import ProcessRecord, Role, Stage, Worker
 from ciuic.system import procfs
 from ciuic_agent.ranks import shell
+from ciuic_agent.ranks.exit_codes import ExitNotifier, Witness, find_exit
 from ciuic_agent.ranks.hidden_failures import ProgramExits, add_traceback, log_hidden_failure
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.processes import (
@@ -50,7 +51,7 @@ class _Scan:
     launcher: str = ""
     has_loaded_torch: bool = False
     """Whether a process of the command has loaded PyTorch without the startup hook."""
-    workers: dict[int, Worker] = field(default_factory=dict)
+    workers: dict[int, ProcessRecord] = field(default_factory=dict)
 
 
 class WorkerDiscovery:
@@ -63,15 +64,15 @@ class WorkerDiscovery:
         self._started_at = now
         self._next_scan_at = now + MIN_SCAN_SECONDS
         self._scanner = BackgroundCall[_Scan]()
-        self._scanned: dict[int, Worker] = {}
+        self._scanned: dict[int, ProcessRecord] = {}
         self._launcher = ""
         self._world_size = 0
         self.is_hook_missing = False
         """Whether a worker has loaded PyTorch although none has registered."""
 
-    def find_workers(self, now: float) -> dict[int, Worker]:
+    def find_workers(self, now: float) -> dict[int, ProcessRecord]:
         """Return the latest worker of each local rank. It may have exited."""
-        registered = workers.read_workers(self.attempt_dir)
+        registered = processes.read_workers(self.attempt_dir)
         if now >= self._next_scan_at and not any(procfs.is_running(worker.pid) for worker in registered.values()):
             self._next_scan_at = now + min(MAX_SCAN_SECONDS, max(MIN_SCAN_SECONDS, (now - self._started_at) / 10))
             self._scanner.start(self._scan_processes)
@@ -87,24 +88,24 @@ class WorkerDiscovery:
         """Describe the first launch of the attempt. A later one, such as an evaluation, may have any size."""
         found = [] if self._world_size else list(self.find_workers(now).values())
         # The hook names the launcher before it records the size, so they are read in the opposite order.
-        self._world_size = self._world_size or launchers.read_world_size(self.attempt_dir)
-        self._launcher = workers.read_launcher(self.attempt_dir) or self._launcher
+        self._world_size = self._world_size or Fact.WORLD_SIZE.read_number(self.attempt_dir)
+        self._launcher = Fact.LAUNCHER.read(self.attempt_dir) or self._launcher
         if self._per_node and not self._world_size:
             self._world_size = self._infer_world_size(found, has_succeeded)
         launch = Launch(
             launcher=self._launcher,
             world_size=self._world_size,
-            later_world_size=launchers.read_world_size(self.attempt_dir, is_later_stage=True),
-            needs_rank=launchers.get_rank_request_marker(self.attempt_dir).exists(),
+            later_world_size=Fact.LATER_WORLD_SIZE.read_number(self.attempt_dir),
+            needs_rank=bool(Fact.NEEDS_RANK.read(self.attempt_dir)),
         )
         return launch if launch != Launch() else None
 
-    def _infer_world_size(self, found: Sequence[Worker], has_succeeded: bool) -> int:
+    def _infer_world_size(self, found: Sequence[ProcessRecord], has_succeeded: bool) -> int:
         """Return the number of workers in the job, as far as processes that have not joined or trained show it."""
-        registered = workers.read_workers(self.attempt_dir)
+        registered = processes.read_workers(self.attempt_dir)
         if registered and not self._launcher:  # A shell starts the workers, and may not have started all of them yet.
             return len(registered) * self._nodes if has_succeeded else 0
-        sizes = {worker.world_size for worker in found}
+        sizes = {record.worker.world_size for record in found}
         if not self._launcher:
             sizes.discard(self._nodes)  # Any program inherits this value from the command.
         return max(sizes, default=0)
@@ -130,11 +131,12 @@ class WorkerDiscovery:
                     and "LOCAL_RANK" not in _read_rank_environ(parent)
                 ):
                     local_rank, rank, size = (int(environ[name]) for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
-                    scan.workers[local_rank] = Worker(pid, local_rank, rank, size, Stage.STARTED)
+                    scan.workers[local_rank] = ProcessRecord(pid, worker=Worker(Stage.STARTED, local_rank, rank, size))
         return scan
 
     def _has_hook(self, pid: int) -> bool:
-        return any(workers.read_program(self.attempt_dir, other) for other in (pid, *procfs.list_ancestors(pid)))
+        lineage = (pid, *procfs.list_ancestors(pid))
+        return any(processes.read_record(self.attempt_dir, other).program.role for other in lineage)
 
 
 def _read_rank_environ(process: psutil.Process) -> dict[str, str]:
@@ -158,8 +160,9 @@ class LauncherProcesses(RankProcesses):
         self._discovery = discovery
         self.exits = exits
         self._wake = wake
+        self._notifier = ExitNotifier(wake)
         self._launcher: RankProcess | None = None
-        self._workers: dict[int, Worker] = {}
+        self._workers: dict[int, ProcessRecord] = {}
         """The latest worker of each global rank."""
         self._pipe_writers: list[int] = []
         """These descriptors keep the ranks' output pipes from reaching EOF while a worker may still open them."""
@@ -226,13 +229,11 @@ class LauncherProcesses(RankProcesses):
     def terminate(self) -> None:
         """Send SIGTERM to the workers. The launcher gets it after they have exited, because it would kill them too early."""
         self._is_stopping = True
-        marker = launchers.get_stop_marker(self._discovery.attempt_dir)
         running = {pid: rank for rank in self.members.values() if (pid := rank.running_pid) is not None}
-        with suppress(OSError):
-            if running:
-                marker.touch()
-            else:
-                marker.unlink()
+        if running:
+            Fact.STOPPING.record(self._discovery.attempt_dir)
+        else:
+            Fact.STOPPING.clear(self._discovery.attempt_dir)
         for pid, rank in running.items():
             if not rank.terminated:
                 rank.terminated = True
@@ -261,26 +262,18 @@ class LauncherProcesses(RankProcesses):
             if not rank.reaped_code and (previous is None or previous.pid != worker.pid):
                 rank.pid, rank.terminated = worker.pid, False
                 rank.reaped_code = rank.exit_code = rank.exited_at = None
-                notify_on_exit(worker.pid, self._wake)
+                self._notifier.watch(worker.pid)
                 self._detect_exit(rank, worker.pid, now)
 
     def _detect_exit(self, rank: RankProcess, pid: int, now: float) -> None:
-        """Take a worker's exit code from its zombie or from the launcher's record. Without either, the command's applies."""
-        if rank.reaped_code is not None:
+        """Record the exit of a worker. If only the worker itself knows its code, the command's applies."""
+        if rank.reaped_code is not None or (ended := find_exit(self._discovery.attempt_dir, pid, now)) is None:
             return
-        stat = procfs.read_stat(pid) if rank.pid is not None else None
-        if stat is not None and stat.is_alive:
-            return
-        rank.pid, rank.exited_at = None, rank.exited_at or now
-        if record := launchers.read_exit(self._discovery.attempt_dir, pid):
-            exit_code, seen_at = record
-            rank.record_exit(exit_code, min(seen_at, rank.exited_at))
-        elif (
-            stat and procfs.read_executable_name(stat.parent) not in SHELLS
-        ):  # A shell reaps at once, so this would race.
-            exit_code = os.waitstatus_to_exitcode(stat.wait_status)
-            if exit_code != -signal.SIGTERM or self._is_stopping:  # A pool ends its idle processes in this way.
-                rank.record_exit(exit_code, rank.exited_at)
+        rank.pid, rank.exited_at = None, min(ended.seen_at, rank.exited_at or now)
+        # A pool ends its idle processes with SIGTERM.
+        is_idle = ended.witness is Witness.KERNEL and ended.code == -signal.SIGTERM and not self._is_stopping
+        if ended.witness is not Witness.SELF and not is_idle:
+            rank.record_exit(ended.code, rank.exited_at)
 
     def _apply_hidden_failures(self, command: RankProcess, now: float) -> None:
         """Fail the ranks whose worker or launcher has failed, if neither they nor the command have shown a failure."""
@@ -298,7 +291,7 @@ class LauncherProcesses(RankProcesses):
             if failure.program.role is not Role.WORKER:
                 self._workers.pop(rank.rank, None)
                 rank.lines.clear()
-            add_traceback(rank, failure.program.traceback)
+            add_traceback(rank, failure.traceback)
             rank.exit_code = None
             rank.record_exit(failure.exit_code, failure.seen_at)
 
@@ -323,19 +316,3 @@ class LauncherProcesses(RankProcesses):
             add_traceback(rank, worker.traceback)
         elif not rank.lines and rank.exit_code != -signal.SIGKILL:
             rank.lines.extend(list(self._launcher.lines))
-
-
-def notify_on_exit(pid: int, callback: Callable[[], None]) -> None:
-    """Call `callback` as soon as a process exits. Before Linux 5.3 this does nothing, and the next poll finds the exit."""
-    try:
-        descriptor = os.pidfd_open(pid)
-    except (OSError, AttributeError):
-        return
-    loop = asyncio.get_running_loop()
-
-    def handle_exit() -> None:
-        loop.remove_reader(descriptor)
-        os.close(descriptor)
-        callback()
-
-    loop.add_reader(descriptor, handle_exit)

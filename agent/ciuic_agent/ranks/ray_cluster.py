@@ -26,15 +26,18 @@ from pathlib import Path
 
 from msgspec import structs
 
-from ciuic.ipc import ray_cluster, workers
+from ciuic.ipc import processes, ray_cluster
+from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Activity, Measurement, Phase, Progress, ProgressReader, Source
 from ciuic.ipc.ray_cluster import RayProcess, Role
 from ciuic.protocol.named_values import MAX_VALUES
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.interpreter import is_python
 from ciuic_agent.ranks.activity import ActivityTracker
+from ciuic_agent.ranks.exit_codes import ExitNotifier
 from ciuic_agent.ranks.launch import RankSpec
-from ciuic_agent.ranks.per_node import LauncherProcesses, notify_on_exit
+from ciuic_agent.ranks.per_node import LauncherProcesses
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, send_signal
 from ciuic_agent.ranks.reporting import RankInfo, add_step_origin
 from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, STOPPED_EXIT_CODE, Actor, Directive, RankState, RayState
@@ -85,7 +88,7 @@ def has_ray_node(attempt_dir: Path) -> bool:
     """Return whether the pod's work is done by Ray. A command may also start Ray as a service for ordinary ranks."""
     if not ray_cluster.get_directory(attempt_dir).exists():
         return False
-    return not workers.read_workers(attempt_dir) and workers.read_launcher(attempt_dir) is None
+    return not Fact.LAUNCHER.read(attempt_dir) and not processes.read_workers(attempt_dir)
 
 
 def find_failed_actor(lines: Sequence[str]) -> Actor | None:
@@ -98,10 +101,10 @@ def find_failed_actor(lines: Sequence[str]) -> Actor | None:
     return Actor(name=name, pid=int(match["pid"]), address=match["ip"][:64], has_died=match.re is _DEATH)
 
 
-def _name_process(record: RayProcess) -> str:
-    if record.role is Role.ACTOR:
-        return Actor(name=record.name, pid=record.pid).label
-    return f"The Ray {record.role.value} process (pid {record.pid})"
+def _name_process(pid: int, process: RayProcess) -> str:
+    if process.role is Role.ACTOR:
+        return Actor(name=process.name, pid=pid).label
+    return f"The Ray {process.role.value} process (pid {pid})"
 
 
 class ClusterProgress(ProgressReader):
@@ -167,9 +170,9 @@ class RayCluster(RankProcesses):
         self._command = self._first.launcher
         self._directory = attempt_dir
         self._is_head = is_head
-        self._wake = wake
+        self._notifier = ExitNotifier(wake)
         self._running: dict[int, RayProcess] = {}
-        self._has_seen_supervisor = False
+        self._has_supervisor_ended = False
         self._deaths: list[tuple[float, Actor]] = []
         self._failed_actor: Actor | None = None
         self._memory = cgroup_memory.read_memory_stats()
@@ -185,9 +188,11 @@ class RayCluster(RankProcesses):
 
     def reap(self, now: float) -> list[RankProcess]:
         exited = super().reap(now)
-        if now >= self._next_scan_at or exited:
+        ended = self.launched.exits.poll(now, {self._command.pid})
+        if now >= self._next_scan_at or exited or ended:
             self._scan(now)
-        self.launched.exits.poll(now, {self._command.pid})
+        for record in ended:
+            self._forget(record, now)
         if self._first.reaped_code is None and (exit_code := self._find_exit_code(now)) is not None:
             self._end_ranks(exit_code, now)
         elif self.has_driver_succeeded and not self._is_head:
@@ -229,14 +234,14 @@ class RayCluster(RankProcesses):
         if self.launched.exits.has_running_worker(0):
             return True
         is_supervised = any(record.name == ray_cluster.JOB_SUPERVISOR for record in self._running.values())
-        is_detached = ray_cluster.get_detached_marker(self._directory).exists()
-        return is_detached and (is_supervised or not self._has_seen_supervisor)
+        is_detached = bool(Fact.DETACHED_DRIVER.read(self._directory))
+        return is_detached and (is_supervised or not self._has_supervisor_ended)
 
     def _end_ranks(self, exit_code: int, now: float) -> None:
         if exit_code:
             self._first.lines.extend(list(self._command.lines))
             if failure := self.launched.exits.find_failure(0, has_command_ended=True):
-                self._first.lines.extend(redact(failure.program.traceback).splitlines())
+                self._first.lines.extend(redact(failure.traceback).splitlines())
             self._failed_actor = find_failed_actor(self._first.lines) if self._is_head else None
         for rank in self.members.values():
             rank.exit_code = None
@@ -263,33 +268,24 @@ class RayCluster(RankProcesses):
     def _scan(self, now: float) -> None:
         self._next_scan_at = now + SCAN_SECONDS
         self.progress.refresh()
-        for pid in {*self._running, *self.progress.readers}:
-            is_running = procfs.is_running(pid)  # This comes first, so that the record of an ended process is final.
-            known = self._running.get(pid)
-            record = ray_cluster.read_process(self._directory, pid) or known
-            if record is None:
+        for pid in self.progress.readers:
+            process = processes.read_record(self._directory, pid).ray
+            if process.role is Role.NONE or not procfs.is_running(pid):
                 continue
-            self._has_seen_supervisor |= record.name == ray_cluster.JOB_SUPERVISOR
-            if not is_running:
-                self._forget(record, now)
-                continue
-            self._running[pid] = record
-            if record.role in (Role.ACTOR, Role.DRIVER) and (known is None or known.role is not record.role):
-                notify_on_exit(pid, self._scan_soon)
+            self._running[pid] = process
+            if process.role in (Role.ACTOR, Role.DRIVER):
+                self._notifier.watch(pid)
 
-    def _scan_soon(self) -> None:
-        self._next_scan_at = 0.0
-        self._wake()
-
-    def _forget(self, record: RayProcess, now: float) -> None:
+    def _forget(self, record: ProcessRecord, now: float) -> None:
         self._running.pop(record.pid, None)
-        ray_cluster.remove_process(self._directory, record.pid)
-        if record.role is not Role.ACTOR or record.has_ended or self._is_stopping:
+        self._has_supervisor_ended |= record.ray.name == ray_cluster.JOB_SUPERVISOR
+        ray_cluster.remove_files(self._directory, record.pid)
+        if record.ray.role is not Role.ACTOR or record.has_ended or self._is_stopping:
             return
         before, self._memory = self._memory, cgroup_memory.read_memory_stats()
         oom_kill = cgroup_memory.detect_oom_kill(before, self._memory)
         actor = Actor(
-            name=record.name, pid=record.pid, has_died=True, out_of_memory=oom_kill.message if oom_kill else ""
+            name=record.ray.name, pid=record.pid, has_died=True, out_of_memory=oom_kill.message if oom_kill else ""
         )
         self._deaths = [(at, earlier) for at, earlier in self._deaths if now - at < DEATH_RETENTION_SECONDS]
         self._deaths = [*self._deaths, (now, actor)][:MAX_DEATHS]
@@ -326,26 +322,26 @@ class RayCluster(RankProcesses):
         self._activity.begin_inspection(time.monotonic())
         first, roles = self._first, list(Role)
 
-        def order(record: RayProcess) -> tuple[bool, bool, int, int]:
-            stat = procfs.read_stat(record.pid)
+        def order(pid: int) -> tuple[bool, bool, int, int]:
+            stat, process = procfs.read_stat(pid), self._running[pid]
             is_stopped = stat is not None and stat.state in "Tt"
-            return not is_stopped, not record.group, roles.index(record.role), record.rank
+            return not is_stopped, not process.group, roles.index(process.role), process.rank
 
         lines = tuple(first.lines or self._command.lines)
         command = RankInfo(
             rank=first.rank, pid=None, exit_code=first.exit_code, collectives_file=Path(), progress={}, lines=lines
         )
-        processes = [
+        inspected = [
             RankInfo(
                 rank=first.rank,
-                pid=record.pid,
+                pid=pid,
                 exit_code=None,
-                collectives_file=ray_cluster.get_collectives_file(self._directory, record.pid),
-                progress=self._describe_progress(record.pid),
+                collectives_file=ray_cluster.get_collectives_file(self._directory, pid),
+                progress=self._describe_progress(pid),
                 lines=(),
-                process=_name_process(record),
-                group=record.group,
+                process=_name_process(pid, self._running[pid]),
+                group=self._running[pid].group,
             )
-            for record in sorted(self._running.values(), key=order)[:MAX_INSPECTED_PROCESSES]
+            for pid in sorted(self._running, key=order)[:MAX_INSPECTED_PROCESSES]
         ]
-        return [command, *processes]
+        return [command, *inspected]

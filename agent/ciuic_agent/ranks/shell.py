@@ -13,7 +13,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ciuic.ipc import workers
+from ciuic.ipc.attempt_directory import SITE_DIR
+from ciuic.ipc.files import read_file
 from ciuic_agent.ranks.cleanup import find_latest_attempt
 from ciuic_api.wire import agent_config
 from ciuic_store.isolation import read_original_environ
@@ -46,7 +47,7 @@ def isolate_environ(environ: Mapping[str, str]) -> dict[str, str]:
     }
     if "PYTHONPATH" in isolated:
         entries = isolated["PYTHONPATH"].split(os.pathsep)
-        isolated["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != str(workers.SITE_DIR))
+        isolated["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != str(SITE_DIR))
     return isolated | {MARKER: "1"}
 
 
@@ -63,7 +64,7 @@ def build_environ(rank: int, container: Mapping[str, str]) -> dict[str, str] | N
     """Return the environment for a command of a rank, or None if this pod's latest attempt has not started that rank."""
     attempt_dir = find_latest_attempt(container)
     try:
-        record = json.loads(workers.read_file(attempt_dir / _RECORD_FILE)) if attempt_dir else {}
+        record = json.loads(read_file(attempt_dir / _RECORD_FILE)) if attempt_dir else {}
         changes: Changes = record[str(rank)]
     except (KeyError, ValueError):
         return None

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.hook.patching import after_import, before_call
-from ciuic.ipc import save_requests, workers
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
+from ciuic.ipc.save_requests import Orders
 
 CONTROL = Path(os.environ["COMPATIBILITY_CONTROL"])
 NODE = os.environ.get("COMPATIBILITY_NODE")
@@ -32,7 +33,7 @@ def read_plan() -> dict[str, Any]:
 
 
 def is_stopping() -> bool:
-    orders = save_requests.read_orders(Path(os.environ[workers.ATTEMPT_DIR]))
+    orders = read_instruction(Path(os.environ[ATTEMPT_DIR]), Orders)
     return orders is not None and orders.is_stopping
 
 

@@ -410,7 +410,7 @@ async def test_every_pod_gets_the_newest_files_if_workers_can_move(job: Job) -> 
     await job.launch(FRAMEWORK, shared=False)
     await job.execute(
         "attempt = Path(os.environ['CIUIC_ATTEMPT_DIR']); (attempt / 'ray-processes').mkdir()\n"
-        "for file in attempt.glob('worker-*.json'): file.unlink()"
+        "from ciuic.ipc import processes; processes.publish(attempt, worker=processes.Worker())"
     )
     for step, trainer_slot in ((10, 0), (20, 1)):
         await job.execute(

@@ -1,12 +1,15 @@
 """Tests what the adapters report about saves and resumes, with the real frameworks in one process."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from ciuic.ipc import checkpoint_directory as records
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import write_instruction
 from tests.support import environments
 from tests.support.processes.hooked import HookedAttempt
 
@@ -18,13 +21,14 @@ import accelerate, deepspeed, torch, transformers
 from ciuic import progress
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
-from ciuic.ipc import checkpoint_directory as records, progress as progress_file
+from ciuic.ipc import checkpoint_directory as records, processes, progress as progress_file
+from ciuic.ipc.attempt_directory import write_instruction
 
 here, seen = pathlib.Path.cwd(), {}
-records.write_json(records.get_acknowledgment_file(here, os.getpid()), 10**6)
+write_instruction(here, processes.Reply(10**6), os.getpid())
 
 def start_attempt(restored="", stages=()):
-    records.write_briefing(here, records.Briefing("uid", stages))
+    write_instruction(here, records.Briefing("uid", stages))
     os.environ[records.RESUME_ENV] = restored
     (here / "stages-0.json").unlink(missing_ok=True)
     progress_file.create(here / "progress-0")
@@ -34,7 +38,7 @@ def start_attempt(restored="", stages=()):
 
 def observe(name):
     record = progress_file.ProgressReader(here / "progress-0").read()
-    seen[name] = json.loads((here / f"observations-{os.getpid()}.json").read_text())
+    seen[name] = dataclasses.asdict(processes.read_record(here, os.getpid()).checkpoints)
     seen[name]["progress"] = record and [record.source.name, record.step, record.loss is not None]
 
 class Model(torch.nn.Linear):
@@ -173,8 +177,10 @@ import os, pathlib
 import lightning, torch
 from lightning.pytorch import callbacks, plugins
 from ciuic.hook.checkpoints import checkpoints
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import write_instruction
 
-pathlib.Path(f"acknowledged-{os.getpid()}").write_text("1000000")
+write_instruction(pathlib.Path.cwd(), processes.Reply(10**6), os.getpid())
 
 class Module(lightning.LightningModule):
     def __init__(self):
@@ -208,14 +214,13 @@ def test_lightning_resumes_in_its_earlier_directory_after_asynchronous_saves(tmp
     directory = tmp_path / "lightning_logs/version_0/checkpoints"
     stages: tuple[records.TrainingStage, ...] = ()
     for first_step, step in ((0, 2), (2, 4)):
-        records.write_briefing(tmp_path, records.Briefing("uid", stages))
+        write_instruction(tmp_path, records.Briefing("uid", stages))
         attempt.run(LIGHTNING_SCRIPT, EPOCHS=str(step // 2))
-        (file,) = tmp_path.glob(records.OBSERVATIONS_GLOB)
-        observed = json.loads(file.read_text())
-        assert list(observed["first_steps"].values()) == [first_step]
-        save = observed["save"]
-        assert (Path(save["path"]).parent, save["step"], observed["open_saves"]) == (directory, step, [])
-        assert step == 2 or str(directory / "epoch=0-step=2.ckpt") in save["companions"]
-        stages = (records.TrainingStage(**observed["stages"][0] | {"checkpoint": save["path"], "step": step}),)
-        file.unlink()
+        (record,) = processes.read_records(tmp_path)
+        observed, save = record.checkpoints, record.checkpoints.save
+        assert list(observed.first_steps.values()) == [first_step] and save is not None
+        assert (Path(save.path).parent, save.step, observed.open_saves) == (directory, step, ())
+        assert step == 2 or str(directory / "epoch=0-step=2.ckpt") in save.companions
+        stages = (replace(observed.stages[0], checkpoint=save.path, step=step),)
+        processes.remove_record(tmp_path, record.pid)
         (tmp_path / "stages-0.json").unlink()

@@ -1,15 +1,14 @@
 """Tests how the startup hook loads and which processes it registers. No test here imports torch."""
 
-import json
 import subprocess
 import venv
-from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
 from ciuic.hook.startup import find_launcher
-from ciuic.ipc import workers
+from ciuic.ipc import exits, processes
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, Fact
 from ciuic.ipc.progress import Phase, Source
 from ciuic_agent.bootstrap import install_pth_files
 from ciuic_agent.ranks.launch import Launcher
@@ -33,8 +32,8 @@ def attempt(tmp_path: Path) -> HookedAttempt:
 def test_worker_registers_silently_and_imports_no_third_party_package(attempt: HookedAttempt) -> None:
     code = "import sys; assert not {'torch', 'numpy', 'msgspec', 'pydantic', 'psutil'} & set(sys.modules)"
     assert attempt.run(code, LOCAL_RANK="1", RANK="5", WORLD_SIZE="8") == ""
-    worker = attempt.read_workers()[1]
-    assert (worker.rank, worker.world_size, worker.exception) == (5, 8, "")
+    record = attempt.read_workers()[1]
+    assert (record.worker.rank, record.worker.world_size, record.traceback) == (5, 8, "")
     assert attempt.readers[1].read() is None
 
 
@@ -49,7 +48,7 @@ def test_hook_survives_an_overwritten_python_path(attempt: HookedAttempt, on_vol
     prefix = attempt.directory / "venv"
     venv.create(prefix, symlinks=True)
     install_pth_files(f"{prefix}/bin", {"/", str(prefix) if on_volume else "/data"})
-    environ = {"PYTHONPATH": ".", "LOCAL_RANK": "0", workers.ATTEMPT_DIR: str(attempt.directory)}
+    environ = {"PYTHONPATH": ".", "LOCAL_RANK": "0", ATTEMPT_DIR: str(attempt.directory)}
     subprocess.run([prefix / "bin/python", "-c", "pass"], env=environ, check=True)
     assert bool(attempt.read_workers()) != on_volume
 
@@ -70,13 +69,13 @@ def test_setting_controls_the_hook(tmp_path: Path, enabled: bool) -> None:
         agent_config(command=("true",), startup_hook=enabled), {"PYTHONPATH": "/app"}, tmp_path, tmp_path
     )
     paths = launcher.build_environ()["PYTHONPATH"].split(":")
-    assert "/app" in paths and (str(workers.SITE_DIR) in paths) == enabled
+    assert "/app" in paths and (str(SITE_DIR) in paths) == enabled
 
 
 def test_exception_is_recorded_despite_a_custom_excepthook(attempt: HookedAttempt) -> None:
     attempt.run("import sys; sys.excepthook = print; raise ValueError('bad batch')", exit_code=1, LOCAL_RANK="0")
-    worker = attempt.read_workers()[0]
-    assert worker.exception == "ValueError: bad batch" and "train.py" in worker.traceback
+    record = attempt.read_workers()[0]
+    assert record.has_ended and record.traceback.endswith("ValueError: bad batch\n") and "train.py" in record.traceback
 
 
 @pytest.mark.parametrize(
@@ -105,8 +104,8 @@ def test_process_exits_after_its_main_thread_crashes(attempt: HookedAttempt, blo
 )
 def test_exit_code_is_recorded(attempt: HookedAttempt, ending: str, exit_code: int, recorded: int | None) -> None:
     attempt.run(f"{PRELUDE}step()\n{ending}", exit_code=exit_code, LOCAL_RANK="0")
-    (pid,) = workers.list_program_pids(attempt.directory)
-    assert workers.read_exit_code(attempt.directory, pid) == recorded
+    (pid,) = processes.list_pids(attempt.directory)
+    assert exits.read_own_code(attempt.directory, pid) == recorded
 
 
 def test_thread_may_outlive_a_main_thread_that_returned(attempt: HookedAttempt) -> None:
@@ -120,7 +119,7 @@ def test_children_of_a_training_worker_are_ignored(attempt: HookedAttempt) -> No
     pid = int(attempt.run(PRELUDE + code + "print(os.getpid())", LOCAL_RANK="0"))
     record = attempt.readers[0].read()
     assert record is not None and (record.pid, record.step) == (pid, 1)
-    assert attempt.read_workers()[0].pid == pid and workers.read_launcher(attempt.directory) is None
+    assert attempt.read_workers()[0].pid == pid and not Fact.LAUNCHER.read(attempt.directory)
 
 
 @pytest.mark.parametrize("trains", [True, False])
@@ -138,13 +137,13 @@ def test_next_program_replaces_a_worker_that_exited(attempt: HookedAttempt) -> N
 def test_launcher_and_its_front_end_are_not_workers(attempt: HookedAttempt) -> None:
     attempt.add_module("torchrun", "")
     attempt.run(PRELUDE + "subprocess.run([sys.executable, 'lib/torchrun'])", LOCAL_RANK="0")
-    assert attempt.read_workers() == {} and workers.read_launcher(attempt.directory) == "torchrun"
+    assert attempt.read_workers() == {} and Fact.LAUNCHER.read(attempt.directory) == "torchrun"
 
 
 def test_process_without_rank_variables_registers_when_it_joins(attempt: HookedAttempt) -> None:
     attempt.run(PRELUDE + "registration.get().join(3, 4); step()")
     record = attempt.readers[1].read()
-    assert attempt.read_workers()[1].rank == 3
+    assert attempt.read_workers()[1].worker.rank == 3
     assert record is not None and (record.step, record.source, record.phase) == (1, Source.COUNTED, Phase.SCRIPT)
 
 
@@ -179,12 +178,6 @@ def test_explicit_steps_turn_automatic_steps_off(attempt: HookedAttempt) -> None
 )
 def test_launcher_is_recognized_by_its_command_line(arguments: str, launcher: str | None) -> None:
     assert find_launcher(arguments.split()) == launcher
-
-
-@pytest.mark.parametrize("change", [{"pid": -1}, {"rank": 2**70}, {"stage": []}, {"ended_at": "nan"}])
-def test_invalid_registration_is_ignored(tmp_path: Path, change: dict[str, object]) -> None:
-    (tmp_path / "worker-0.json").write_text(json.dumps(asdict(workers.Worker(9, 0, 0, 1)) | change))
-    assert workers.read_workers(tmp_path) == {}
 
 
 def test_counted_steps_continue_in_the_next_process(attempt: HookedAttempt) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import ray_cluster, save_requests
+from ciuic.ipc.attempt_directory import write_instruction
 from tests.support import environments
 from tests.support.processes.hooked import HookedAttempt
 
@@ -18,10 +19,11 @@ from unittest.mock import Mock
 from ciuic import progress
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
-from ciuic.ipc import checkpoint_directory as records
+from ciuic.ipc import checkpoint_directory as records, processes
+from ciuic.ipc.attempt_directory import write_instruction
 
 here, Namespace = pathlib.Path.cwd(), types.SimpleNamespace
-records.write_json(records.get_acknowledgment_file(here, os.getpid()), 10**6)
+write_instruction(here, processes.Reply(10**6), os.getpid())
 
 def observe():
     record = progress.get_writer().current
@@ -47,7 +49,7 @@ class BasePPOTrainer:
 
 def run(attempt: HookedAttempt, code: str, *stages: records.TrainingStage) -> list[dict[str, Any]]:
     ray_cluster.get_directory(attempt.directory).mkdir(exist_ok=True)
-    records.write_briefing(attempt.directory, records.Briefing("uid", stages))
+    write_instruction(attempt.directory, records.Briefing("uid", stages))
     variables = {ray_cluster.MEMBER_ENV: ray_cluster.NODE, "CIUIC_ATTEMPT": "1", "RANK": "0", "LOCAL_RANK": "0"}
     output = attempt.run(PROLOGUE + textwrap.dedent(code), name="train.py", exit_code=0, **variables)
     assert "ignored" not in output and not attempt.read_workers()
@@ -89,7 +91,7 @@ def test_openrlhf_trainer_speaks_for_its_actors(tmp_path: Path) -> None:
 def test_openrlhf_saves_on_request_without_logging_again(tmp_path: Path) -> None:
     attempt = HookedAttempt(tmp_path)
     attempt.add_module("openrlhf/trainer/ppo_trainer.py", IMITATED_OPENRLHF)
-    save_requests.write_orders(tmp_path, save_requests.Orders(request_id="first"))
+    write_instruction(tmp_path, save_requests.Orders(request_id="first"))
     trainer = """
         import contextlib, io
         from openrlhf.trainer.ppo_trainer import BasePPOTrainer
@@ -138,7 +140,7 @@ trainer._save_checkpoint()
 log(7)
 (here / "out/latest_checkpointed_iteration.txt").write_text("7")
 log(8)
-save_requests.write_orders(here, save_requests.Orders(request_id="first"))
+write_instruction(here, save_requests.Orders(request_id="first"))
 PPOTrainerSync.step = lambda self: None
 trainer = load("trainer.save_freq=50")
 trainer.global_steps += 1

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, read_orders
+from ciuic.ipc.attempt_directory import read_instruction
+from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Orders
 from tests.support import WORKLOADS
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
@@ -51,7 +52,9 @@ class Training:
 
     def prefers_automatic_saves(self) -> bool:
         directories = (agent.scratch / "attempt-1" for name, agent in self.pods.agents.items() if "spare" not in name)
-        return all((orders := read_orders(directory)) and orders.prefers_automatic for directory in directories)
+        return all(
+            (orders := read_instruction(directory, Orders)) and orders.prefers_automatic for directory in directories
+        )
 
     def kill_rank(self) -> None:
         os.kill(next(iter(self.pods.agents.values())).ranks()[0], signal.SIGKILL)

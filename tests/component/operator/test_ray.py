@@ -1,7 +1,6 @@
 """Ray jobs with the real operator, two real agents and real Ray. Each pod has a loopback address of its own."""
 
 import asyncio
-import json
 import os
 import signal
 import sys
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from ciuic.ipc.processes import read_records
 from ciuic.system import procfs
 from tests.component.agent.test_ray_hook import IMITATED_OPENRLHF
 from tests.support import WORKLOADS, environments
@@ -204,5 +204,6 @@ async def test_trainer_in_the_second_pod_reports_its_steps_and_saves_in_all_pods
     await eventually(
         "the save is complete", lambda: ray.job.status()["checkpoints"].get("lastCheckpoint", {}).get("step") == 2
     )
-    (relay,) = ray.pods.agents[HEAD].scratch.glob("attempt-1/observations-*.json")
-    assert json.loads(relay.read_text())["save"]["scope"] == "job"
+    records = read_records(ray.pods.agents[HEAD].scratch / "attempt-1")
+    (save,) = (record.checkpoints.save for record in records if record.checkpoints.updated_at)
+    assert save is not None and save.scope.value == "job"

@@ -6,7 +6,8 @@ import sys
 import textwrap
 from pathlib import Path
 
-from ciuic.ipc import flight_recorder, progress, rank_env, workers
+from ciuic.ipc import flight_recorder, processes, progress, rank_env
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
 from tests.support.waiting import GUARD_SECONDS
 
 
@@ -24,16 +25,16 @@ class HookedAttempt:
             {rank_env.PROGRESS_FILE: str(file), rank_env.ATTEMPT: "1", flight_recorder.ENV: f"{file}-collectives"}
             for file in files
         ]
-        workers.write_rank_environs(directory, environs)
+        write_instruction(directory, RankVariables(tuple(environs)))
 
     def run(self, code: str, *, exit_code: int = 0, name: str = "train.py", **variables: str) -> str:
         """Run a Python script with additional environment variables, check its exit code and return its output."""
         (self.directory / name).write_text(textwrap.dedent(code))
-        python_path = os.pathsep.join((str(workers.SITE_DIR), str(self.directory / "lib")))
+        python_path = os.pathsep.join((str(SITE_DIR), str(self.directory / "lib")))
         result = subprocess.run(
             [self._python, name],
             cwd=self.directory,
-            env=os.environ | {"PYTHONPATH": python_path, workers.ATTEMPT_DIR: str(self.directory)} | variables,
+            env=os.environ | {"PYTHONPATH": python_path, ATTEMPT_DIR: str(self.directory)} | variables,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -48,5 +49,5 @@ class HookedAttempt:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(textwrap.dedent(code))
 
-    def read_workers(self) -> dict[int, workers.Worker]:
-        return workers.read_workers(self.directory)
+    def read_workers(self) -> dict[int, processes.ProcessRecord]:
+        return processes.read_workers(self.directory)

@@ -1,6 +1,5 @@
 """Runs a program as two ranks with the startup hook, and plays the agent's part in the checkpoint protocol."""
 
-import json
 import os
 import subprocess
 import time
@@ -9,10 +8,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-import msgspec
-
 from ciuic.ipc import checkpoint_directory as records
-from ciuic.ipc import workers
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Observations, Save, TrainingStage
 from ciuic.ipc.progress import Progress
 from tests.support import workloads
@@ -65,13 +63,13 @@ def run_attempt(
     directory.mkdir()
     hooked, attempt, remote_files = HookedAttempt(directory), Attempt(), remote_files or {}
     briefing = Briefing("uid", (restored,) if restored else (), tuple(map(str, remote_files)))
-    records.write_briefing(directory, briefing)
+    write_instruction(directory, briefing)
     environment = {
         **os.environ,
         **program.variables,
         **(variables or {}),
-        "PYTHONPATH": f"{workers.SITE_DIR}:{program.variables['PYTHONPATH']}",
-        workers.ATTEMPT_DIR: str(directory),
+        "PYTHONPATH": f"{SITE_DIR}:{program.variables['PYTHONPATH']}",
+        ATTEMPT_DIR: str(directory),
         records.RESUME_ENV: restored.checkpoint or "" if restored else "",
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(free_ports(1)[0]),
@@ -96,30 +94,33 @@ def run_attempt(
 
 
 def _acknowledge(directory: Path, attempt: Attempt) -> None:
-    for file in directory.glob(records.OBSERVATIONS_GLOB):
-        seen = msgspec.json.decode(file.read_bytes(), type=Observations)
+    for record in processes.read_records(directory):
+        if not (seen := record.checkpoints).updated_at:
+            continue
         assert seen.local_rank is not None
         attempt.observations[seen.local_rank] = seen
         if seen.local_rank == 0 and seen.save is not None and seen.save not in attempt.saves:
             root = Path(seen.save.path).parent
             attempt.saves[seen.save] = {str(path.relative_to(root)) for path in root.rglob("*")}
-        records.write_json(records.get_acknowledgment_file(directory, seen.pid), seen.request)
+        if record.awaits_acknowledgment:
+            processes.answer(directory, record)
 
 
 def _serve_ranges(directory: Path, attempt: Attempt, remote_files: Mapping[Path, Path]) -> None:
     """Answer each request with new files that hold only the requested ranges."""
-    for request in directory.glob(records.RANGE_REQUESTS_GLOB):
+    for record in processes.select_waiting(directory, processes.read_records(directory)):
         files = {}
-        for path, spans in json.loads(request.read_text()).items():
-            content, sparse = remote_files[Path(path)].read_bytes(), request.with_suffix(f".{Path(path).name}")
+        for path, spans in record.request.ranges.items():
+            content = remote_files[Path(path)].read_bytes()
+            sparse = directory / f"ranges-{record.pid}-{record.request.number}-{Path(path).name}"
             with sparse.open("wb") as file:
                 file.truncate(len(content))
                 for offset, length in spans:
                     file.seek(offset)
                     attempt.fetched_bytes += file.write(content[offset : offset + length])
             files[path] = str(sparse)
-        records.write_json(request.with_suffix(".response"), {"files": files})
-        request.unlink()
+        if files:
+            processes.answer(directory, record, files=files)
 
 
 def move_to_store(checkpoint: Path, store: Path) -> dict[Path, Path]:

@@ -13,9 +13,9 @@ from pathlib import Path
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.hook.save_requests import Saver, save_requests
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
 from ciuic.ipc.checkpoint_directory import Scope
-from ciuic.ipc.save_requests import read_orders
-from ciuic.ipc.workers import ATTEMPT_DIR
+from ciuic.ipc.save_requests import Orders
 
 control, root, rank = Path(sys.argv[1]), Path(os.environ["CIUIC_CHECKPOINT_DIR"]), int(os.environ["RANK"])
 OWN_SAVE_STEP = 4
@@ -51,7 +51,7 @@ heartbeats.begin_training(root, step)
 save_requests.offer(Saver("Test", save, write, lambda: 4096, is_alone=True))
 first_step = step
 while True:
-    orders = read_orders(Path(os.environ[ATTEMPT_DIR]))
+    orders = read_instruction(Path(os.environ[ATTEMPT_DIR]), Orders)
     assert orders is not None
     is_ready = step == first_step or (
         orders.automatic_directory and not any(Path(orders.automatic_directory).glob("*"))

@@ -21,6 +21,7 @@ from saving_steps import Requester
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.ipc import checkpoint_directory as records
+from ciuic.ipc.attempt_directory import write_instruction
 
 HERE, RANK = Path.cwd(), int(os.environ["RANK"])
 STEPS = 8
@@ -123,7 +124,7 @@ def run(train, kind="", stage=None):
     """Train as a new attempt would, and return the samples and the loss of each batch."""
     torch.distributed.barrier()
     if RANK == 0:
-        records.write_briefing(HERE, records.Briefing("uid", (stage,) if stage else ()))
+        write_instruction(HERE, records.Briefing("uid", (stage,) if stage else ()))
         for directory in ("out", "automatic") if stage is None else ():
             shutil.rmtree(directory, ignore_errors=True)
     (HERE / f"stages-{RANK}.json").unlink(missing_ok=True)

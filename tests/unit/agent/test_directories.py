@@ -13,10 +13,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from ciuic.ipc.save_requests import SaverState, write_state
 from ciuic_agent.directories.changes import ChangeTracker
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
-from ciuic_agent.directories.requests import read_states
 from ciuic_agent.directories.restore import DirectoryPreparer, plan_locally
 from ciuic_agent.directories.resume import ResumeObserver
 from ciuic_agent.directories.volume import StagedPart, Volume, check_end
@@ -154,13 +152,6 @@ def test_truncation_is_recognized_in_formats_that_show_it(tmp_path: Path) -> Non
             assert check_end(str(path)) is False
     write_file(tmp_path / "model.pt", "another format")
     assert check_end(str(tmp_path / "model.pt")) is None
-
-
-def test_invalid_records_of_a_script_are_ignored(tmp_path: Path) -> None:
-    write_state(tmp_path, SaverState(1))
-    (tmp_path / "saver-2.json").write_bytes(b'{"pid": 2, "automatic_error": "\xff"}')
-    os.mkfifo(tmp_path / "saver-3.json")
-    assert read_states(tmp_path) == (SaverState(1),)
 
 
 def test_reads_are_told_from_writes_and_from_reads_of_a_staged_link(tmp_path: Path) -> None:

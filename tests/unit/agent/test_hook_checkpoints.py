@@ -2,15 +2,15 @@
 
 import json
 import os
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from ciuic.hook.checkpoints import CheckpointEvents
-from ciuic.ipc import checkpoint_directory as records
-from ciuic.ipc import workers
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage
 
 
@@ -27,16 +27,16 @@ class Script:
         self._attempt += 1
         self._directory = self.base / f"attempt-{self._attempt}"
         self._directory.mkdir()
-        self._monkeypatch.setenv(workers.ATTEMPT_DIR, str(self._directory))
-        records.write_briefing(self._directory, Briefing("uid", tuple(self._saved.values())))
-        records.write_json(records.get_acknowledgment_file(self._directory, os.getpid()), 10**6)
+        self._monkeypatch.setenv(ATTEMPT_DIR, str(self._directory))
+        write_instruction(self._directory, Briefing("uid", tuple(self._saved.values())))
+        write_instruction(self._directory, processes.Reply(10**6), os.getpid())
         self.start_process()
 
     def start_process(self) -> None:
         self.events = CheckpointEvents()
 
     def read(self) -> Any:
-        return json.loads(next(self._directory.glob(records.OBSERVATIONS_GLOB)).read_text())
+        return json.loads(json.dumps(asdict(processes.read_record(self._directory, os.getpid()).checkpoints)))
 
     def train(
         self, directory: str, setting: int = 0, *, finishes: bool = True, **options: Any

@@ -6,11 +6,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from ciuic.hook.adapters import distributed_checkpoint, megatron
 from ciuic.ipc import checkpoint_directory as records
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import Observations, Scope, TrainingStage
 from tests.support.processes.hooked import HookedAttempt
 
@@ -41,8 +42,9 @@ def training_log(loss_dict, total_loss_dict, learning_rate, iteration):
 """
 FORK = """
 import json, os, pathlib
-from ciuic.ipc import checkpoint_directory as records
-records.write_json(records.get_acknowledgment_file(pathlib.Path.cwd(), os.getpid()), 100)
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import write_instruction
+write_instruction(pathlib.Path.cwd(), processes.Reply(10**6), os.getpid())
 from megatron.training.checkpointing import finalizers, save_checkpoint
 from megatron.training.global_vars import args
 from megatron.training.training import setup_model_and_optimizer, train_step, training_log
@@ -67,20 +69,20 @@ class Fork(HookedAttempt):
         super().__init__(directory)
         for name, code in {"global_vars": GLOBAL_VARS, "checkpointing": checkpointing, "training": TRAINING}.items():
             self.add_module(f"megatron/training/{name}.py", code)
-        records.write_briefing(directory, records.Briefing("uid"))
+        write_instruction(directory, records.Briefing("uid"))
 
     def restore(self) -> None:
         stage = TrainingStage("restored", megatron.NAME, str(self.directory / "out"), step=4)
         stage = replace(stage, checkpoint=str(self.directory / "out/iter_0000004"))
-        records.write_briefing(self.directory, records.Briefing("uid", (stage,)))
+        write_instruction(self.directory, records.Briefing("uid", (stage,)))
 
     def train(self, *switches: str, **arguments: object) -> tuple[Observations, dict[str, Any]]:
         """Return the observations, and the arguments after the run. `switches` are variables that the script reads."""
         variables = dict.fromkeys(switches, "1") | {"LOCAL_RANK": "0", "ARGUMENTS": json.dumps(DEFAULTS | arguments)}
         output = self.run(FORK, exit_code=0, name="train.py", **variables)
         assert "ignored" not in output
-        (file,) = self.directory.glob(records.OBSERVATIONS_GLOB)
-        return msgspec.json.decode(file.read_bytes(), type=Observations), json.loads(output.splitlines()[-1])
+        (record,) = processes.read_records(self.directory)
+        return record.checkpoints, json.loads(output.splitlines()[-1])
 
 
 def test_a_first_start_keeps_its_arguments(tmp_path: Path) -> None:

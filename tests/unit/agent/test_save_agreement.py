@@ -108,7 +108,7 @@ class Rank:
 
     get_orders: Callable[[int], Orders]
     has_full_disk: bool = False
-    state: SaverState = field(default_factory=lambda: SaverState(0))
+    state: SaverState = field(default_factory=SaverState)
     saves: list[tuple[str, int]] = field(default_factory=list)
     step: int = 0
 

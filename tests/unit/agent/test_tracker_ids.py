@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ciuic.hook import trackers
-from ciuic.ipc import workers
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.rank_env import RUN_ID
 from ciuic_api.wire.lineage import Attempt, CheckpointId, derive_run_id, select_run_id
 
@@ -28,7 +28,7 @@ def start_attempt(
 
     def start(**variables: str) -> Callable[..., Any]:
         directory: Path = tmp_path_factory.mktemp("attempt")
-        for name, value in {RUN_ID: "run", "RANK": "0", workers.ATTEMPT_DIR: str(directory), **variables}.items():
+        for name, value in {RUN_ID: "run", "RANK": "0", ATTEMPT_DIR: str(directory), **variables}.items():
             monkeypatch.setenv(name, value)
         module = SimpleNamespace(init=lambda **arguments: arguments)
         monkeypatch.setattr(trackers, "after_import", lambda name, attach: name == library and attach(module))

@@ -38,7 +38,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import workers
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.progress import Phase
 
@@ -436,8 +436,8 @@ def _attach_finalization(module: Any) -> None:
 
 
 def _mark_attempt(*_args: object, **_kwargs: object) -> None:
-    if workers.ATTEMPT_DIR in os.environ:
-        workers.get_megatron_marker(Path(os.environ[workers.ATTEMPT_DIR])).touch()
+    if ATTEMPT_DIR in os.environ:
+        Fact.MEGATRON.record(Path(os.environ[ATTEMPT_DIR]))
 
 
 def _attach_training(module: Any) -> None:

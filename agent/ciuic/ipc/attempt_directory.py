@@ -1,0 +1,85 @@
+"""The directory through which the agent and the startup hook communicate during one attempt. See docs/design/scripts.md.
+
+Besides the mapped progress records, it has three kinds of files. Each holds a complete state, so a missed update is harmless,
+and each outlives a process that hangs or is killed.
+
+- A *record* is what one process says about itself. See `processes.py`.
+- An *instruction* is what the agent says, to all processes or to one. It is a dataclass, and its file is named after its type.
+- A *fact* is a short value about the whole attempt, on which several processes must agree.
+"""
+
+from __future__ import annotations
+
+import enum
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from .files import Value, clean_text, read_json, write_json
+
+ATTEMPT_DIR = "CIUIC_ATTEMPT_DIR"
+"""This variable names the attempt's directory. The startup hook does nothing without it."""
+SITE_DIR = Path(__file__).parent.parent / "hook" / "site"
+"""With this directory on PYTHONPATH, Python runs the startup hook."""
+MAX_FACT_CHARACTERS = 64
+
+
+@dataclass(frozen=True)
+class RankVariables:
+    """An instruction with the CIUIC_ variables of each local rank, because a launcher gives all workers the same ones."""
+
+    environs: tuple[dict[str, str], ...] = ()
+
+
+def write_instruction(directory: Path, instruction: object, pid: int = 0) -> None:
+    """Replace the instruction of this type, for one process or else for all. Raises OSError if it cannot be written."""
+    write_json(_get_instruction_file(directory, type(instruction), pid), instruction)
+
+
+def read_instruction(directory: Path, kind: type[Value], pid: int = 0) -> Value | None:
+    return read_json(_get_instruction_file(directory, kind, pid), kind)
+
+
+def _get_instruction_file(directory: Path, kind: type, pid: int) -> Path:
+    return directory / f"process-{pid or 'all'}.{kind.__name__}"
+
+
+class Fact(enum.Enum):
+    """The first process that records a fact decides its value. It is a symbolic link, which is created with its content."""
+
+    LAUNCHER = "launcher"
+    """The name of the launcher of the attempt's first workers."""
+    WORLD_SIZE = "world-size"
+    """The world size of those workers."""
+    LATER_WORLD_SIZE = "later-world-size"
+    """The world size of a later stage, if it differs from the job's."""
+    NEEDS_RANK = "needs-rank"
+    """A program has crashed for lack of the variables that only workers get."""
+    MEGATRON = "megatron"
+    """A worker has entered Megatron's training loop, whose exit codes have a meaning."""
+    DETACHED_DRIVER = "detached-driver"
+    """The command has submitted a driver to Ray without waiting for it."""
+    REPORTING_STAGE = "reporting-stage"
+    """A running stage reports all saves of the pod, so the other roles of a Ray job report none."""
+    STOPPING = "stopping"
+    """The agent is waiting for the workers to stop gracefully."""
+
+    def record(self, directory: Path, value: object = True) -> None:
+        with suppress(OSError):
+            (directory / self.value).symlink_to(str(value))
+
+    def clear(self, directory: Path) -> None:
+        with suppress(OSError):
+            (directory / self.value).unlink()
+
+    def read(self, directory: Path) -> str:
+        """Return the value, or an empty string if none has been recorded."""
+        try:
+            return clean_text((directory / self.value).readlink())[:MAX_FACT_CHARACTERS]
+        except OSError:
+            return ""
+
+    def read_number(self, directory: Path) -> int:
+        """Return the value, or 0 if it is not a number."""
+        text = self.read(directory)[:9]
+        return int(text) if text.isdecimal() else 0

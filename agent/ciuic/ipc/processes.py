@@ -1,0 +1,243 @@
+"""The record that each Python process of a custom command keeps about itself, and the requests that it makes through it.
+
+A record is one JSON file in the attempt's directory, and only its own process writes it. It has a section for each part of the
+startup hook. To report something new, add a field with a default, and pass it to `publish`; see `files.py` for the types.
+The agent deletes the record of a process that has ended, unless it still matters.
+
+A process that must wait for the agent calls `ask`, which puts a numbered `Request` into its record. The agent answers with a
+`Reply` instruction. A request stays open until the reply has its number, so the agent needs no memory of what it has answered.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from .attempt_directory import read_instruction, write_instruction
+from .checkpoint_directory import Observations
+from .files import read_json, write_json
+from .ray_cluster import RayProcess
+from .save_requests import SaverState
+
+MAX_RECORDS = 2048
+REPLY_POLL_SECONDS = 0.01
+
+
+class Role(enum.IntEnum):
+    """The part that a Python process plays in the command, which decides whether its failure fails the job."""
+
+    NONE = 0
+    """Another process is responsible for this one, such as the program that has started it."""
+    TOOL = 1
+    """The process runs `python -c` or pip, or it belongs to a service that the command has left in the background."""
+    PROGRAM = 2
+    """A script or module that is not known to be a worker, such as a download, or a worker during its imports."""
+    WORKER = 3
+    """The process has joined the job's process group or has trained, or its `multiprocessing` children have trained."""
+    LAUNCHER = 4
+
+
+@dataclass(frozen=True)
+class Program:
+    """The facts that decide what the exit of a process means."""
+
+    role: Role = Role.NONE
+    local_rank: int = 0
+    started_at: float = 0.0
+    is_background: bool = False
+
+
+class Stage(enum.IntEnum):
+    """The evidence that a process is a worker. A process at a later stage replaces one at an earlier stage."""
+
+    NONE = 0
+    STARTED = 1
+    """The process was started with LOCAL_RANK set."""
+    JOINED = 2
+    """The process has initialized the default process group."""
+    TRAINING = 3
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A claim to do the work of one rank. The latest claim holds, and one at `Stage.NONE` leaves the rank without a worker."""
+
+    stage: Stage = Stage.NONE
+    local_rank: int = 0
+    rank: int = 0
+    world_size: int = 0
+    """The size of the process group, or WORLD_SIZE before there is a group, or 0 if neither is known."""
+    claimed_at: float = 0.0
+
+
+@dataclass(frozen=True)
+class ForkPoint:
+    """The result of reaching a fork point."""
+
+    parent_pid: int = 0
+    """The process that stays there, or 0 if there is an obstacle."""
+    obstacle: str = ""
+    """Completes the sentence "Rank 0 has no fork point because"."""
+    arguments: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Request:
+    """Asks the agent to act on the record's checkpoint observations, or else to fetch `ranges`."""
+
+    number: int = 0
+    is_waiting: bool = False
+    ranges: dict[str, tuple[tuple[int, int], ...]] = field(default_factory=dict)
+    """The offsets and lengths that are needed of files that are only in the store, by absolute path."""
+
+
+@dataclass(frozen=True)
+class Reply:
+    number: int
+    """The number of the request."""
+    error: str = ""
+    files: dict[str, str] = field(default_factory=dict)
+    """For each path in `Request.ranges`, a local file that has these ranges at the same offsets."""
+
+
+@dataclass(frozen=True)
+class ProcessRecord:
+    """Everything that one process has published in the current attempt. Times are monotonic, and texts are not redacted."""
+
+    pid: int = 0
+    program: Program = field(default_factory=Program)
+    worker: Worker = field(default_factory=Worker)
+    trains_for: int = 0
+    """The PID of the program that has started this worker with `multiprocessing`. Only it knows whether the work has failed."""
+    fork_point: ForkPoint | None = None
+    ray: RayProcess = field(default_factory=RayProcess)
+    checkpoints: Observations = field(default_factory=Observations)
+    saver: SaverState = field(default_factory=SaverState)
+    request: Request = field(default_factory=Request)
+    has_ended: bool = False
+    """Whether the main thread has ended by itself. Other threads may keep the process alive."""
+    traceback: str = ""
+    """The uncaught exception of the main thread."""
+
+    @property
+    def awaits_acknowledgment(self) -> bool:
+        """Whether the process writes nothing until the agent has acted on `checkpoints`."""
+        return self.request.is_waiting and not self.request.ranges
+
+
+# --- Reading ---
+
+
+def list_pids(directory: Path) -> list[int]:
+    """Return the processes that have a record. If there are too many, those with the highest PIDs are kept."""
+    pids = []
+    for path in directory.glob("process-*.json"):
+        number = path.stem.removeprefix("process-")
+        if number.isdecimal() and 0 < int(number) < 2**31:
+            pids.append(int(number))
+    return sorted(pids)[-MAX_RECORDS:]
+
+
+def read_record(directory: Path, pid: int) -> ProcessRecord:
+    """Return the record of a process. It is empty if the process has none, or an invalid one."""
+    record = read_json(_get_record_file(directory, pid), ProcessRecord)
+    if record is None or record.pid != pid:
+        return ProcessRecord(pid)
+    return record
+
+
+def read_records(directory: Path) -> list[ProcessRecord]:
+    return [read_record(directory, pid) for pid in list_pids(directory)]
+
+
+def select_claims(records: Iterable[ProcessRecord]) -> dict[int, ProcessRecord]:
+    """Return the record with the latest claim to each local rank."""
+    claims = {}
+    for record in sorted(records, key=lambda record: record.worker.claimed_at):
+        if record.worker.claimed_at:
+            claims[record.worker.local_rank] = record
+    return claims
+
+
+def read_workers(directory: Path) -> dict[int, ProcessRecord]:
+    """Return the latest worker of each local rank, including workers that have exited."""
+    claims = select_claims(read_records(directory))
+    return {local_rank: record for local_rank, record in claims.items() if record.worker.stage}
+
+
+def list_files(directory: Path, pid: int) -> list[Path]:
+    """Return the record of a process and the other files that belong to it."""
+    return list(directory.glob(f"process-{pid}.*"))
+
+
+def remove_record(directory: Path, pid: int) -> None:
+    for path in list_files(directory, pid):
+        with suppress(OSError):
+            path.unlink()
+
+
+def _get_record_file(directory: Path, pid: int) -> Path:
+    return directory / f"process-{pid}.json"
+
+
+# --- The process's side ---
+
+
+def _create_locks() -> None:
+    global _record_lock, _request_lock
+    _record_lock, _request_lock = threading.RLock(), threading.RLock()
+
+
+_record_lock: threading.RLock
+_request_lock: threading.RLock
+_create_locks()
+os.register_at_fork(after_in_child=_create_locks)  # Another thread may hold them during the fork.
+
+
+def publish(directory: Path, **sections: Any) -> None:
+    """Replace fields of this process's record. Any thread may call this. Raises OSError if it cannot be written."""
+    with _record_lock:
+        record = replace(read_record(directory, os.getpid()), **sections)
+        write_json(_get_record_file(directory, record.pid), record)
+
+
+def ask(directory: Path, timeout_seconds: float, **details: Any) -> Reply | None:
+    """Make a `Request` with these fields and wait for its reply, or return None after the timeout. Threads take turns."""
+    with _request_lock:
+        number = read_record(directory, os.getpid()).request.number + 1
+        deadline = time.monotonic() + timeout_seconds
+        publish(directory, request=Request(number, is_waiting=True, **details))
+        try:
+            while (reply := _find_reply(directory, os.getpid(), number)) is None and time.monotonic() < deadline:
+                time.sleep(REPLY_POLL_SECONDS)
+            return reply
+        finally:
+            publish(directory, request=Request(number))
+
+
+def _find_reply(directory: Path, pid: int, number: int) -> Reply | None:
+    reply = read_instruction(directory, Reply, pid)
+    if reply is None or reply.number < number:
+        return None
+    return reply
+
+
+# --- The agent's side ---
+
+
+def select_waiting(directory: Path, records: Sequence[ProcessRecord]) -> list[ProcessRecord]:
+    """Return the records whose request has yet to be answered."""
+    waiting = (record for record in records if record.request.is_waiting)
+    return [record for record in waiting if _find_reply(directory, record.pid, record.request.number) is None]
+
+
+def answer(directory: Path, record: ProcessRecord, **results: Any) -> None:
+    """Answer the request in a record with a `Reply` that has these fields."""
+    write_instruction(directory, Reply(record.request.number, **results), record.pid)
