@@ -13,8 +13,6 @@ from ciuic_agent import supervisor
 from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.checkpoints.source import Ending
-from ciuic_agent.data.cache import ShardCache
-from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_agent.health.gpu import GpuMonitor
 from ciuic_agent.interpreter import activate_packages
@@ -29,7 +27,6 @@ from ciuic_agent.ranks.group import RankGroup
 from ciuic_agent.supervisor import Effect, Facts
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.runtime.tasks import spawn
-from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
@@ -87,15 +84,10 @@ class AttemptRunner:
         )
         self.gpus = GpuMonitor(wakeup.set_threadsafe)
         self.diagnostics = DiagnosticsRecorder(checkpoints.store, threads, wakeup.set, self.gpus.get_diagnostics)
-        self._request_server: DataRequestServer | None = None
         self._log_uploader: LogUploader | None = None
-        if config.store is not None:
-            cache_dir = setup.environ.get(CACHE_ENV)
-            cache = ShardCache(Path(cache_dir) / "ciuic-tokens", config.cache_bytes) if cache_dir else None
-            self._request_server = DataRequestServer(config.store, cache)
-            if checkpoints.store is not None and launcher.trackers:
-                self._log_uploader = LogUploader(open_store(config.store), config.store.prefix, launcher.log_dir)
-                self._log_uploader.start()
+        if config.store is not None and checkpoints.store is not None and launcher.trackers:
+            self._log_uploader = LogUploader(open_store(config.store), config.store.prefix, launcher.log_dir)
+            self._log_uploader.start()
 
     def observe(self) -> Facts:
         """Collect the facts that the supervisor needs for its next step."""
@@ -310,8 +302,6 @@ class AttemptRunner:
         spawn(self._identify_entry_script(directive.attempt), name="hash of the entry script")
         try:
             await start
-            if self._request_server is not None:
-                self._request_server.serve_directory(self._pod.launcher.get_data_dir(directive.attempt))
         except (OSError, RuntimeError) as error:  # RuntimeError means that a thread could not be created
             self._record_start_failure(error)
         self._wakeup.set()

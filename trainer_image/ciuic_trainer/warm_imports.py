@@ -2,11 +2,7 @@
 
 import sys
 
-UNUSED = ("boto3", "torchao")
-"""These packages are hidden during preloading. accelerate and transformers would import them needlessly, adding 10% to the time."""
-
-for name in UNUSED:
-    sys.modules[name] = None  # type: ignore[assignment] # None makes the import fail.
+sys.modules["torchao"] = None  # type: ignore[assignment] # This hides it from transformers, which would import it needlessly.
 try:
     from ciuic.engine import adapter
 
@@ -14,7 +10,6 @@ try:
 
     adapter.import_lazy_modules()
 finally:
-    for name in UNUSED:
-        del sys.modules[name]
+    del sys.modules["torchao"]
 
 __all__ = ["trainer"]

@@ -31,9 +31,9 @@ COMPATIBILITY_KEY = "CIUIC_COMPATIBILITY_KEY"
 RUN_ID = "CIUIC_RUN_ID"
 JOB = "CIUIC_JOB"
 GRACE_SECONDS = "CIUIC_GRACE_SECONDS"
-DATA_DIR = "CIUIC_DATA_DIR"
 DATASET_DIR = "CIUIC_DATASET_DIR"
-HAS_STORE = "CIUIC_HAS_STORE"
+STORE = "CIUIC_STORE"
+CACHE_BYTES = "CIUIC_CACHE_BYTES"
 LOG_DIR = "CIUIC_LOG_DIR"
 ELASTIC_WORLD_SIZES = "CIUIC_ELASTIC_WORLD_SIZES"
 RENDEZVOUS_FD = "CIUIC_RENDEZVOUS_FD"
@@ -86,8 +86,6 @@ class RankEnv:
     """The job's identity in the form `<namespace>/<name>`."""
     grace_seconds: int = 30
     """After SIGTERM, the rank has this long to write a final checkpoint and exit with STOPPED_EXIT_CODE."""
-    data_dir: Path | None = None
-    """The directory in which the rank requests and receives token data from S3, or None when running without an agent."""
 
     rendezvous_fd: int | None = None
     """Rank 0 inherits this listening rendezvous socket, so that other ranks can connect before it is ready."""
@@ -95,10 +93,17 @@ class RankEnv:
     """The output directory of `training.trackers`. The agent uploads its contents to the store."""
     dataset_dir: Path = Path("datasets")
     """The built-in trainer keeps tokenized raw data in this directory, which lives as long as the pod."""
-    has_store: bool = False
-    """Whether the agent has a checkpoint store, which the rank can access with requests in `data_dir`."""
+    store: str | None = None
+    """The location of the built-in trainer's run as a StoreConfig in JSON, or None if the job has no store."""
+    cache_bytes: int = 0
+    """The size limit of the token cache. With 0, only the disk size limits it."""
     elastic_world_sizes: tuple[int, int] | None = None
     """The smallest and the full world size of an elastic job, or None if the size is fixed."""
+
+    @property
+    def attempt_dir(self) -> Path:
+        """The pod's directory for the files of this attempt."""
+        return self.progress_file.parent
 
     @property
     def min_world_size(self) -> int:
@@ -143,14 +148,14 @@ class RankEnv:
         if self.training_file is not None:
             env[TRAINING_FILE] = str(self.training_file)
             env[DATASET_DIR] = str(self.dataset_dir)
-            env[HAS_STORE] = str(int(self.has_store))
+            env[CACHE_BYTES] = str(self.cache_bytes)
             env[MEMORY_PEERS] = str(self.memory_peers)
             env[MEMORY_LIMIT_BYTES] = str(self.memory_limit_bytes)
             env[DISK_LIMIT_BYTES] = str(self.disk_limit_bytes)
         if self.snapshot_disk_dir is not None:
             env[SNAPSHOT_DISK_DIR] = str(self.snapshot_disk_dir)
-        if self.data_dir is not None:
-            env[DATA_DIR] = str(self.data_dir)
+        if self.store is not None:
+            env[STORE] = self.store
         if self.restore is not None:
             env[RESTORE] = str(self.restore)
         if self.elastic_world_sizes is not None:
@@ -201,8 +206,8 @@ class RankEnv:
             grace_seconds=number(GRACE_SECONDS),
             log_dir=Path(text(LOG_DIR)),
             dataset_dir=Path(environ.get(DATASET_DIR, cls.dataset_dir)),
-            has_store=environ.get(HAS_STORE) == "1",
-            data_dir=Path(environ[DATA_DIR]) if DATA_DIR in environ else None,
+            store=environ.get(STORE),
+            cache_bytes=int(environ.get(CACHE_BYTES, 0)),
             rendezvous_fd=number(RENDEZVOUS_FD) if RENDEZVOUS_FD in environ else None,
             elastic_world_sizes=_read_elastic_world_sizes(environ),
         )

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import psutil
 
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
@@ -247,9 +248,13 @@ class Launcher:
         links = (link for link in directive.lineage if link.attempt == directive.attempt)
         link = next(links, Attempt(attempt=directive.attempt))
         address, _, port = directive.rendezvous.rpartition(":")
-        self.get_data_dir(directive.attempt).mkdir(exist_ok=True)
         base = self.build_environ() | self.checkpoint_environ
         base.setdefault(rank_env.RUN_ID, link.run_id or derive_run_id(self._config.job_uid))
+        store = None
+        if training is not None and self._config.store is not None:
+            store = msgspec.json.encode(self._config.store).decode()
+            if STORE_KEYS_ENV in self._environ:  # The trainer reads the mounted Secret, which follows a rotation.
+                base[STORE_KEYS_ENV] = self._environ[STORE_KEYS_ENV]
         if self._uses_startup_hook:
             base[ATTEMPT_DIR] = str(directory)
         if self._config.numa_binding:
@@ -294,9 +299,9 @@ class Launcher:
                 compatibility_key=self._config.compatibility_key,
                 job=f"{self._config.namespace}/{self._config.job}",
                 grace_seconds=self._config.grace_seconds,
-                data_dir=self.get_data_dir(directive.attempt),
                 dataset_dir=self.scratch_dir / "datasets",
-                has_store=self._config.store is not None,
+                store=store,
+                cache_bytes=self._config.cache_bytes,
                 log_dir=self.log_dir / f"attempt-{directive.attempt}",
             )
             environ = (
@@ -332,9 +337,6 @@ class Launcher:
     def get_collectives_file(self, attempt: int, rank: int) -> Path:
         """Return the path to which a rank dumps its recent collective operations on request."""
         return self.get_attempt_dir(attempt) / f"collectives-{rank:05d}"
-
-    def get_data_dir(self, attempt: int) -> Path:
-        return self.get_attempt_dir(attempt) / "data"
 
     def get_attempt_dir(self, attempt: int) -> Path:
         return self.scratch_dir / f"attempt-{attempt}"

@@ -8,7 +8,7 @@ The first source that is configured is used:
 4. The `credential_process` of the AWS configuration file.
 5. The rest of boto3's chain, such as an AWS role for the service account.
 
-All keys are registered for redaction before they are used. Ranks never receive keys that were fetched here.
+All keys are registered for redaction before they are used. Each process fetches its own keys, and never passes them on.
 """
 
 import logging

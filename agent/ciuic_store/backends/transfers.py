@@ -94,6 +94,8 @@ def as_range_reader(file: io.IOBase | IO[bytes]) -> RangeReader:
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 _M_ARENA_MAX = -8
+FEW_THREADS = 8
+"""A pool of this size leaves the memory allocator alone, so it does not slow down the other threads of a rank."""
 
 
 class TransferPool:
@@ -103,9 +105,9 @@ class TransferPool:
     """
 
     def __init__(self, concurrency: int) -> None:
-        # glibc would give each thread an arena, and each arena would retain freed parts.
-        with suppress(AttributeError, TypeError):  # The plugin also runs on macOS and Windows.
-            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
+        if concurrency > FEW_THREADS:  # glibc would give each thread an arena, and each arena would retain freed parts.
+            with suppress(AttributeError, TypeError):  # The plugin also runs on macOS and Windows.
+                ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
         self._concurrency = concurrency
         self._threads = ThreadPoolExecutor(concurrency, "transfer")
         self._lock = threading.RLock()  # The garbage collector can close a generator while the lock is held.

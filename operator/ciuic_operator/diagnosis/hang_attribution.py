@@ -30,8 +30,8 @@ MODULE_CALL_PATH = "nn/modules/module.py:"
 FRAMEWORK_PATHS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")
 CPU_GROUP_PREFIX = "gloo:"
 """Process groups with this name prefix run collectives on the CPU, so a blocked call is visible in the stack trace."""
-DOWNLOAD_MODULE = "ciuic_trainer/data/remote_files.py"
-"""A stack frame in this module means that the rank is waiting for its agent to download a file from S3."""
+DOWNLOAD_MODULE = "ciuic_trainer/storage.py"
+"""A stack frame in this module means that the rank is waiting for the store."""
 RENDEZVOUS_FRAME = "ciuic_trainer/rank_setup.py", "join_process_group"
 """Ranks of the built-in trainer wait for the rendezvous in this file and function."""
 STANDARD_LIBRARY_FRAME = re.compile(r"(lib(64)?/)?python3\.\d+/(?!(site|dist)-packages/)")

@@ -4,8 +4,6 @@ import shutil
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-from ciuic_agent.data.cache import ShardCache
-from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.train.jobs import SHORT_RUN, STEPS, training
 from tests.support.processes.ranks import job
@@ -21,19 +19,12 @@ def test_s3_and_local_data_give_the_same_losses(
     tokens = tmp_path / "tokens"
     tokenize([data.parent / "manual.txt"], tokens, Options(held_out_every=10, shard_tokens=500))
     shutil.copytree(tokens, s3.bucket_path / "tokens")
-    disk = ShardCache(
-        tmp_path / "disk",
-        limit_bytes=CACHE_BYTES,
-        min_free_fraction=0.0,
-    )
     losses: list[dict[int, float]] = []
     for path in (str(tokens), "s3://checkpoints/tokens"):
         directory = tmp_path / str(len(losses))
-        (directory / "data").mkdir(parents=True)
-        DataRequestServer(s3.config(), disk).serve_directory(directory / "data")
         fields = training(data, **SHORT_RUN | {"eval": {"everySteps": STEPS, "batches": 1}}) | {"data": {"path": path}}
         with job(context, directory, fields) as running:
-            attempt = running.start(1, data_dir=directory / "data")
+            attempt = running.start(1, store=s3.rank_store(), cache_bytes=CACHE_BYTES)
             assert attempt.wait() == (0, 0), attempt.outputs()
             losses.append(attempt.losses() | attempt.evaluations())
     assert losses[0] == losses[1]

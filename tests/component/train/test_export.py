@@ -30,7 +30,7 @@ from ciuic_trainer.export.source_tensors import Weight
 from ciuic_trainer.export.writer import write_model
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles
-from ciuic_trainer.pretrained.folders import LocalFolder
+from ciuic_trainer.storage import LocalFolder
 from tests.support import environments
 from tests.support.processes.ranks import single_rank_env
 from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, full_tensor, shard

@@ -9,15 +9,15 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from tokenizers import Tokenizer
 
 from ciuic import progress
 from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
-from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.agent_config import CACHE_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store import __main__ as checkpoints
 from ciuic_trainer.commands.tokenize import Options, tokenize
@@ -97,10 +97,7 @@ def train_with_plain_loop(
 
 
 def start(running: Job, number: int, store: StoreConfig, **options: Any) -> Attempt:
-    requests = running.directory / f"requests-{number}"
-    requests.mkdir(parents=True)
-    DataRequestServer(store, None).serve_directory(requests)
-    return running.start(number, data_dir=requests, has_store=True, **options)
+    return running.start(number, store=msgspec.json.encode(store).decode(), **options)
 
 
 @pytest.fixture(scope="module")
@@ -179,7 +176,9 @@ def test_new_pod_resumes_with_the_tokens_in_the_store(finished: tuple[Job, Attem
     assert resumed.losses() == {3: first.losses()[3]}
 
 
-def open_data(directory: Path, data: dict[str, Any], model: Path | None = None) -> tuple[str, str, int]:
+def open_data(
+    directory: Path, data: dict[str, Any], model: Path | None = None, store: str | None = None
+) -> tuple[str, str, int]:
     """Open a job's data on one rank. Return the log or error, the dataset's digest and the number of heartbeats."""
     from dataclasses import replace
 
@@ -189,7 +188,8 @@ def open_data(directory: Path, data: dict[str, Any], model: Path | None = None) 
     from ciuic_trainer.preparation.job_data import JobData
 
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
-    env = replace(single_rank_env(directory), dataset_dir=directory / "datasets", data_dir=directory / "requests")
+    env = replace(single_rank_env(directory), dataset_dir=directory / "datasets", store=store)
+    os.environ |= S3Server.environment() | {CACHE_ENV: str(directory / "cache")}
     phases: list[Phase] = []
     lines: list[str] = []
 
@@ -238,9 +238,10 @@ def test_raw_data_is_tokenized_again_only_after_a_change(
     (s3.bucket_path / "raw").mkdir()
     for name in ("train-0.jsonl.gz", "train-1.jsonl.gz", "test.jsonl.gz"):
         (s3.bucket_path / "raw" / name).write_bytes(gzip.compress((LINES * 5).encode()))
-    (tmp_path / "requests").mkdir()
-    DataRequestServer(s3.config(), None).serve_directory(tmp_path / "requests")
-    assert call(context, open_data, tmp_path, data | {"path": "s3://checkpoints/raw/train-*"})[1] == digest
+    assert (
+        call(context, open_data, tmp_path, data | {"path": "s3://checkpoints/raw/train-*"}, None, s3.rank_store())[1]
+        == digest
+    )
 
     (tmp_path / "chat.jsonl").write_text(LINES + "{")
     assert call(context, open_data, tmp_path, data)[0].startswith(
@@ -295,11 +296,9 @@ def test_data_that_was_tokenized_in_advance_must_fit_the_model(
     (tmp_path / "text.txt").write_text(LINES)
     tokenize([tmp_path / "chat.jsonl"], tmp_path / "chat", Options(tokenizer=instruct))
     tokenize([tmp_path / "text.txt"], s3.bucket_path / "bytes", Options(vocabulary=257))
-    (tmp_path / "requests").mkdir()
-    DataRequestServer(s3.config(), None).serve_directory(tmp_path / "requests")
 
     def open_path(path: object) -> str:
-        return str(call(context, open_data, tmp_path, {"path": str(path)}, base)[0])
+        return str(call(context, open_data, tmp_path, {"path": str(path)}, base, s3.rank_store())[0])
 
     assert open_path(tmp_path / "chat") == "the export gets the tokenizer of the data"
     for path in (s3.bucket_path / "bytes", "s3://checkpoints/bytes"):

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from ciuic.ipc.progress import Phase, ProgressReader
-from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.jobs import LIKE_V2_LITE, MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
@@ -100,13 +99,10 @@ def test_training_starts_from_pretrained_weights(
     call(context, save_pretrained, directory, model)
     sizes = [file.stat().st_size for file in directory.glob("*.safetensors")]
     assert len(sizes) > 1
-    downloads = tmp_path / "downloads"
-    downloads.mkdir()
-    DataRequestServer(s3.config(), None).serve_directory(downloads)
     path = str(directory) if storage == "directory" else "s3://checkpoints/models/tiny"
     fields = training(data, model={"pretrained": path}, **SHORT_RUN | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:
-        attempt = running.start(1, patch=partial(inspect_weight_loading, directory), data_dir=downloads)
+        attempt = running.start(1, patch=partial(inspect_weight_loading, directory), store=s3.rank_store())
         assert attempt.wait() == (0, 0), attempt.outputs()
         assert "\nSAME\n" in attempt.output(0), attempt.outputs()
         for rank in (0, 1):
@@ -116,7 +112,7 @@ def test_training_starts_from_pretrained_weights(
         assert Phase.RESTORE in durations, "loading weights gets the restore timeout"
         for file in directory.glob("*.safetensors"):
             file.unlink()
-        resumed = running.start(2, restore=running.newest(), data_dir=downloads)
+        resumed = running.start(2, restore=running.newest(), store=s3.rank_store())
         assert resumed.wait() == (0, 0), f"a restored rank does not need the pretrained weights\n{resumed.outputs()}"
 
 

@@ -15,7 +15,6 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from ciuic.errors import ConfigurationError
-from ciuic_agent.data.request_server import DataRequestServer
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
@@ -92,9 +91,7 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
     save_like_deepseek_v3(published, dequantized)
     shutil.copytree(published, moved)
     (moved / "tokenizer_config.json").write_text('{"chat_template": "second"}')
-    downloads, exported = tmp_path / "downloads", s3.bucket_path / "exported"
-    downloads.mkdir()
-    DataRequestServer(s3.config(), None).serve_directory(downloads)
+    exported = s3.bucket_path / "exported"
     settings = {
         "model": {"pretrained": "org/tiny"},
         "expertParallel": 2,
@@ -103,7 +100,7 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
     fields = training(data, **SHORT_RUN | settings | {"steps": 2})
     with serve_mirror("org/tiny") as mirror, job(context, tmp_path, fields, memory_every=1) as running:
         commit = mirror.publish(published)
-        first = running.start(1, patch=partial(use_mirror, mirror.url, tmp_path / "cache"), data_dir=downloads)
+        first = running.start(1, patch=partial(use_mirror, mirror.url, tmp_path / "cache"), store=s3.rank_store())
         assert first.wait() == (0, 0), first.outputs()
         assert mirror.requests.count(f"GET /org/tiny/resolve/{commit}/model.safetensors") == 1
         weights = load_file(exported / "model.safetensors")
@@ -111,7 +108,7 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
         mirror.publish(moved)
         mirror.requests.clear()
         new_pod = partial(use_mirror, mirror.url, tmp_path / "empty-cache")
-        second = running.start(2, restore=CheckpointId(1, 1), patch=new_pod, data_dir=downloads)
+        second = running.start(2, restore=CheckpointId(1, 1), patch=new_pod, store=s3.rank_store())
         assert second.wait() == (0, 0), second.outputs()
         assert [request for request in mirror.requests if commit not in request] == []
 

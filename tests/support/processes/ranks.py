@@ -23,9 +23,11 @@ from ciuic.ipc.progress import Progress, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from ciuic_api.training.spec import Training
+from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.support.processes.api_server import free_ports
+from tests.support.processes.s3_server import S3Server
 
 STALL_TIMEOUT_SECONDS = 600.0
 """A wait fails if no rank makes progress for this long."""
@@ -180,6 +182,7 @@ class Job:
             }
             envs.append(RankEnv(**fields | env))
             environ = envs[-1].to_environ() | {JSON_LOG_DIR: str(directory), "OMP_NUM_THREADS": "1"}
+            environ[CACHE_ENV] = str(self.directory / "cache")
             arguments = (environ, directory / f"output-{rank}", patch or self.patch)
             processes.append(self.context.Process(target=run_rank, args=arguments))
             processes[-1].start()
@@ -222,7 +225,7 @@ def run_rank(environ: dict[str, str], output: Path, patch: Patch | None) -> None
     descriptor = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
-    os.environ |= environ
+    os.environ |= environ | S3Server.environment()
     if patch is not None:
         patch()
     from ciuic_trainer.__main__ import main

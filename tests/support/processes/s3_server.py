@@ -8,6 +8,8 @@ import subprocess
 import time
 from pathlib import Path
 
+import msgspec
+
 from ciuic_api.wire.agent_config import StoreConfig
 from tests.support.processes.api_server import binary, free_ports
 
@@ -38,6 +40,10 @@ class S3Server:
         }
         return StoreConfig(**(fields | changes))  # type: ignore[arg-type]
 
+    def rank_store(self) -> str:
+        """Return the value of `RankEnv.store` for a job whose store is this server."""
+        return msgspec.json.encode(self.config()).decode()
+
     def find_files(self, pattern: str) -> list[Path]:
         """Return the bucket's files that match a pattern at any depth.
 
@@ -46,7 +52,8 @@ class S3Server:
         names = glob.glob(f"**/{pattern}", root_dir=self.bucket_path, recursive=True)  # noqa: PTH207
         return [self.bucket_path / name for name in names]
 
-    def environment(self) -> dict[str, str]:
+    @staticmethod
+    def environment() -> dict[str, str]:
         return {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
 
     def start(self) -> None:

@@ -184,21 +184,6 @@ def train(control: str, size_bytes: str = "65536") -> None:
             save(step, persist)
 
 
-def data(url: str, size_bytes: str, crc32: str) -> None:
-    """Request a token file from the agent and wait for it."""
-    from ciuic.ipc.rank_env import RankEnv
-    from ciuic_store import data_requests
-
-    directory = RankEnv.from_environ(os.environ).data_dir
-    assert directory is not None
-    file = data_requests.DataFile(name="tokens", url=url, size_bytes=int(size_bytes), crc32=int(crc32))
-    data_requests.request_files(directory, "0", [file])
-    while not (directory / "tokens").exists():
-        time.sleep(TICK_SECONDS)
-    keys = [name for name in os.environ if name.startswith("AWS_") and "KEY" in name]
-    print(f"received {len((directory / 'tokens').read_bytes())} bytes and keys {keys}", flush=True)
-
-
 def diverge() -> None:
     """Request a rollback that skips the next 16 samples, then exit."""
     from ciuic.ipc.messages import RankWarning, RollbackRequested, Sender
@@ -338,7 +323,6 @@ MODES: dict[str, Callable[..., None]] = {
     "diverge": diverge,
     "report-corruption": report_corruption,
     "train": train,
-    "data": data,
     "log": log,
     "log-and-wait": log_and_wait,
     "load": load,

@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
+from ciuic.ipc import rank_env
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId
 from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.agent_config import STORE_KEYS, STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config
 
@@ -34,6 +35,17 @@ def test_only_store_credentials_are_hidden_from_ranks(tmp_path: Path, hidden: tu
     inherited = {name: value for name, value in environ.items() if name in CONTAINER_ENV}
     assert inherited == {name: value for name, value in CONTAINER_ENV.items() if name not in hidden}
     assert "CIUIC_AGENT_CONFIG" not in environ
+
+
+@pytest.mark.parametrize("is_built_in", [True, False])
+def test_only_the_trainer_learns_where_the_store_and_its_keys_are(tmp_path: Path, is_built_in: bool) -> None:
+    store = StoreConfig(bucket="b", prefix="p")
+    kind: dict[str, Any] = {"training": {}, "command": ()} if is_built_in else {"training": None, "command": ("train",)}
+    config = agent_config(store=store, hidden_variables=STORE_KEYS, **kind)
+    launcher = Launcher(config, CONTAINER_ENV | {STORE_KEYS_ENV: "/keys"}, tmp_path, tmp_path / "scratch")
+    environ = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="host:1"))[0].environ
+    assert (STORE_KEYS_ENV in environ) == (rank_env.STORE in environ) == is_built_in
+    assert not environ.keys() & set(STORE_KEYS)
 
 
 @pytest.mark.parametrize(("restored", "expected"), [("", ()), ("/output/a b", ("--resume", "/output/a b"))])

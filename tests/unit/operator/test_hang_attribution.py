@@ -319,7 +319,7 @@ def test_sampled_forward_pass_does_not_make_a_rank_suspect() -> None:
 
 
 def test_download_module_exists_in_the_trainer() -> None:
-    assert "def wait_for_download(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()
+    assert "def wait_for(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()
 
 
 def test_suspect_in_the_standard_library_is_described_with_its_caller() -> None:

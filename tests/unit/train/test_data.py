@@ -14,7 +14,6 @@ from ciuic.errors import ConfigurationError
 from ciuic.ipc import progress
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from ciuic_trainer.data import sources
 from ciuic_trainer.data.dataset import (
     DTYPE,
     FORMAT,
@@ -72,23 +71,6 @@ def test_shards_decode_to_the_original_text(directory: Path) -> None:
             tokenizer.decode(part[:-1].tolist()) for part in np.split(tokens, np.flatnonzero(tokens == 0) + 1)[:-1]
         ]
         assert texts == [text for n, text in enumerate(documents) if (n % 10 == 9) == (split == Split.HELD_OUT)]
-
-
-def test_evicted_shard_is_awaited_again(directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The agent can evict a shard between the existence check and the mapping."""
-    for file in directory.iterdir():
-        (tmp_path / f"0-{file.name}").symlink_to(file)
-    map_shard, pending_errors = sources._map_shard, [FileNotFoundError()]
-
-    def mapped(path: Path) -> Tokens:
-        if pending_errors:
-            raise pending_errors.pop()
-        return map_shard(path)
-
-    monkeypatch.setattr(sources, "_map_shard", mapped)
-    files = sources.RemoteFiles("s3://tokens", read_manifest(directory), 0, tmp_path, "0")
-    shard = files.manifest.shards[0]
-    assert len(files.tokens(shard)) == shard.tokens and not pending_errors
 
 
 def test_samples_follow_each_other_within_a_shard(directory: Path) -> None:
@@ -163,7 +145,7 @@ class FakeRemoteFiles:
         self.expected: set[str] = set()
 
     def tokens(self, shard: Shard) -> Tokens:
-        assert shard.file in self.expected, "the rank would wait forever"
+        assert shard.file in self.expected, "the rank would wait for a download"
         return np.full(shard.tokens, int(shard.file), np.uint32)
 
     def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:

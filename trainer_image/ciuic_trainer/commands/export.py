@@ -47,7 +47,7 @@ from ciuic_trainer.export.source_tensors import STORED_DTYPES, Weight
 from ciuic_trainer.export.writer import write_model
 from ciuic_trainer.model.trainable import compute_source_digest
 from ciuic_trainer.model.weight_files import WeightFiles
-from ciuic_trainer.pretrained.folders import LocalFolder
+from ciuic_trainer.storage import LocalFolder
 
 
 def read_run_metadata(run: CheckpointRepository, manifest: Manifest) -> RunMetadata:

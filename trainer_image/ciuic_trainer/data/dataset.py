@@ -224,7 +224,7 @@ class TokenSplit:
         return bisect.bisect_right(self._ends, sample)
 
     def prefetch(self, indices: Sequence[int]) -> None:
-        """Request the shards that are read next, most urgent first. Only requested shards are downloaded and can be read."""
+        """Request the shards that are read next, most urgent first."""
         requested = [self._shards[index] for index in indices]
         for source in self._sources:
             source.prefetch(self._split, [entry.shard for entry in requested if entry.files is source])

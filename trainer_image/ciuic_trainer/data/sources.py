@@ -1,20 +1,24 @@
-"""Opens token datasets from a directory in the pod, or from S3 through the agent's disk cache."""
+"""Opens token datasets from a directory in the pod, or from S3 through the node's disk cache."""
 
 import os
+import threading
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 import numpy as np
 
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import Model
-from ciuic_store import data_requests
-from ciuic_store.data_requests import DataFile
+from ciuic_api.wire.agent_config import CACHE_ENV
+from ciuic_store.backends.base import PART_BYTES, StoreError
+from ciuic_trainer.storage import S3_SCHEME, RemoteFolder, open_remote_folder
 
-from . import remote_files
+from .cache import RESERVATION_SECONDS, RemoteShard, ShardCache
 from .dataset import DTYPE, MANIFEST, Manifest, Shard, Split, TokenFiles, Tokens, parse_manifest, read_manifest
 
 FIELD = "training.data.path"
@@ -54,18 +58,18 @@ def compute_data_digest(sources: Sequence[TokenFiles]) -> str:
     return " ".join(files.manifest.digest() for files in sources)
 
 
-def open_dataset(path: str, source_index: int, env: RankEnv) -> TokenFiles | None:
+def open_dataset(path: str, env: RankEnv) -> TokenFiles | None:
     """Open a tokenized dataset, or return None if `path` has no manifest. Raises ConfigurationError."""
-    if not path.startswith(remote_files.S3):
+    if not path.startswith(S3_SCHEME):
         return LocalFiles(Path(path)) if os.path.exists(Path(path, MANIFEST)) else None  # noqa: PTH110 - never raises
-    url, directory = path.rstrip("/"), remote_files.require_download_dir(env, FIELD, path)
-    requester = f"{env.local_rank}-{source_index}"
-    request = DataFile(name=f"{source_index}-{MANIFEST}", url=f"{url}/{MANIFEST}", optional=True)
-    data_requests.request_files(directory, requester, [request])
-    content = remote_files.wait_for_download(directory, request.name, f"{FIELD}: {request.url}").read_bytes()
-    return (
-        RemoteFiles(url, parse_manifest(content, request.url), source_index, directory, requester) if content else None
-    )
+    folder = open_remote_folder(path, env, FIELD)
+    content = folder.read_optional(MANIFEST)
+    if not content:
+        return None
+    if CACHE_ENV not in os.environ:
+        raise ConfigurationError(f"{FIELD}: {path} needs a cache on the node's disk; set spec.cache")
+    cache = ShardCache(Path(os.environ[CACHE_ENV], "ciuic-tokens"), env.cache_bytes)
+    return RemoteFiles(folder, parse_manifest(content, f"{folder.url}/{MANIFEST}"), cache)
 
 
 class LocalFiles:
@@ -102,47 +106,57 @@ class LocalFiles:
 
 
 class RemoteFiles:
-    """Reads token shards that the agent downloads from S3 and verifies."""
+    """Reads token shards from S3. A background thread downloads the announced ones into the cache."""
 
-    def __init__(self, url: str, manifest: Manifest, source_index: int, directory: Path, requester: str) -> None:
-        self.name = url
+    def __init__(self, folder: RemoteFolder, manifest: Manifest, cache: ShardCache) -> None:
+        self.name = folder.url
         self.manifest = manifest
-        self._source_index = source_index
-        """The source index prefixes local file names, because different sources use the same names."""
-        self._directory = directory
-        self._requester = requester
+        self._folder = folder
+        self._cache = cache
+        self._shards = {shard.file: self._locate(shard) for shard in manifest.all_files()}
         self._expected: dict[Split, tuple[str, ...]] = {}
+        """This is replaced as a whole, because the thread reads it."""
         self._tokens: dict[str, Tokens] = {}
+        self._expectation_changed = threading.Event()
+        threading.Thread(target=self._prefetch_forever, name="token prefetch", daemon=True).start()
 
     def tokens(self, shard: Shard) -> Tokens:
-        while shard.file not in self._tokens:
-            # The file is missing if the agent has just evicted it. The agent then downloads it again.
-            with suppress(FileNotFoundError), data_requests.mark_awaited(self._directory, self._local_name(shard.file)):
-                self._tokens[shard.file] = _map_shard(self._wait_for_file(shard.file))
+        if shard.file not in self._tokens:
+            try:
+                with self._folder.wait_for(partial(self._cache.open, self._shards[shard.file])) as file:
+                    self._tokens[shard.file] = _map_shard(file)
+            except OSError as error:
+                raise ConfigurationError(
+                    f"spec.cache cannot be used: {error}; check the permissions of the volume"
+                ) from error
         return self._tokens[shard.file]
 
     def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
         files = tuple(shard.file for shard in shards)
-        if files == self._expected.get(split):
-            return
-        self._expected[split] = files
-        requests = [
-            DataFile(
-                name=self._local_name(shard.file),
-                url=f"{self.name}/{shard.file}",
-                size_bytes=4 * shard.tokens,
-                crc32=shard.crc32,
-            )
-            for shard in shards
-        ]
-        data_requests.request_files(self._directory, f"{self._requester}-{split}", requests)
-        self._tokens = _drop_unneeded(self._tokens, self._expected)
+        if files != self._expected.get(split):
+            self._expected = self._expected | {split: files}
+            self._tokens = _drop_unneeded(self._tokens, self._expected)
+            self._expectation_changed.set()
 
-    def _local_name(self, file: str) -> str:
-        return f"{self._source_index}-{file}"
+    def _locate(self, shard: Shard) -> RemoteShard:
+        key, size_bytes = self._folder.prefix + shard.file, 4 * shard.tokens
 
-    def _wait_for_file(self, file: str) -> Path:
-        return remote_files.wait_for_download(self._directory, self._local_name(file), f"{FIELD}: {self.name}/{file}")
+        def download() -> Iterator[bytes]:
+            starts = range(0, size_bytes, PART_BYTES)
+            parts = [(key, range(start, min(start + PART_BYTES, size_bytes))) for start in starts]
+            return self._folder.store.read_ranges(parts, lambda: True)
+
+        return RemoteShard(f"{self.name}/{shard.file}", size_bytes, shard.crc32, download)
+
+    def _prefetch_forever(self) -> None:
+        while True:
+            self._expectation_changed.clear()
+            shards = [self._shards[file] for files in self._expected.values() for file in files]
+            self._cache.reserve(shards)
+            with suppress(StoreError, OSError):  # `tokens` reports the error if it lasts until the shard is read.
+                if self._cache.prefetch_next(shards):
+                    continue
+            self._expectation_changed.wait(RESERVATION_SECONDS / 6)
 
 
 def _drop_unneeded(tokens: dict[str, Tokens], expected: Mapping[Split, tuple[str, ...]]) -> dict[str, Tokens]:
@@ -159,9 +173,9 @@ def _require_size(path: Path, shard: Shard) -> None:
         raise _mismatch_error(path, f"{size_bytes} bytes, expected {4 * shard.tokens}")
 
 
-def _map_shard(path: Path) -> Tokens:
+def _map_shard(file: Path | BinaryIO) -> Tokens:
     """Memory-map a shard as a plain ndarray, which is ten times faster to slice than np.memmap."""
-    return np.asarray(np.memmap(path, dtype=DTYPE, mode="r"))
+    return np.asarray(np.memmap(file, dtype=DTYPE, mode="r"))
 
 
 def _map_and_verify(path: Path, shard: Shard) -> Tokens:

@@ -8,7 +8,7 @@ from safetensors.torch import save_file
 
 from ciuic_api.training.spec import ExportDtype, Lora
 from ciuic_trainer.model.trainable import build_peft_config, find_adapted_layer, name_adapter_parameters
-from ciuic_trainer.pretrained.folders import Folder
+from ciuic_trainer.storage import Folder
 
 from .description import DTYPES, Description, encode_json
 from .source_tensors import Weight

@@ -20,8 +20,8 @@ from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.model.pretrained_config import read_stored_config
 from ciuic_trainer.preparation.job_data import JobData
-from ciuic_trainer.pretrained.folders import Folder, open_folder
 from ciuic_trainer.pretrained.source import Pretrained
+from ciuic_trainer.storage import Folder, open_folder
 
 from .adapters import merge_adapters, write_adapters
 from .description import Description, describe_model, encode_json, require_dtype

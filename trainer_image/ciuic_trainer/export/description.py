@@ -31,8 +31,8 @@ from ciuic_trainer.model.pretrained_config import (
     read_stored_config,
 )
 from ciuic_trainer.model.weight_files import INDEX
-from ciuic_trainer.pretrained.folders import LocalFolder, ReadableFolder
 from ciuic_trainer.pretrained.model_files import read_model_files
+from ciuic_trainer.storage import Folder, LocalFolder
 
 GENERATION_CONFIG = "generation_config.json"
 DTYPES = {ExportDtype.BF16: "bfloat16", ExportDtype.FP16: "float16", ExportDtype.FP32: "float32"}
@@ -93,7 +93,7 @@ class Description:
     def remove_tokenizer(self) -> None:
         self.files = {name: content for name, content in self.files.items() if name not in TOKENIZER_FILES}
 
-    def use_data_tokenizer(self, folder: ReadableFolder, end_token: int) -> bool:
+    def use_data_tokenizer(self, folder: Folder, end_token: int) -> bool:
         """Use the tokenizer files and chat template in a dataset's folder. Return False if it has no tokenizer."""
         names = [name for name in folder.list_files() if name in TOKENIZER_FILES]
         files = dict(zip(names, folder.read(names), strict=True))

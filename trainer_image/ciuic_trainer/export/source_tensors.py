@@ -14,10 +14,10 @@ import torch
 
 from ciuic import progress
 from ciuic.errors import ConfigurationError
-from ciuic_store.data_requests import ObjectRange
 from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.pretrained import FP4_BLOCK, FP4_MAGNITUDES, list_scale_names, unpack_fp4
 from ciuic_trainer.model.weight_files import FIELD, WeightFiles, read_headers
+from ciuic_trainer.storage import ObjectRange
 
 from .description import Description
 

@@ -24,7 +24,7 @@ import torch.distributed
 from safetensors.torch import save_file
 
 from ciuic_trainer.model.weight_files import CONFIG, INDEX, SINGLE_FILE, WeightFiles
-from ciuic_trainer.pretrained.folders import Folder
+from ciuic_trainer.storage import Folder
 
 from .description import Description, encode_json
 from .source_tensors import Entry, Tensors, Weight, list_entries

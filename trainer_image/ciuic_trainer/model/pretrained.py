@@ -12,7 +12,7 @@ import torch
 
 from ciuic.engine.adapter import full_shape, local_partition, partition_range
 from ciuic.errors import ConfigurationError
-from ciuic_store.data_requests import ObjectRange
+from ciuic_trainer.storage import ObjectRange
 
 from .hf_names import FileTensor, Shape, map_source_tensors
 from .weight_files import FIELD, WeightFiles, read_headers

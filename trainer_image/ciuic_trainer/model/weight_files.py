@@ -1,4 +1,4 @@
-"""Reads pretrained safetensors files from a directory in the pod, or from S3 through the agent.
+"""Reads pretrained safetensors files from a directory in the pod, or from S3.
 
 From S3, each rank requests only the byte ranges of its partitions, in batches, so the job downloads the model once in total.
 """
@@ -10,17 +10,13 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from ciuic.errors import ConfigurationError
-from ciuic_store import data_requests
-from ciuic_store.data_requests import DataFile, ObjectRange
-from ciuic_trainer.data import remote_files
+from ciuic_trainer.storage import ObjectRange, RemoteFolder
 
 FIELD = "training.model.pretrained"
 CONFIG, INDEX, SINGLE_FILE = "config.json", "model.safetensors.index.json", "model.safetensors"
 LENGTH_BYTES = 8
 """A safetensors file starts with its header length, encoded in this many bytes."""
 BATCH_BYTES = 32 * 1024**2
-PREFETCH_BATCHES = 2
-"""At most this many batches of weights are downloading or waiting on disk at a time."""
 
 
 class WeightFiles(Protocol):
@@ -65,25 +61,15 @@ class LocalWeightFiles:
 
 
 class RemoteWeightFiles:
-    def __init__(self, url: str, names: list[str], directory: Path, requester: str) -> None:
-        self.name = url
+    def __init__(self, folder: RemoteFolder, names: list[str]) -> None:
+        self.name = folder.url
         self.names = names
-        self._directory = directory
-        self._requester = requester
-        self._batches = 0
+        self._folder = folder
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
-        batches = []
         for batch in split_batches(pieces, BATCH_BYTES):
-            self._batches += 1
-            batches.append(DataFile(name=f"{self._requester}-{self._batches}", url=self.name, pieces=tuple(batch)))
-        for number, file in enumerate(batches):
-            data_requests.request_files(self._directory, self._requester, batches[number : number + PREFETCH_BATCHES])
-            data = memoryview(bytearray(remote_files.wait_for_download(self._directory, file.name, FIELD).read_bytes()))
-            for piece in file.pieces:
-                yield data[: piece.size_bytes]
-                data = data[piece.size_bytes :]
-        data_requests.request_files(self._directory, self._requester, ())
+            for content in self._folder.read_ranges(batch):
+                yield memoryview(bytearray(content))
 
 
 def split_batches(pieces: Sequence[ObjectRange], limit_bytes: int) -> Iterator[list[ObjectRange]]:

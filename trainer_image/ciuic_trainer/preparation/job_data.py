@@ -25,11 +25,10 @@ from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import RAW_DATA_FIELDS, OnInvalid, Source, Training
-from ciuic_store.data_requests import RUN_SCHEME, DataFile, Operation
-from ciuic_trainer.data import remote_files
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
 from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
 from ciuic_trainer.pretrained.source import open_tokenizer
+from ciuic_trainer.storage import RUN_SCHEME, S3_SCHEME, RemoteFolder, open_folder, open_remote_folder
 
 from .builder import BuildOptions, build_dataset, write_manifest
 from .encoder import Encoder, list_tokenizer_files
@@ -41,7 +40,7 @@ from .raw_files import RawFile, find_local_files, find_remote_files
 REPORT_SECONDS = 30.0
 HASH_BLOCK_BYTES = 16 * 1024**2
 TRANSFER_FILES = 8
-"""This many files are requested from the agent at a time."""
+"""This many files of a dataset are downloaded at a time."""
 MIN_SHARED_TOKENS = 0.9
 """Two tokenizers are the same if this fraction of the tokens has equal IDs. Variants of a model differ in special tokens."""
 _STAMP = ".stamp"
@@ -58,9 +57,6 @@ class _Stamp(msgspec.Struct, frozen=True):
 
 class JobData:
     """Holds the datasets of a job. All ranks must construct it together."""
-
-    _FIRST_INDEX = 0
-    """The number of the first source in the names of downloaded files."""
 
     def __init__(
         self,
@@ -85,10 +81,7 @@ class JobData:
         """A description of the skipped records, for each source that has some."""
         sources = training.data.all_sources()
         with progress.phase(Phase.DATA):
-            opened = [
-                None if source.is_on_hub() else open_dataset(source.path, self._FIRST_INDEX + index, env)
-                for index, source in enumerate(sources)
-            ]
+            opened = [None if source.is_on_hub() else open_dataset(source.path, env) for source in sources]
             for source, files in zip(sources, opened, strict=True):
                 if files is not None and source.columns is not None:
                     raise ConfigurationError(
@@ -142,10 +135,7 @@ class JobData:
 
     def _read_tokenizer(self, path: str) -> bytes:
         """Return the tokenizer.json of the dataset at `path`, or no bytes if it has none."""
-        if path.startswith(remote_files.S3):
-            request = DataFile(name="", url=f"{path}/{TOKENIZER}", optional=True)
-            return remote_files.run_requests(self._request_dir(path), [request], FIELD)[0]
-        return Path(path, TOKENIZER).read_bytes() if Path(path, TOKENIZER).is_file() else b""
+        return open_folder(path, self._env, FIELD).read_optional(TOKENIZER)
 
     def _require_same_vocabulary(self, path: str, model_file: Path) -> None:
         """Raise ConfigurationError if the dataset at `path` has a tokenizer that is not the one in `model_file`."""
@@ -165,7 +155,7 @@ class JobData:
         env, path = self._env, source.path
         directory = env.dataset_dir / str(index)
         # Without a store, every pod tokenizes for itself, and all start at once.
-        goes_first = env.rank == 0 or not env.has_store
+        goes_first = env.rank == 0 or env.store is None
         for is_my_turn in (goes_first, not goes_first):
             if is_my_turn and env.local_rank == 0:
                 try:
@@ -195,8 +185,8 @@ class JobData:
         parts = [msgspec.json.encode(selection, order="sorted")] if selection else []
         if source.is_on_hub():
             parts.append(path.encode())
-        elif path.startswith(remote_files.S3):
-            files = find_remote_files(path, self._request_dir(path))
+        elif path.startswith(S3_SCHEME):
+            files = find_remote_files(path, self._env)
         else:
             files = find_local_files(path)
         signature = self._hash([*parts, *(f"{file.name} {file.size_bytes} {file.version}".encode() for file in files)])
@@ -209,14 +199,14 @@ class JobData:
         stamp.unlink(missing_ok=True)
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
-        if self._env.has_store and self._download(key, directory):
+        if self._env.store is not None and self._download(key, directory):
             self._log(f"data: downloaded the cached tokens of {path} from the checkpoint store")
         else:
             if source.is_on_hub():
                 commit, files = download_dataset(source, progress.heartbeat)
                 self._log(f"data: {path}, revision {commit}")
             self._tokenize(source, files, directory)
-            if self._env.has_store and self._env.rank == 0:
+            if self._env.store is not None and self._env.rank == 0:
                 self._upload(key, directory)
         partial_stamp = stamp.with_suffix(".partial")
         partial_stamp.write_bytes(msgspec.json.encode(_Stamp(signature, key)))
@@ -253,36 +243,26 @@ class JobData:
 
     def _download(self, key: str, directory: Path) -> bool:
         """Copy a dataset from the store. Return False if the store has no complete copy."""
-        url = _get_store_url(key)
-        names = self._request(DataFile(name="", url=url, operation=Operation.LIST)).decode().splitlines()
+        folder = self._open_copy(key)
+        names = folder.list_files()
         if MANIFEST not in names:
             return False
         for start in range(0, len(names), TRANSFER_FILES):
+            progress.heartbeat()
             batch = names[start : start + TRANSFER_FILES]
-            contents = self._request_all([DataFile(name="", url=f"{url}/{name}") for name in batch])
-            for name, content in zip(batch, contents, strict=True):
+            for name, content in zip(batch, folder.read(batch), strict=True):
                 (directory / Path(name).name).write_bytes(content)
         return True
 
     def _upload(self, key: str, directory: Path) -> None:
         """Copy a dataset to the store. The manifest goes last, because it marks the copy as complete."""
-        uploads = [
-            DataFile(name="", url=f"{_get_store_url(key)}/{file.name}", operation=Operation.UPLOAD, source=str(file))
-            for file in sorted(directory.iterdir(), key=lambda file: file.name == MANIFEST)
-        ]
-        for start in range(0, len(uploads) - 1, TRANSFER_FILES):
-            self._request_all(uploads[:-1][start : start + TRANSFER_FILES])
-        self._request(uploads[-1])
+        folder = self._open_copy(key)
+        for file in sorted(directory.iterdir(), key=lambda file: file.name == MANIFEST):
+            progress.heartbeat()
+            folder.upload(file.name, file)
 
-    def _request(self, file: DataFile) -> bytes:
-        return self._request_all([file])[0]
-
-    def _request_all(self, files: Sequence[DataFile]) -> list[bytes]:
-        progress.heartbeat()
-        return remote_files.run_requests(self._request_dir(files[0].url), files, "the copy in checkpoint.path")
-
-    def _request_dir(self, url: str) -> Path:
-        return remote_files.require_download_dir(self._env, FIELD, url)
+    def _open_copy(self, key: str) -> RemoteFolder:
+        return open_remote_folder(_get_store_url(key), self._env, "the copy in checkpoint.path")
 
     def _require_tokenizer_dir(self) -> Path:
         if self._tokenizer_dir is None:
@@ -315,8 +295,6 @@ class JobData:
 
 
 class _ValidationData(JobData):
-    _FIRST_INDEX = 1000
-
     def _reject_unused_settings(self) -> None:
         """Accept all settings, because they were written for the training data."""
 

@@ -9,17 +9,15 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple
 
-import msgspec
-
 from ciuic.errors import ConfigurationError
-from ciuic_store.data_requests import DataFile, ObjectRange, ObjectSummary, Operation
-from ciuic_trainer.data import remote_files
+from ciuic.ipc.rank_env import RankEnv
+from ciuic_trainer.storage import S3_SCHEME, ObjectRange, RemoteFolder, open_remote_folder
 
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}
 JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 TOKEN_SUFFIXES = (".bin", ".npy")
 SECONDARY_SUFFIXES = (".arrow", ".csv", ".tsv")
-"""In a directory, these files count only if there are no others. They are often metadata, and existing runs ignore them."""
+"""In a directory, these files count only if there are no others. They are often metadata."""
 TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
 TEXT_SUFFIX = ".txt"
 DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, TEXT_SUFFIX, *TOKEN_SUFFIXES)
@@ -63,18 +61,17 @@ def find_local_files(path: str) -> list[RawFile]:
     return _require_files(path, _drop_secondary_files(found) if Path(path).is_dir() else found)
 
 
-def find_remote_files(url: str, request_dir: Path) -> list[RawFile]:
+def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
     """List an S3 object, the data files below a prefix, or the objects that match a pattern. Raises ConfigurationError."""
     url = url.rstrip("/")
-    bucket = url.removeprefix(remote_files.S3).partition("/")[0]
-    request = DataFile(name="", url=_WILDCARD.split(url)[0], operation=Operation.DESCRIBE)
-    (listing,) = remote_files.run_requests(request_dir, [request], url)
+    bucket_name, _, pattern = url.removeprefix(S3_SCHEME).partition("/")
+    bucket = open_remote_folder(S3_SCHEME + bucket_name, env, url)
     found = []
-    for entry in msgspec.json.decode(listing, type=list[ObjectSummary]):
-        name = f"{remote_files.S3}{bucket}/{entry.key}"
+    for entry in bucket.list_objects(_WILDCARD.split(pattern)[0]):
+        name = f"{bucket.url}/{entry.key}"
         matches = name == url or (fnmatchcase(name, url) and ("**" in url or name.count("/") == url.count("/")))
         if matches or (name.startswith(f"{url}/") and _is_data_file(name.removeprefix(f"{url}/"))):
-            opener = partial(_open_remote, name, entry.size_bytes, request_dir)
+            opener = partial(_open_remote, bucket, entry.key, entry.size_bytes)
             found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
     return _require_files(url, found if _WILDCARD.search(url) else _drop_secondary_files(found))
 
@@ -100,17 +97,17 @@ def _open_local(path: str) -> IO[bytes]:
     return Path(path).open("rb")
 
 
-def _open_remote(url: str, size_bytes: int, request_dir: Path) -> IO[bytes]:
-    return io.BufferedReader(_RemoteStream(url, size_bytes, request_dir), REMOTE_BLOCK_BYTES)
+def _open_remote(folder: RemoteFolder, name: str, size_bytes: int) -> IO[bytes]:
+    return io.BufferedReader(_RemoteStream(folder, name, size_bytes), REMOTE_BLOCK_BYTES)
 
 
 class _RemoteStream(io.RawIOBase):
-    """Reads byte ranges of an S3 object through the agent, so that a large file needs no disk space."""
+    """Reads byte ranges of an S3 object, so that a large file needs no disk space."""
 
-    def __init__(self, url: str, size_bytes: int, request_dir: Path) -> None:
-        self._url = url
+    def __init__(self, folder: RemoteFolder, name: str, size_bytes: int) -> None:
+        self._folder = folder
+        self._name = name
         self._size_bytes = size_bytes
-        self._request_dir = request_dir
         self._position = 0
 
     def readable(self) -> bool:
@@ -130,9 +127,7 @@ class _RemoteStream(io.RawIOBase):
         end = min(self._position + min(len(buffer), REMOTE_BLOCK_BYTES), self._size_bytes)
         if end <= self._position:
             return 0
-        parent, _, name = self._url.rpartition("/")
-        request = DataFile(name="", url=parent, pieces=(ObjectRange(name, self._position, end),))
-        (data,) = remote_files.run_requests(self._request_dir, [request], self._url)
+        (data,) = self._folder.read_ranges([ObjectRange(self._name, self._position, end)])
         buffer[: len(data)] = data
         self._position = end
         return len(data)

@@ -6,8 +6,7 @@ from pathlib import Path
 
 from ciuic.errors import ConfigurationError
 from ciuic_trainer.model.weight_files import CONFIG, FIELD
-
-from .folders import ReadableFolder
+from ciuic_trainer.storage import Folder
 
 PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken", "*.jinja", "*.py", "LICENSE*", "NOTICE*")
 IGNORED_PATTERNS = (
@@ -26,13 +25,13 @@ def is_model_file(name: str) -> bool:
     return not is_ignored and any(fnmatchcase(name, pattern) for pattern in PATTERNS)
 
 
-def read_model_files(folder: ReadableFolder) -> dict[str, bytes]:
+def read_model_files(folder: Folder) -> dict[str, bytes]:
     """Return the content of a model's small files by relative path."""
     names = list(filter(is_model_file, folder.list_files()))
     return dict(zip(names, folder.read(names), strict=True))
 
 
-def copy_model_files(folder: ReadableFolder, directory: Path) -> Path:
+def copy_model_files(folder: Folder, directory: Path) -> Path:
     """Copy a model's small files to `directory` and return it."""
     for name, content in read_model_files(folder).items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)

@@ -14,7 +14,6 @@ import torch.distributed
 from ciuic import progress
 from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_store.data_requests import ObjectRange
 from ciuic_trainer.model.weight_files import (
     BATCH_BYTES,
     FIELD,
@@ -23,6 +22,7 @@ from ciuic_trainer.model.weight_files import (
     list_weight_files,
     split_batches,
 )
+from ciuic_trainer.storage import ObjectRange
 
 from . import hub
 

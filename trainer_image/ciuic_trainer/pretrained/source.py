@@ -18,16 +18,15 @@ from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
-from ciuic_trainer.data import remote_files
 from ciuic_trainer.model.parts import find_experts
 from ciuic_trainer.model.pretrained import BlockSize
 from ciuic_trainer.model.pretrained_config import load_pretrained_config, read_stored_config
 from ciuic_trainer.model.trainable import plan_trainable_parameters
 from ciuic_trainer.model.weight_files import FIELD, LocalWeightFiles, RemoteWeightFiles, WeightFiles, list_weight_files
 from ciuic_trainer.pretrained import hub
-from ciuic_trainer.pretrained.folders import open_folder
 from ciuic_trainer.pretrained.model_files import compute_revision, copy_model_files
 from ciuic_trainer.pretrained.shared_download import open_hub_weights
+from ciuic_trainer.storage import S3_SCHEME, open_remote_folder
 
 
 @dataclass(frozen=True)
@@ -65,26 +64,20 @@ def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None) -> P
     name = model.pretrained.rstrip("/")
     if hub.is_model_id(name):
         return _open_from_hub(model, name, env, saved_revision)
-    if not name.startswith(remote_files.S3):
+    if not name.startswith(S3_SCHEME):
         revision = compute_revision(name, Path(name), saved_revision)
         return Pretrained(model, Path(name), revision, lambda: LocalWeightFiles(name, Path(name)))
-    request_dir, requester = remote_files.require_download_dir(env, FIELD, name), f"weights-{env.local_rank}"
-    directory = copy_model_files(open_folder(name, env, FIELD), request_dir / f".pretrained-{env.local_rank}")
+    folder = open_remote_folder(name, env, FIELD)
+    directory = copy_model_files(folder, env.attempt_dir / f"pretrained-{env.rank}")
     revision = compute_revision(name, directory, saved_revision)
-    return Pretrained(
-        model,
-        directory,
-        revision,
-        lambda: RemoteWeightFiles(name, list_weight_files(directory), request_dir, requester),
-    )
+    return Pretrained(model, directory, revision, lambda: RemoteWeightFiles(folder, list_weight_files(directory)))
 
 
 def open_tokenizer(name: str, env: RankEnv) -> Path:
     """Return a local path with the tokenizer files of a model ID, directory or S3 prefix. Raises ConfigurationError."""
     field = "training.data.tokenizer"
-    if name.startswith(remote_files.S3):
-        directory = remote_files.require_download_dir(env, field, name) / f".tokenizer-{env.local_rank}"
-        return copy_model_files(open_folder(name, env, field), directory)
+    if name.startswith(S3_SCHEME):
+        return copy_model_files(open_remote_folder(name, env, field), env.attempt_dir / f"tokenizer-{env.rank}")
     if not hub.is_model_id(name):
         return Path(name)
     return hub.download_model_files(name, None, progress.heartbeat, field)

@@ -154,7 +154,7 @@ def test_stall_without_a_suspect_is_a_hang_after_three_timeouts() -> None:
     assert still(3 * TIMEOUT + 1).reason is Reason.HANG
 
 
-FROM_S3 = ("ciuic_trainer/data/remote_files.py:32 wait", "ciuic_trainer/data/dataset.py:158 read")
+FROM_S3 = ("ciuic_trainer/storage.py:32 wait_for", "ciuic_trainer/data/dataset.py:158 read")
 FROM_DISK = ("ciuic_trainer/data/dataset.py:147 __getitem__", "ciuic_trainer/data/dataset.py:158 read")
 
 

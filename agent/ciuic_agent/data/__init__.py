@@ -1,1 +1,0 @@
-"""Requests that the agent sends to stores on behalf of its ranks, and the cache of token shards."""
