@@ -51,13 +51,18 @@ def start_uploader(
 
 
 def start_source_uploader(
-    run: CheckpointRepository, source: CheckpointSource, clock: Callable[[], float] = time.monotonic, slot: int = 0
+    run: CheckpointRepository,
+    source: CheckpointSource,
+    clock: Callable[[], float] = time.monotonic,
+    slot: int = 0,
+    *,
+    is_owner: bool = True,
 ) -> Uploader:
     worker = Uploader(
         source=source,
         repository=run,
         claim=lambda: True,
-        owns=lambda attempt: True,
+        owns=lambda attempt: is_owner,
         on_commit=lambda: None,
         deletion_seconds=3600.0,
         clock=clock,
@@ -274,13 +279,15 @@ async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
     s3.start()
 
 
-@pytest.mark.parametrize(("confirmed_seconds_ago", "stays"), [(0.0, False), (4000.0, True)])
-async def test_only_a_confirmed_attempt_deletes(
-    confirmed_seconds_ago: float, stays: bool, s3: S3Server, run: CheckpointRepository, tmp_path: Path
+@pytest.mark.parametrize(
+    ("confirmed_seconds_ago", "is_owner", "stays"), [(0.0, True, False), (4000.0, True, True), (0.0, False, True)]
+)
+async def test_only_a_confirmed_attempt_that_owns_the_run_deletes(
+    confirmed_seconds_ago: float, is_owner: bool, stays: bool, s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    """An attempt without a recent directive may have been superseded."""
+    """An attempt without a recent directive may have been superseded, and another job may have taken over the run."""
     tier, lineage = make_filled_tier(tmp_path), (attempt_link(1),)
-    worker = start_uploader(run, tier)
+    worker = start_source_uploader(run, SnapshotSource(lambda: {0: tier}), is_owner=is_owner)
     context = UploadContext(attempt=1, lineage=lineage, shard_count=WORLD, keep=RetentionPolicy(last=2))
     worker.set_context(replace(context, confirmed_at=time.monotonic() - confirmed_seconds_ago))
     upload_other_shard(run)

@@ -54,6 +54,8 @@ class Script:
         self.open_files: set[str] = set()
         self.open_saves: set[str] = set()
         self.step: int | None = None
+        self.lag = 0
+        """The number of steps by which the slowest rank is behind `step`."""
         self.report: Save | None = None
         self.reports_saves = self.is_after_stage = False
         self.checkpoints: list[CompleteSave] = []
@@ -66,7 +68,7 @@ class Script:
             save=self.report,
             reports_saves=self.reports_saves,
             is_after_stage=self.is_after_stage,
-            steps=None if self.step is None else (self.step, self.step),
+            steps=None if self.step is None else (self.step - self.lag, self.step),
         )
         exited_at = self.now if ending else None
         scan = Scan(
@@ -192,6 +194,19 @@ def test_frequent_saves_of_an_unobserved_program_become_checkpoints(layout: str)
     has_step = "step" in LAYOUTS[layout][0] or "iter" in LAYOUTS[layout][0]
     assert script.checkpoints[-1].step_is_known == has_step
     assert script.checkpoints[-1].summary.step == (30 if has_step else len(script.checkpoints))
+
+
+def test_save_is_confirmed_only_when_every_rank_has_made_another_step() -> None:
+    script = Script()
+    script.step = 10
+    script.save("flat", 10)
+    script.wait(1)
+    script.step, script.lag = 11, 1
+    script.wait(30)
+    assert not script.checkpoints, "the slower rank may still write its files"
+    script.lag = 0
+    script.wait(1)
+    assert [save.summary.is_confirmed for save in script.checkpoints] == [True]
 
 
 def test_late_file_produces_a_checkpoint_that_includes_it() -> None:
