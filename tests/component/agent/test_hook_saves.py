@@ -11,9 +11,10 @@ from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import write_instruction
 from tests.support import environments
+from tests.support.plugins.selection import HAS_TORCH
 from tests.support.processes.hooked import HookedAttempt
 
-pytestmark = pytest.mark.suite("frameworks")
+pytestmark = pytest.mark.skipif(not HAS_TORCH, reason="the scripts need PyTorch")
 
 SCRIPT = """
 import dataclasses, json, os, pathlib, sys
@@ -151,6 +152,7 @@ def test_deepspeed_warns_about_a_partial_load_and_claims_no_step(seen: Any) -> N
     assert (seen["weights_only"]["first_steps"], seen["weights_only"]["progress"]) == ({}, ["COUNTED", 1, True])
 
 
+@pytest.mark.suite("frameworks")
 def test_first_backward_pass_is_seen_below_torch_compile(tmp_path: Path) -> None:
     attempt = HookedAttempt(tmp_path)
     attempt.run("""
@@ -209,6 +211,7 @@ trainer.fit(Module(), torch.utils.data.DataLoader(torch.ones(2, 2)))
 """
 
 
+@pytest.mark.suite("frameworks")
 def test_lightning_resumes_in_its_earlier_directory_after_asynchronous_saves(tmp_path: Path) -> None:
     attempt = HookedAttempt(tmp_path, environments.install("lightning") / "bin/python")
     directory = tmp_path / "lightning_logs/version_0/checkpoints"

@@ -27,7 +27,7 @@ def check(directory: Path, python: Path, expected: dict[str, tuple[list[int], st
         assert expected[case][1] in cause if expected[case][1] else cause is None
 
 
-@pytest.mark.parametrize("version", ["4", "5"])
+@pytest.mark.parametrize("version", ["4", pytest.param("5", marks=pytest.mark.suite("default"))])
 def test_trainer_resumes_exactly(tmp_path: Path, version: str) -> None:
     packages = (
         environments.install("transformers4", sys.executable).glob("lib/*/site-packages") if version == "4" else ()
@@ -44,9 +44,13 @@ def test_trainer_with_deepspeed_resumes_exactly(tmp_path: Path) -> None:
     check(tmp_path, Path(sys.executable), {"deepspeed": ([2, 3, 4, 5, 6, 7], "")})
 
 
-def test_lightning_resumes_exactly(tmp_path: Path) -> None:
+@pytest.mark.suite("default")
+def test_lightning_resumes_exactly_within_an_epoch(tmp_path: Path) -> None:
+    check(tmp_path, environments.install("lightning") / "bin/python", {"stateful-epochs": ([2, 5, 7], "")})
+
+
+def test_lightning_resumes_exactly_with_other_loaders_and_limits(tmp_path: Path) -> None:
     expected = {
-        "stateful-epochs": ([2, 5, 7], ""),
         "stateful-steps": ([2, 5, 7], ""),
         "plain-epochs": ([3, 6], "plain DataLoader"),
         "plain-steps": ([3, 6], "plain DataLoader"),

@@ -1,13 +1,16 @@
 """Requests saves from a script on two pods, with the real operator, real agents and a real store."""
 
 import asyncio
+import os
+import signal
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT
+from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
+from tests.support import ROOT, WORKLOADS
 from tests.support.cluster.commands import bind_command
 from tests.support.plugins.selection import HAS_TORCH
 from tests.support.processes.kubelet import Pods
@@ -20,16 +23,21 @@ SCRIPT = ROOT / "tests/support/workloads/saving_loop.py"
 
 
 @pytest.fixture
-async def s3(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncIterator[S3Server]:
+def s3(tmp_path: Path) -> Iterator[S3Server]:
     s3 = S3Server(tmp_path / "s3")
     s3.start()
-    pods = Pods(job, tmp_path, s3.environment(), None)
+    yield s3
+    s3.stop()
+
+
+@pytest.fixture(autouse=True)
+async def pods(operator: OperatorProcess, job: LiveJob, s3: S3Server, tmp_path: Path) -> AsyncIterator[Pods]:
+    pods = Pods(job, tmp_path, s3.environment() | {MIN_INTERVAL_ENV: "1", "OMP_NUM_THREADS": "1"}, None)
     await operator.start()
     kubelet = asyncio.create_task(pods.run())
-    yield s3
+    yield pods
     kubelet.cancel()
     pods.stop()
-    s3.stop()
     print(job.status(), pods.log())
 
 
@@ -67,3 +75,29 @@ async def test_a_request_a_drain_and_a_suspension_repeat_no_step(job: LiveJob, s
         assert steps == list(range(1, status["checkpoints"]["lastCommitted"]["step"] + 1))
         assert lines.count("SIGTERM") == 2
     assert status["progress"]["lostSteps"] == 0
+
+
+@pytest.mark.skipif(not HAS_TORCH, reason="the script needs PyTorch")
+async def test_unmodified_trainer_saves_automatically_and_on_request(
+    job: LiveJob, pods: Pods, s3: S3Server, tmp_path: Path
+) -> None:
+    """The script's own first save would be at step 600."""
+    store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
+    command = [sys.executable, str(WORKLOADS / "hf_paced.py"), "500", "1", str(tmp_path / "output")]
+    job.apply(nodes=1, command=command, checkpoint=store)
+
+    def has_automatic_save() -> bool:
+        return bool(job.status().get("checkpoints", {}).get("lastCheckpoint", {}).get("tier") == "automatic")
+
+    await eventually("an automatic save", has_automatic_save, pause=0.2)
+    os.kill(pods.agents["tiny-0-0"].ranks()[0], signal.SIGKILL)
+    await wait_for_resume(job, 2)
+    (failure,) = job.status()["failureHistory"]
+    assert failure["tier"] == "automatic" and failure["restored"]["step"] > 0
+
+    plugin = bind_command(sys.executable, job.api.kubeconfig)
+    await asyncio.to_thread(plugin, "-m", "ciuic_cli", "checkpoints", "save", job.name, "-n", job.namespace)
+    step = job.status()["checkpoints"]["saveRequest"]["step"]
+    assert step > failure["restored"]["step"]
+    assert [path.name for path in (tmp_path / "output").glob("checkpoint-*")] == [f"checkpoint-{step}"]
+    assert job.status()["checkpoints"]["lastCommitted"]["step"] >= step

@@ -1,6 +1,7 @@
 """A Hugging Face Trainer script that has no code for heartbeats, uploads or resuming, and prints a hash of its final weights.
 
 The arguments are the number of steps, and the seconds for which each step sleeps in place of the computation of a large model.
+A third argument replaces the output directory.
 """
 
 import hashlib
@@ -12,6 +13,7 @@ import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 STEPS, SLEEP_SECONDS = int(sys.argv[1]), float(sys.argv[2])
+OUTPUT = sys.argv[3] if len(sys.argv) > 3 else "/tmp/output"
 
 
 def collate(rows: list[Any]) -> dict[str, torch.Tensor]:
@@ -26,7 +28,7 @@ model = GPT2LMHeadModel(config)
 model.register_forward_pre_hook(lambda *_: time.sleep(SLEEP_SECONDS))
 dataset = list(torch.randint(0, 8, (2000, 32)).cumsum(dim=1))
 arguments = TrainingArguments(
-    output_dir="/tmp/output",
+    output_dir=OUTPUT,
     max_steps=STEPS,
     save_steps=600,
     save_total_limit=2,

@@ -27,7 +27,7 @@ HERE, RANK = Path.cwd(), int(os.environ["RANK"])
 STEPS = 8
 SAMPLES = [{"x": torch.full((4,), index / 10), "labels": index} for index in range(10)]
 """With two ranks and two batches in a step, an epoch has three steps, and the last one has only one batch."""
-batches = []
+batches, pushes = [], []
 sys.modules["datasets"] = None  # No case uses it, and the tested version cannot be imported beside transformers 4.
 
 
@@ -52,6 +52,10 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(SAMPLES)
 
 
+def record_push(*args, **kwargs):
+    pushes.append(args)
+
+
 def train_hugging_face(dataset=SAMPLES, **options):
     import transformers
 
@@ -71,7 +75,10 @@ def train_hugging_face(dataset=SAMPLES, **options):
     arguments = transformers.TrainingArguments(
         "out", per_device_train_batch_size=1, report_to=[], disable_tqdm=True, **options
     )
-    transformers.Trainer(Model(), arguments, train_dataset=dataset, eval_dataset=SAMPLES[:2]).train()
+    trainer = transformers.Trainer(Model(), arguments, train_dataset=dataset, eval_dataset=SAMPLES[:2])
+    trainer.args.push_to_hub = True  # The constructor would create a repository on the Hub.
+    trainer._push_from_checkpoint = trainer.push_to_hub = record_push
+    trainer.train()
 
 
 def train_lightning(*, is_stateful, **options):
@@ -133,6 +140,7 @@ def run(train, kind="", stage=None):
     checkpoints.reset()
     heartbeats.reset()
     batches.clear()
+    pushes.clear()
     train()
     torch.distributed.barrier()
     return list(batches)
@@ -163,10 +171,11 @@ sys.modules["ciuic.hook.save_requests"].save_requests.reach_boundary = count_bat
 torch.distributed.init_process_group("gloo")
 for case in sys.argv[1:]:
     train = CASES[case]
-    reference, files = run(train), list_output()
+    reference, files, own_pushes = run(train), list_output(), list(pushes)
     os.environ["FULL_DISK_STEP"] = "1"
     assert run(train, "automatic") == reference, "the automatic saves have changed the training"
     assert list_output() == files
+    assert pushes == own_pushes, "an automatic save was published on the Hub"
     saves, cause = requester.automatic_saves, requester.cause
     for step, path in saves.items():
         check_resume(train, reference, step, path)
