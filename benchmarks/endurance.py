@@ -137,7 +137,7 @@ def measure_files(directory: Path) -> int:
 
 
 def get_step(status: dict[str, Any]) -> int:
-    return int(status.get("progress", {}).get("highestStep") or 0)
+    return int(status.get("internal", {}).get("highestStep") or 0)
 
 
 def find_weights(log: str) -> str | None:
@@ -217,7 +217,7 @@ def inject_faults(job: TrainingJob) -> Observations:
 
 
 def render_report(status: dict[str, Any], observations: Observations, has_equal_weights: bool) -> str:
-    faults, mark = observations.faults, status["progress"]["goodput"]["marks"][-1]
+    faults, mark = observations.faults, status["internal"]["goodput"]["marks"][-1]
     elapsed_seconds = mark["elapsedMilliseconds"] / 1000
     extra_restarts = status["restarts"]["total"] - sum(fault.restarts for fault in faults)
     extra_pods = len(observations.pod_uids) - len(SLOTS) - sum(fault.replaced_pods for fault in faults)

@@ -2685,108 +2685,9 @@ spec:
                     type: string
                     description: When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue
                       and Resumption.
-                  seriesSince:
-                    type: string
-                    description: When the first of the consecutive waits without an alert began, in RFC 3339 format. Their
-                      total is limited too.
-              stop:
-                type: object
-                description: A planned interruption, for which the job is saving its progress. Absent if there is none.
-                required:
-                - cause
-                - since
-                - deadline
-                properties:
-                  cause:
-                    type: string
-                    description: 'Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle
-                      pod must be deleted. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets
-                      more pods. Shortage: the job lacks pods, and shrinks or releases the others.'
-                    enum:
-                    - Drain
-                    - Replacement
-                    - Suspension
-                    - Update
-                    - Preemption
-                    - Growth
-                    - Shortage
-                    - Finish
-                  since:
-                    type: string
-                    description: When the stop began, in RFC 3339 format.
-                  deadline:
-                    type: string
-                    description: When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended while
-                      uploads are active.
-                  pod:
-                    type: object
-                    description: The pod termination that began a drain. The pod may be gone before the ranks in other pods
-                      exit.
-                    required:
-                    - reason
-                    - cause
-                    properties:
-                      reason:
-                        type: string
-                        description: The machine-readable name of the problem. See docs/reasons.md.
-                      cause:
-                        type: string
-                        description: The cause of the problem. It begins with the most specific information, such as the exception.
-                        maxLength: 2048
-                      remedy:
-                        type: string
-                        description: The action that solves the problem. Absent if no action is needed.
-                        maxLength: 512
-                      rank:
-                        type: integer
-                        description: The global rank that has the problem, if known.
-                      slot:
-                        type: integer
-                        description: The index of the first pod that has the problem, if known.
-                      pod:
-                        type: string
-                        description: The name of that pod, if known.
-                        maxLength: 253
-                      node:
-                        type: string
-                        description: The node that has the problem, if known.
-                      diagnosticsURI:
-                        type: string
-                        description: The location in the store of the ranks' stack traces and last log lines, with one JSON
-                          file per pod.
-                        maxLength: 1280
-                      incarnation:
-                        type: integer
-                        description: The serial number of the pod.
               attempt:
                 type: integer
                 description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
-              ranksStarted:
-                type: boolean
-                description: Whether the agents may start the ranks of the current attempt. It is persisted before they are
-                  instructed.
-              nextIncarnation:
-                type: integer
-                description: The serial number of the next pod. It is persisted before the pod is created.
-              handledRestartRequest:
-                type: string
-                description: The last value of the annotation ciuic.io/restarted-at that the operator has handled.
-                maxLength: 64
-              revision:
-                type: object
-                description: The spec that the job's pods were built from, or with which the job failed.
-                required:
-                - generation
-                properties:
-                  generation:
-                    type: integer
-                    description: The metadata.generation of that spec.
-                  hashes:
-                    type: array
-                    description: A hash of each editable field that does not have its default value, as `field=hash`.
-                    maxItems: 128
-                    items:
-                      type: string
               launchMode:
                 type: string
                 description: Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until
@@ -2922,7 +2823,7 @@ spec:
                       type: object
                       description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
                         restarted at step 0.
-                      required: &id005
+                      required: &id003
                       - step
                       - attempt
                       properties:
@@ -2936,7 +2837,7 @@ spec:
                       type: string
                       description: 'The source of the restored checkpoint: memory, directory, peer (a replica in another pod),
                         store or none. Absent until the ranks restart.'
-                      enum: &id006
+                      enum: &id004
                       - memory
                       - directory
                       - automatic
@@ -2950,7 +2851,7 @@ spec:
                     start:
                       type: object
                       description: How the ranks of an attempt were started after a restart.
-                      required: &id002
+                      required: &id007
                       - attempt
                       - kind
                       properties:
@@ -2961,7 +2862,7 @@ spec:
                           type: string
                           description: Warm if the ranks were forked from parents that had done their imports, and Cold if
                             they started from the beginning.
-                          enum: &id003
+                          enum: &id008
                           - Warm
                           - Cold
                         cause:
@@ -2981,7 +2882,7 @@ spec:
                           type: string
                           description: Pending until training continues. Then Verified if the checkpoint was seen to be loaded,
                             Failed if it provably was not, and Unverified otherwise.
-                          enum: &id004
+                          enum: &id002
                           - Pending
                           - Verified
                           - Unverified
@@ -3029,23 +2930,6 @@ spec:
                       type: integer
                       description: Time from the failure to the next completed step. Absent if another failure or a suspension
                         came first.
-              start:
-                type: object
-                description: How the ranks of an attempt were started after a restart.
-                required: *id002
-                properties:
-                  attempt:
-                    type: integer
-                    description: The attempt that was started.
-                  kind:
-                    type: string
-                    description: Warm if the ranks were forked from parents that had done their imports, and Cold if they
-                      started from the beginning.
-                    enum: *id003
-                  cause:
-                    type: string
-                    description: The reason for a cold start.
-                    maxLength: 200
               resume:
                 type: object
                 description: Whether the latest attempt that resumed or restarted has continued from its checkpoint.
@@ -3059,7 +2943,7 @@ spec:
                     type: string
                     description: Pending until training continues. Then Verified if the checkpoint was seen to be loaded,
                       Failed if it provably was not, and Unverified otherwise.
-                    enum: *id004
+                    enum: *id002
                   cause:
                     type: string
                     description: The observation that the outcome is based on. The failure history omits it for Verified.
@@ -3070,7 +2954,7 @@ spec:
                   checkpoint:
                     type: object
                     description: The checkpoint that was restored. Absent if there was none.
-                    required: *id005
+                    required: *id003
                     properties:
                       step:
                         type: integer
@@ -3085,7 +2969,7 @@ spec:
                     type: object
                     description: The script's own checkpoint that was restored to its directory together with an automatic
                       save.
-                    required: *id005
+                    required: *id003
                     properties:
                       step:
                         type: integer
@@ -3100,56 +2984,6 @@ spec:
                   continuedTime:
                     type: string
                     description: When a script first completed a step or a save in this attempt, in RFC 3339 format.
-              backoff:
-                type: object
-                description: The delay before the next restart after a correlated or repeated failure. Absent unless the job
-                  is backing off.
-                required:
-                - until
-                - message
-                properties:
-                  since:
-                    type: string
-                    description: When the backoff began, in RFC 3339 format.
-                  until:
-                    type: string
-                    description: When the backoff ends, in RFC 3339 format.
-                  message:
-                    type: string
-                    description: A human-readable explanation of the backoff.
-                    maxLength: 256
-                  cause:
-                    type: string
-                    description: 'The cause of the backoff. MultipleJobs: many jobs in the namespace failed together, which
-                      does not count toward the restart limit. MultipleNodes: several nodes of this job failed together again.
-                      RepeatedFailure: the same failure occurred twice without progress, and a third occurrence fails the
-                      job.'
-                    enum:
-                    - MultipleJobs
-                    - MultipleNodes
-                    - RepeatedFailure
-              capacityWait:
-                type: object
-                description: The wait for pods that cannot be created or scheduled. Absent while the job has all of its pods.
-                required:
-                - since
-                properties:
-                  since:
-                    type: string
-                    description: When the job began to wait, last gained a pod or released its pods, in RFC 3339 format.
-                  heldPods:
-                    type: integer
-                    description: The most pods that the job has had since it last requested them.
-                  refused:
-                    type: boolean
-                    description: Whether the API server refuses to create the missing pods, usually because of a ResourceQuota.
-                  releases:
-                    type: integer
-                    description: How often the job has released its pods during this wait.
-                  retryTime:
-                    type: string
-                    description: When the job may request its pods again, in RFC 3339 format. Absent unless it has released
-                      them.
               excludedNodes:
                 type: array
                 description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
@@ -3193,245 +3027,6 @@ spec:
                       type: boolean
                       description: Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other
                         node can run the pod.
-              repairs:
-                type: array
-                description: The containers and pods that were replaced since the job last made progress.
-                maxItems: 1024
-                items:
-                  type: object
-                  description: A restart of a container or the replacement of a pod, for a failure that restarting the ranks
-                    does not cure.
-                  required:
-                  - slot
-                  - action
-                  - incarnation
-                  - boot
-                  - step
-                  - at
-                  properties:
-                    slot:
-                      type: integer
-                      description: The index of the pod.
-                    action:
-                      type: string
-                      description: The latest repair in this slot. Each is tried once until the job makes progress.
-                      enum:
-                      - RestartContainer
-                      - ReplacePod
-                    incarnation:
-                      type: integer
-                      description: The serial number of the pod that failed.
-                    boot:
-                      type: string
-                      description: Identifies the agent process, and thus the container, that failed.
-                      maxLength: 32
-                    step:
-                      type: integer
-                      description: The highest step that the job had completed. The record is removed when the job passes
-                        it.
-                    at:
-                      type: string
-                      description: When the operator ordered the repair, in RFC 3339 format.
-              preflight:
-                type: object
-                description: The latest preflight results. `kubectl deepseek doctor` displays them.
-                properties:
-                  passedPodsHash:
-                    type: string
-                    description: Identifies the set of pods that has passed. They are not checked again.
-                  findings:
-                    type: array
-                    description: The problems that were found, errors first.
-                    maxItems: 8
-                    items:
-                      type: object
-                      description: A problem that a preflight check found.
-                      required:
-                      - code
-                      - severity
-                      - message
-                      - remedy
-                      properties:
-                        code:
-                          type: string
-                          description: A stable identifier of the problem. See docs/network.md.
-                          maxLength: 80
-                        severity:
-                          type: string
-                          description: An Error prevents the ranks from starting.
-                          enum:
-                          - Error
-                          - Warning
-                        message:
-                          type: string
-                          description: A description of the problem and the affected pods.
-                          maxLength: 512
-                        remedy:
-                          type: string
-                          description: How to resolve the problem.
-                          maxLength: 512
-                  facts:
-                    type: array
-                    description: The versions and settings of the pods.
-                    maxItems: 24
-                    items:
-                      type: object
-                      description: One value of a property that is compared across pods.
-                      required:
-                      - name
-                      - value
-                      - pods
-                      properties:
-                        name:
-                          type: string
-                          description: The property, such as torch or MTU.
-                          maxLength: 80
-                        value:
-                          type: string
-                          description: The version or setting.
-                          maxLength: 80
-                        pods:
-                          type: integer
-                          description: The number of pods with this value.
-                        outliers:
-                          type: string
-                          description: The first pods with this value. Absent for the most common value.
-                          maxLength: 160
-                  interface:
-                    type: string
-                    description: 'The interface that `network.interface: auto` selected.'
-                    maxLength: 80
-                  interfaces:
-                    type: array
-                    description: The interfaces that were considered, starting with the selected one.
-                    maxItems: 24
-                    items:
-                      type: object
-                      description: 'A network that `network.interface: auto` considered.'
-                      required:
-                      - name
-                      - address
-                      properties:
-                        name:
-                          type: string
-                          description: The name of the interface in slot 0.
-                          maxLength: 80
-                        address:
-                          type: string
-                          description: The address and prefix length of the interface in slot 0.
-                          maxLength: 80
-                        podNetwork:
-                          type: boolean
-                          description: Whether the interface has the pod's IP address.
-                        megabitsPerSecond:
-                          type: integer
-                          description: The lowest TCP throughput between two pods, or 0 if the network is unusable.
-                        reason:
-                          type: string
-                          description: Why the interface was selected or rejected.
-                          maxLength: 160
-                  peakMegabitsPerSecond:
-                    type: integer
-                    description: The highest throughput of any interface that was selected for this job.
-                  variables:
-                    type: array
-                    description: The tuning variables that the agent sets for the ranks.
-                    maxItems: 24
-                    items:
-                      type: object
-                      description: An environment variable that has a default value for the ranks.
-                      required:
-                      - name
-                      - value
-                      - reason
-                      properties:
-                        name:
-                          type: string
-                          description: The name of the variable.
-                          maxLength: 80
-                        value:
-                          type: string
-                          description: The value in slot 0.
-                          maxLength: 160
-                        reason:
-                          type: string
-                          description: Why the variable has this value.
-                          maxLength: 160
-                  benchmark:
-                    type: object
-                    description: The results of `preflight.benchmark`.
-                    required:
-                    - gigaflops
-                    properties:
-                      allReduceMegabitsPerSecond:
-                        type: integer
-                        description: The median bus bandwidth of the pairs of pods. Absent if the job has one pod.
-                      portMegabitsPerSecond:
-                        type: integer
-                        description: The total rate of a typical pod's RDMA ports, counting at most one for each rank. Absent
-                          without RDMA.
-                      gigaflops:
-                        type: integer
-                        description: The median matrix multiplication speed of the pods.
-                      nodes:
-                        type: array
-                        description: The slowest pods.
-                        maxItems: 8
-                        items:
-                          type: object
-                          description: The benchmark results of one pod.
-                          required:
-                          - slot
-                          - gigaflops
-                          properties:
-                            slot:
-                              type: integer
-                              description: The index of the pod.
-                            node:
-                              type: string
-                              description: The node of the pod.
-                            allReduceMegabitsPerSecond:
-                              type: integer
-                              description: The bus bandwidth with the better of the pod's two partners.
-                            gigaflops:
-                              type: integer
-                              description: The matrix multiplication speed of the pod's slowest device.
-                  replacements:
-                    type: integer
-                    description: The number of slow nodes that have been replaced.
-              slowRank:
-                type: object
-                description: 'A straggler: a rank that computes more slowly than the others and delays them.'
-                required:
-                - rank
-                - since
-                - percent
-                properties:
-                  rank:
-                    type: integer
-                    description: The global rank of the straggler.
-                  since:
-                    type: string
-                    description: When the rank was first detected as slow, in RFC 3339 format.
-                  percent:
-                    type: integer
-                    description: The rank's compute time, including data loading, as a percentage of that of equivalent ranks.
-                  waitsForData:
-                    type: boolean
-                    description: Whether a rank of a custom script loses most of this time before its forward passes.
-                  selfCompared:
-                    type: boolean
-                    description: Whether `percent` refers to the rank's own earlier steps, because no other rank is equivalent.
-                  sustained:
-                    type: boolean
-                    description: Whether the rank has been slow for at least a minute, which raises the SlowRank warning.
-                  loadPercent:
-                    type: integer
-                    description: The node's load average per CPU, in percent, when the straggler was reported.
-                  gpu:
-                    type: string
-                    description: The metrics of the rank's GPU compared with the other GPUs, when the straggler was reported.
-                    maxLength: 256
               image:
                 type: string
                 description: The image of the rank pods. A new default in the chart takes effect when the job is updated or
@@ -3535,10 +3130,6 @@ spec:
                     type: integer
                     description: The step at which training ends. A custom script has one only if its training framework reports
                       it.
-                  highestStep:
-                    type: integer
-                    description: Highest step that all ranks have completed. It goes down when the job restarts from an earlier
-                      checkpoint.
                   loss:
                     type: string
                     description: The latest training loss.
@@ -3596,6 +3187,576 @@ spec:
                   ettrLastHour:
                     type: string
                     description: The effective training time ratio over the last hour.
+              checkpoints:
+                type: object
+                description: The checkpoints that the job has written, restored or quarantined.
+                properties:
+                  lastCheckpoint:
+                    type: object
+                    description: The latest complete checkpoint, either in the memory of all pods or in the store.
+                    required: &id005
+                    - step
+                    - attempt
+                    - tier
+                    - at
+                    properties:
+                      step:
+                        type: integer
+                        description: The training step at which the checkpoint was written.
+                      attempt:
+                        type: integer
+                        description: The attempt that wrote the checkpoint.
+                      tier:
+                        type: string
+                        description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
+                          save in the pods.'
+                        enum: *id004
+                      at:
+                        type: string
+                        description: When the operator first observed the checkpoint, in RFC 3339 format.
+                  lastCommitted:
+                    type: object
+                    description: The latest checkpoint in the store that the job can resume from. While it is set, the job
+                      never restarts at step 0.
+                    required: *id005
+                    properties:
+                      step:
+                        type: integer
+                        description: The training step at which the checkpoint was written.
+                      attempt:
+                        type: integer
+                        description: The attempt that wrote the checkpoint.
+                      tier:
+                        type: string
+                        description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
+                          save in the pods.'
+                        enum: *id004
+                      at:
+                        type: string
+                        description: When the operator first observed the checkpoint, in RFC 3339 format.
+                  stored:
+                    type: object
+                    description: The committed checkpoints of the run in the store, as the job last saw them.
+                    required:
+                    - count
+                    - sizeBytes
+                    properties:
+                      count:
+                        type: integer
+                        description: The number of checkpoints, including pinned and abandoned ones.
+                      sizeBytes:
+                        type: integer
+                        description: Their total size. Unfinished uploads, outputs, logs and diagnostics are not included.
+                  restored:
+                    type: object
+                    description: The checkpoint that was restored for the current attempt. `resume` says whether training
+                      has continued from it.
+                    required: *id003
+                    properties:
+                      step:
+                        type: integer
+                        description: The training step at which the checkpoint was written.
+                      attempt:
+                        type: integer
+                        description: The attempt that wrote the checkpoint.
+                  unsavedSteps:
+                    type: integer
+                    description: The number of completed steps that a crash would lose now. Absent unless the job is running
+                      and shows its step.
+                  saves:
+                    type: object
+                    description: The saves that a `command` makes in addition to its own. Absent until its training loop has
+                      begun.
+                    required:
+                    - onRequest
+                    properties:
+                      onRequest:
+                        type: boolean
+                        description: Whether the script saves its last step before a drain, a suspension or an update, and
+                          on a user's request.
+                      limitation:
+                        type: object
+                        description: The reason why a kind of save is not made, or not at every step.
+                        required: &id006
+                        - cause
+                        properties:
+                          cause:
+                            type: string
+                            description: The setting or the condition that prevents the saves.
+                            maxLength: 512
+                          remedy:
+                            type: string
+                            description: The change that would allow them.
+                            maxLength: 512
+                      automatic:
+                        type: object
+                        description: The automatic saves between the script's own. Absent if they are turned off or no step
+                          has completed yet.
+                        properties:
+                          intervalSeconds:
+                            type: integer
+                            description: The training time between two saves. Absent if none are made.
+                          costMilliseconds:
+                            type: integer
+                            description: The time for which the last one has paused the training.
+                          overheadPercent:
+                            type: string
+                            description: The measured share of this attempt's training time that they have taken, such as
+                              `1.7`.
+                          limitation:
+                            type: object
+                            description: The reason why a kind of save is not made, or not at every step.
+                            required: *id006
+                            properties:
+                              cause:
+                                type: string
+                                description: The setting or the condition that prevents the saves.
+                                maxLength: 512
+                              remedy:
+                                type: string
+                                description: The change that would allow them.
+                                maxLength: 512
+                  quarantined:
+                    type: array
+                    description: Checkpoints that could not be restored and are not used again.
+                    maxItems: 8
+                    items:
+                      type: object
+                      required:
+                      - step
+                      - attempt
+                      - message
+                      properties:
+                        step:
+                          type: integer
+                          description: The training step at which the checkpoint was written.
+                        attempt:
+                          type: integer
+                          description: The attempt that wrote the checkpoint.
+                        message:
+                          type: string
+                          description: The error that prevented the checkpoint from being restored.
+                          maxLength: 512
+                        isAutomatic:
+                          type: boolean
+                          description: Whether it is an automatic save of a script.
+                  storeLimitation:
+                    type: string
+                    description: Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none.
+                    maxLength: 2048
+              internal:
+                type: object
+                description: Bookkeeping of the operator and its plugin. These fields can change in any release, so do not
+                  depend on them.
+                properties:
+                  ranksStarted:
+                    type: boolean
+                    description: Whether the agents may start the ranks of the current attempt. It is persisted before they
+                      are instructed.
+                  nextIncarnation:
+                    type: integer
+                    description: The serial number of the next pod. It is persisted before the pod is created.
+                  handledRestartRequest:
+                    type: string
+                    description: The last value of the annotation ciuic.io/restarted-at that the operator has handled.
+                    maxLength: 64
+                  revision:
+                    type: object
+                    description: The spec that the job's pods were built from, or with which the job failed.
+                    required:
+                    - generation
+                    properties:
+                      generation:
+                        type: integer
+                        description: The metadata.generation of that spec.
+                      hashes:
+                        type: array
+                        description: A hash of each editable field that does not have its default value, as `field=hash`.
+                        maxItems: 128
+                        items:
+                          type: string
+                  stop:
+                    type: object
+                    description: A planned interruption, for which the job is saving its progress. Absent if there is none.
+                    required:
+                    - cause
+                    - since
+                    - deadline
+                    properties:
+                      cause:
+                        type: string
+                        description: 'Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle
+                          pod must be deleted. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job
+                          gets more pods. Shortage: the job lacks pods, and shrinks or releases the others.'
+                        enum:
+                        - Drain
+                        - Replacement
+                        - Suspension
+                        - Update
+                        - Preemption
+                        - Growth
+                        - Shortage
+                        - Finish
+                      since:
+                        type: string
+                        description: When the stop began, in RFC 3339 format.
+                      deadline:
+                        type: string
+                        description: When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended
+                          while uploads are active.
+                      pod:
+                        type: object
+                        description: The pod termination that began a drain. The pod may be gone before the ranks in other
+                          pods exit.
+                        required:
+                        - reason
+                        - cause
+                        properties:
+                          reason:
+                            type: string
+                            description: The machine-readable name of the problem. See docs/reasons.md.
+                          cause:
+                            type: string
+                            description: The cause of the problem. It begins with the most specific information, such as the
+                              exception.
+                            maxLength: 2048
+                          remedy:
+                            type: string
+                            description: The action that solves the problem. Absent if no action is needed.
+                            maxLength: 512
+                          rank:
+                            type: integer
+                            description: The global rank that has the problem, if known.
+                          slot:
+                            type: integer
+                            description: The index of the first pod that has the problem, if known.
+                          pod:
+                            type: string
+                            description: The name of that pod, if known.
+                            maxLength: 253
+                          node:
+                            type: string
+                            description: The node that has the problem, if known.
+                          diagnosticsURI:
+                            type: string
+                            description: The location in the store of the ranks' stack traces and last log lines, with one
+                              JSON file per pod.
+                            maxLength: 1280
+                          incarnation:
+                            type: integer
+                            description: The serial number of the pod.
+                  start:
+                    type: object
+                    description: How the ranks of an attempt were started after a restart.
+                    required: *id007
+                    properties:
+                      attempt:
+                        type: integer
+                        description: The attempt that was started.
+                      kind:
+                        type: string
+                        description: Warm if the ranks were forked from parents that had done their imports, and Cold if they
+                          started from the beginning.
+                        enum: *id008
+                      cause:
+                        type: string
+                        description: The reason for a cold start.
+                        maxLength: 200
+                  backoff:
+                    type: object
+                    description: The delay before the next restart after a correlated or repeated failure. Absent unless the
+                      job is backing off.
+                    required:
+                    - until
+                    - message
+                    properties:
+                      since:
+                        type: string
+                        description: When the backoff began, in RFC 3339 format.
+                      until:
+                        type: string
+                        description: When the backoff ends, in RFC 3339 format.
+                      message:
+                        type: string
+                        description: A human-readable explanation of the backoff.
+                        maxLength: 256
+                      cause:
+                        type: string
+                        description: 'The cause of the backoff. MultipleJobs: many jobs in the namespace failed together,
+                          which does not count toward the restart limit. MultipleNodes: several nodes of this job failed together
+                          again. RepeatedFailure: the same failure occurred twice without progress, and a third occurrence
+                          fails the job.'
+                        enum:
+                        - MultipleJobs
+                        - MultipleNodes
+                        - RepeatedFailure
+                  capacityWait:
+                    type: object
+                    description: The wait for pods that cannot be created or scheduled. Absent while the job has all of its
+                      pods.
+                    required:
+                    - since
+                    properties:
+                      since:
+                        type: string
+                        description: When the job began to wait, last gained a pod or released its pods, in RFC 3339 format.
+                      heldPods:
+                        type: integer
+                        description: The most pods that the job has had since it last requested them.
+                      refused:
+                        type: boolean
+                        description: Whether the API server refuses to create the missing pods, usually because of a ResourceQuota.
+                      releases:
+                        type: integer
+                        description: How often the job has released its pods during this wait.
+                      retryTime:
+                        type: string
+                        description: When the job may request its pods again, in RFC 3339 format. Absent unless it has released
+                          them.
+                  repairs:
+                    type: array
+                    description: The containers and pods that were replaced since the job last made progress.
+                    maxItems: 1024
+                    items:
+                      type: object
+                      description: A restart of a container or the replacement of a pod, for a failure that restarting the
+                        ranks does not cure.
+                      required:
+                      - slot
+                      - action
+                      - incarnation
+                      - boot
+                      - step
+                      - at
+                      properties:
+                        slot:
+                          type: integer
+                          description: The index of the pod.
+                        action:
+                          type: string
+                          description: The latest repair in this slot. Each is tried once until the job makes progress.
+                          enum:
+                          - RestartContainer
+                          - ReplacePod
+                        incarnation:
+                          type: integer
+                          description: The serial number of the pod that failed.
+                        boot:
+                          type: string
+                          description: Identifies the agent process, and thus the container, that failed.
+                          maxLength: 32
+                        step:
+                          type: integer
+                          description: The highest step that the job had completed. The record is removed when the job passes
+                            it.
+                        at:
+                          type: string
+                          description: When the operator ordered the repair, in RFC 3339 format.
+                  preflight:
+                    type: object
+                    description: The latest preflight results. `kubectl deepseek doctor` displays them.
+                    properties:
+                      passedPodsHash:
+                        type: string
+                        description: Identifies the set of pods that has passed. They are not checked again.
+                      findings:
+                        type: array
+                        description: The problems that were found, errors first.
+                        maxItems: 8
+                        items:
+                          type: object
+                          description: A problem that a preflight check found.
+                          required:
+                          - code
+                          - severity
+                          - message
+                          - remedy
+                          properties:
+                            code:
+                              type: string
+                              description: A stable identifier of the problem. See docs/network.md.
+                              maxLength: 80
+                            severity:
+                              type: string
+                              description: An Error prevents the ranks from starting.
+                              enum:
+                              - Error
+                              - Warning
+                            message:
+                              type: string
+                              description: A description of the problem and the affected pods.
+                              maxLength: 512
+                            remedy:
+                              type: string
+                              description: How to resolve the problem.
+                              maxLength: 512
+                      facts:
+                        type: array
+                        description: The versions and settings of the pods.
+                        maxItems: 24
+                        items:
+                          type: object
+                          description: One value of a property that is compared across pods.
+                          required:
+                          - name
+                          - value
+                          - pods
+                          properties:
+                            name:
+                              type: string
+                              description: The property, such as torch or MTU.
+                              maxLength: 80
+                            value:
+                              type: string
+                              description: The version or setting.
+                              maxLength: 80
+                            pods:
+                              type: integer
+                              description: The number of pods with this value.
+                            outliers:
+                              type: string
+                              description: The first pods with this value. Absent for the most common value.
+                              maxLength: 160
+                      interface:
+                        type: string
+                        description: 'The interface that `network.interface: auto` selected.'
+                        maxLength: 80
+                      interfaces:
+                        type: array
+                        description: The interfaces that were considered, starting with the selected one.
+                        maxItems: 24
+                        items:
+                          type: object
+                          description: 'A network that `network.interface: auto` considered.'
+                          required:
+                          - name
+                          - address
+                          properties:
+                            name:
+                              type: string
+                              description: The name of the interface in slot 0.
+                              maxLength: 80
+                            address:
+                              type: string
+                              description: The address and prefix length of the interface in slot 0.
+                              maxLength: 80
+                            podNetwork:
+                              type: boolean
+                              description: Whether the interface has the pod's IP address.
+                            megabitsPerSecond:
+                              type: integer
+                              description: The lowest TCP throughput between two pods, or 0 if the network is unusable.
+                            reason:
+                              type: string
+                              description: Why the interface was selected or rejected.
+                              maxLength: 160
+                      peakMegabitsPerSecond:
+                        type: integer
+                        description: The highest throughput of any interface that was selected for this job.
+                      variables:
+                        type: array
+                        description: The tuning variables that the agent sets for the ranks.
+                        maxItems: 24
+                        items:
+                          type: object
+                          description: An environment variable that has a default value for the ranks.
+                          required:
+                          - name
+                          - value
+                          - reason
+                          properties:
+                            name:
+                              type: string
+                              description: The name of the variable.
+                              maxLength: 80
+                            value:
+                              type: string
+                              description: The value in slot 0.
+                              maxLength: 160
+                            reason:
+                              type: string
+                              description: Why the variable has this value.
+                              maxLength: 160
+                      benchmark:
+                        type: object
+                        description: The results of `preflight.benchmark`.
+                        required:
+                        - gigaflops
+                        properties:
+                          allReduceMegabitsPerSecond:
+                            type: integer
+                            description: The median bus bandwidth of the pairs of pods. Absent if the job has one pod.
+                          portMegabitsPerSecond:
+                            type: integer
+                            description: The total rate of a typical pod's RDMA ports, counting at most one for each rank.
+                              Absent without RDMA.
+                          gigaflops:
+                            type: integer
+                            description: The median matrix multiplication speed of the pods.
+                          nodes:
+                            type: array
+                            description: The slowest pods.
+                            maxItems: 8
+                            items:
+                              type: object
+                              description: The benchmark results of one pod.
+                              required:
+                              - slot
+                              - gigaflops
+                              properties:
+                                slot:
+                                  type: integer
+                                  description: The index of the pod.
+                                node:
+                                  type: string
+                                  description: The node of the pod.
+                                allReduceMegabitsPerSecond:
+                                  type: integer
+                                  description: The bus bandwidth with the better of the pod's two partners.
+                                gigaflops:
+                                  type: integer
+                                  description: The matrix multiplication speed of the pod's slowest device.
+                      replacements:
+                        type: integer
+                        description: The number of slow nodes that have been replaced.
+                  slowRank:
+                    type: object
+                    description: 'A straggler: a rank that computes more slowly than the others and delays them.'
+                    required:
+                    - rank
+                    - since
+                    - percent
+                    properties:
+                      rank:
+                        type: integer
+                        description: The global rank of the straggler.
+                      since:
+                        type: string
+                        description: When the rank was first detected as slow, in RFC 3339 format.
+                      percent:
+                        type: integer
+                        description: The rank's compute time, including data loading, as a percentage of that of equivalent
+                          ranks.
+                      waitsForData:
+                        type: boolean
+                        description: Whether a rank of a custom script loses most of this time before its forward passes.
+                      selfCompared:
+                        type: boolean
+                        description: Whether `percent` refers to the rank's own earlier steps, because no other rank is equivalent.
+                      sustained:
+                        type: boolean
+                        description: Whether the rank has been slow for at least a minute, which raises the SlowRank warning.
+                      loadPercent:
+                        type: integer
+                        description: The node's load average per CPU, in percent, when the straggler was reported.
+                      gpu:
+                        type: string
+                        description: The metrics of the rank's GPU compared with the other GPUs, when the straggler was reported.
+                        maxLength: 256
+                  highestStep:
+                    type: integer
+                    description: Highest step that all ranks have completed. It goes down when the job restarts from an earlier
+                      checkpoint.
                   goodput:
                     type: object
                     description: The timing data from which the effective training time ratio is computed.
@@ -3642,135 +3803,6 @@ spec:
                             productiveMilliseconds:
                               type: integer
                               description: The part of the elapsed time that was spent on steps that were not lost.
-              checkpoints:
-                type: object
-                description: The checkpoints that the job has written, restored or quarantined.
-                properties:
-                  lastCheckpoint:
-                    type: object
-                    description: The latest complete checkpoint, either in the memory of all pods or in the store.
-                    required: &id007
-                    - step
-                    - attempt
-                    - tier
-                    - at
-                    properties:
-                      step:
-                        type: integer
-                        description: The training step at which the checkpoint was written.
-                      attempt:
-                        type: integer
-                        description: The attempt that wrote the checkpoint.
-                      tier:
-                        type: string
-                        description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
-                          save in the pods.'
-                        enum: *id006
-                      at:
-                        type: string
-                        description: When the operator first observed the checkpoint, in RFC 3339 format.
-                  lastCommitted:
-                    type: object
-                    description: The latest checkpoint in the store that the job can resume from. While it is set, the job
-                      never restarts at step 0.
-                    required: *id007
-                    properties:
-                      step:
-                        type: integer
-                        description: The training step at which the checkpoint was written.
-                      attempt:
-                        type: integer
-                        description: The attempt that wrote the checkpoint.
-                      tier:
-                        type: string
-                        description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
-                          save in the pods.'
-                        enum: *id006
-                      at:
-                        type: string
-                        description: When the operator first observed the checkpoint, in RFC 3339 format.
-                  stored:
-                    type: object
-                    description: The committed checkpoints of the run in the store, as the job last saw them.
-                    required:
-                    - count
-                    - sizeBytes
-                    properties:
-                      count:
-                        type: integer
-                        description: The number of checkpoints, including pinned and abandoned ones.
-                      sizeBytes:
-                        type: integer
-                        description: Their total size. Unfinished uploads, outputs, logs and diagnostics are not included.
-                  restored:
-                    type: object
-                    description: The checkpoint that was restored for the current attempt. `resume` says whether training
-                      has continued from it.
-                    required: *id005
-                    properties:
-                      step:
-                        type: integer
-                        description: The training step at which the checkpoint was written.
-                      attempt:
-                        type: integer
-                        description: The attempt that wrote the checkpoint.
-                  unsavedSteps:
-                    type: integer
-                    description: The number of completed steps that a crash would lose now. Absent unless the job is running
-                      and shows its step.
-                  saves:
-                    type: object
-                    description: The saves that a `command` makes in addition to its own. Absent until its training loop has
-                      begun.
-                    required:
-                    - onRequest
-                    properties:
-                      onRequest:
-                        type: boolean
-                        description: Whether the script saves its last step before a drain, a suspension or an update, and
-                          on a user's request.
-                      limitation:
-                        type: object
-                        description: The reason why a kind of save is not made, or not at every step.
-                        required: &id008
-                        - cause
-                        properties:
-                          cause:
-                            type: string
-                            description: The setting or the condition that prevents the saves.
-                            maxLength: 512
-                          remedy:
-                            type: string
-                            description: The change that would allow them.
-                            maxLength: 512
-                      automatic:
-                        type: object
-                        description: The automatic saves between the script's own. Absent if they are turned off or no step
-                          has completed yet.
-                        properties:
-                          intervalSeconds:
-                            type: integer
-                            description: The training time between two saves. Absent if none are made.
-                          costMilliseconds:
-                            type: integer
-                            description: The time for which the last one has paused the training.
-                          overheadPercent:
-                            type: string
-                            description: The measured share of this attempt's training time that they have taken, such as
-                              `1.7`.
-                          limitation:
-                            type: object
-                            description: The reason why a kind of save is not made, or not at every step.
-                            required: *id008
-                            properties:
-                              cause:
-                                type: string
-                                description: The setting or the condition that prevents the saves.
-                                maxLength: 512
-                              remedy:
-                                type: string
-                                description: The change that would allow them.
-                                maxLength: 512
                   saveRequest:
                     type: object
                     description: The latest request from `kubectl deepseek checkpoints save`.
@@ -3803,7 +3835,7 @@ spec:
                       snapshot:
                         type: object
                         description: The in-memory snapshot that is uploaded for the request, if the job takes snapshots.
-                        required: *id005
+                        required: *id003
                         properties:
                           step:
                             type: integer
@@ -3814,7 +3846,7 @@ spec:
                       limitation:
                         type: object
                         description: The reason why a kind of save is not made, or not at every step.
-                        required: *id008
+                        required: *id006
                         properties:
                           cause:
                             type: string
@@ -3828,39 +3860,10 @@ spec:
                     type: boolean
                     description: If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no
                       step.
-                  quarantined:
-                    type: array
-                    description: Checkpoints that could not be restored and are not used again.
-                    maxItems: 8
-                    items:
-                      type: object
-                      required:
-                      - step
-                      - attempt
-                      - message
-                      properties:
-                        step:
-                          type: integer
-                          description: The training step at which the checkpoint was written.
-                        attempt:
-                          type: integer
-                          description: The attempt that wrote the checkpoint.
-                        message:
-                          type: string
-                          description: The error that prevented the checkpoint from being restored.
-                          maxLength: 512
-                        isAutomatic:
-                          type: boolean
-                          description: Whether it is an automatic save of a script.
-                  storeLimitation:
+                  waitSeriesSince:
                     type: string
-                    description: Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none.
-                    maxLength: 2048
-              internal:
-                type: object
-                description: 'Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend
-                  on them.'
-                properties:
+                    description: When the first of the consecutive waits without an alert began, in RFC 3339 format. Their
+                      total is limited too.
                   parent:
                     type: integer
                     description: The attempt that the current attempt continues from.
@@ -3884,7 +3887,7 @@ spec:
                         restored:
                           type: object
                           description: The checkpoint from which it resumed. Absent if it started at step 0.
-                          required: *id005
+                          required: *id003
                           properties:
                             step:
                               type: integer

@@ -68,6 +68,10 @@ class Truncated:
         return node | {"maxItems" if node.get("type") == "array" else "maxLength": self.length}
 
 
+OMIT_IF_EMPTY = Field(exclude_if=lambda value: not value)
+"""Marks a rarely used status field that is left out while it is false or empty, which must be its default."""
+
+
 def cel(rule: str, message: str, field_path: str | None = None) -> dict[str, str]:
     """Build one x-kubernetes-validations entry from a CEL rule and a message that names the field and the remedy.
 

@@ -213,7 +213,7 @@ def main() -> None:
                 for case in cases:
                     job.wait("the step duration is known", lambda status: "step" in _measured_phases(status))
                     between = STEPS_BETWEEN[isinstance(case, Case) and case.replaces]
-                    job.wait_step(int(job.status().get("progress", {}).get("highestStep") or 0) + between)
+                    job.wait_step(int(job.status().get("internal", {}).get("highestStep") or 0) + between)
                     done = inject_outage(job, case) if isinstance(case, Outage) else inject(job, case)
                     with writing:
                         add(record, done, provenance)

@@ -27,10 +27,10 @@ def job(apply: Apply) -> TrainingJob:
 def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
     """Assert that all agents have reconnected and that nothing was restarted."""
     # Any later step must have been reported to the current operator.
-    known = job.status()["progress"]["highestStep"]
+    known = job.status()["internal"].get("highestStep", 0)
 
     def has_progressed(status: dict[str, Any]) -> bool:
-        return bool(status["progress"]["highestStep"] > known and status["ready"] == "2/2")
+        return bool(status["internal"].get("highestStep", 0) > known and status["ready"] == "2/2")
 
     status = job.wait("agents report new steps", has_progressed)
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
@@ -111,7 +111,7 @@ def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, re
     job.wait_state("Suspended")
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait("it trains under the new one", lambda s: s.get("state") == "Running" and s["attempt"] == 2)
-    assert status["checkpoints"]["restored"]["step"] >= mismatched["progress"]["highestStep"], (
+    assert status["checkpoints"]["restored"]["step"] >= mismatched["internal"].get("highestStep", 0), (
         "suspending must not lose steps"
     )
     assert status["ready"] == "2/2" and not find_mismatch(status)

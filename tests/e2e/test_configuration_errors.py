@@ -96,4 +96,4 @@ def assert_no_restart_loop(job: TrainingJob) -> None:
         generation = job.get()["metadata"]["generation"]
         status = job.wait("the change is reconciled", lambda status: status["observedGeneration"] == generation)  # noqa: B023
     assert status.get("restarts", {}).get("total", 0) == 0 and status["attempt"] <= 1
-    assert status.get("nextIncarnation", 0) in (0, 2), "no pod is created again"
+    assert status.get("internal", {}).get("nextIncarnation", 0) in (0, 2), "no pod is created again"

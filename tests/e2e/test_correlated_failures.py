@@ -22,7 +22,7 @@ while True: time.sleep(1)
 def test_repeated_correlated_failures_cause_backoff(apply: Apply, deepseek: Command, namespace: str) -> None:
     fleet = [apply(script(f"one-of-{JOBS}-{number}", ENDLESS, nodes=1)) for number in range(JOBS)]
     for job in fleet:
-        job.wait("the first step", lambda status: status.get("progress", {}).get("highestStep", 0) > 0)
+        job.wait("the first step", lambda status: status.get("internal", {}).get("highestStep", 0) > 0)
     attempt = 1
     while running := [job for job in fleet if wait_for_start_or_backoff(job, attempt) == "Running"]:
         # Detection takes a second, and the first correlated failure has no backoff.
@@ -52,7 +52,7 @@ def wait_for_start_or_backoff(job: TrainingJob, attempt: int) -> str:
 
     def settled(status: dict[str, Any]) -> bool:
         # A kill before the step would be blamed on the warm restart, and would not count as a failure of the job.
-        position = status["attempt"], status["progress"]["highestStep"], status["state"]
+        position = status["attempt"], status["internal"].get("highestStep", 0), status["state"]
         return bool(position == (attempt, attempt, "Running") or status["reason"] == "CorrelatedFailure")
 
     return str(job.wait(f"attempt {attempt} runs or waits", settled)["state"])

@@ -24,7 +24,7 @@ def test_both_jobs_finish_oldest_first(apply: Apply, kubectl: Command, namespace
     kubectl("create", "quota", "q", "--hard=pods=1", "-n", namespace)
     older = apply(build_job("a"))
     # By then, the older job retries so rarely that the younger one gets the added quota first.
-    older.wait("six refusals", lambda status: status.get("nextIncarnation", 0) >= 8)
+    older.wait("six refusals", lambda status: status.get("internal", {}).get("nextIncarnation", 0) >= 8)
     kubectl("patch", "quota", "q", "-n", namespace, "-p", json.dumps({"spec": {"hard": {"pods": "2"}}}))
     younger = apply(build_job("b"))
     print(younger.wait_reason("PodsReleased")["message"])

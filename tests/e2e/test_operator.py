@@ -27,9 +27,11 @@ def test_disconnected_agent_causes_no_restart_after_operator_restart(apply: Appl
         operator.kill()
         operator.wait()
         # A false positive would occur when only one agent has connected.
-        at = job.wait("one of two agents is connected", lambda s: s.get("ready") == "1/2")["progress"]["highestStep"]
+        at = job.wait("one of two agents is connected", lambda s: s.get("ready") == "1/2")["internal"].get(
+            "highestStep", 0
+        )
         assert_no_restart(job)
-        assert job.status()["progress"]["highestStep"] > at + 20, "the ranks do not need the operator"
+        assert job.status()["internal"].get("highestStep", 0) > at + 20, "the ranks do not need the operator"
     job.wait("both agents are connected", lambda s: s.get("ready") == "2/2")
     status = job.status()
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == before
@@ -124,5 +126,7 @@ def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_n
     finally:
         operator.scale(1)
     failing.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running", 15)
-    healthy.wait("the agents reconnect", lambda s: s.get("ready") == "2/2" and s["progress"]["highestStep"] > step)
+    healthy.wait(
+        "the agents reconnect", lambda s: s.get("ready") == "2/2" and s["internal"].get("highestStep", 0) > step
+    )
     assert healthy.status()["attempt"] == 1 and (healthy.uids(), failing.uids()) == before

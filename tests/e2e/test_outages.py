@@ -26,7 +26,7 @@ def get_latest_committed_step(s3: S3, run_name: str) -> int:
 
 
 def assert_training_continues(job: TrainingJob, uids: dict[int, str], restarts: int = 0) -> None:
-    at = int(job.status()["progress"]["highestStep"])
+    at = int(job.status()["internal"].get("highestStep", 0))
     status = job.wait_step(at + 10)
     assert (status["state"], status["restarts"]["total"], job.uids()) == ("Running", restarts, uids)
 
@@ -50,9 +50,9 @@ def test_training_continues_during_s3_outage(apply: Apply, run_name: str) -> Non
     committed = int(job.wait_committed(10)["checkpoints"]["lastCommitted"]["step"])
     uids = job.uids()
     with frozen("s3"):
-        at, until = int(job.status()["progress"]["highestStep"]), time.monotonic() + MINUTE
+        at, until = int(job.status()["internal"].get("highestStep", 0)), time.monotonic() + MINUTE
         wait_until("a minute is over", lambda: time.monotonic() > until)
-        assert int(job.status()["progress"]["highestStep"]) > at + 20, "training must not wait for S3"
+        assert int(job.status()["internal"].get("highestStep", 0)) > at + 20, "training must not wait for S3"
     job.wait_committed(committed + 50)
     assert_training_continues(job, uids)
 
@@ -64,12 +64,12 @@ def test_training_continues_while_s3_is_slow(apply: Apply, run_name: str, s3: S3
     uids = job.uids()
     with throttled("s3"):
         at, before, until = (
-            int(job.status()["progress"]["highestStep"]),
+            int(job.status()["internal"].get("highestStep", 0)),
             get_latest_committed_step(s3, run_name),
             time.monotonic() + MINUTE,
         )
         wait_until("a minute is over", lambda: time.monotonic() > until)
-        assert int(job.status()["progress"]["highestStep"]) > at + 20, "training must not wait for S3"
+        assert int(job.status()["internal"].get("highestStep", 0)) > at + 20, "training must not wait for S3"
         assert get_latest_committed_step(s3, run_name) > before, "checkpoints are still committed"
     assert_training_continues(job, uids)
 

@@ -83,11 +83,11 @@ def count_restarts(operator: Operator) -> int:
 def kill_rank_and_wait(victim: TrainingJob) -> None:
     """Kill one rank and wait for the next attempt. Fail if the job is put in backoff in between."""
     # Without new progress, a repeated kill would trigger the job's own crash-loop backoff.
-    attempt = victim.wait_step(victim.status().get("progress", {}).get("highestStep", 0) + 10)["attempt"]
+    attempt = victim.wait_step(victim.status().get("internal", {}).get("highestStep", 0) + 10)["attempt"]
     victim.signal_ranks(1)
 
     def has_recovered(status: dict[str, Any]) -> bool:
-        assert "backoff" not in status, status["backoff"]
+        assert "backoff" not in status["internal"], status["internal"]["backoff"]
         return bool(status["attempt"] == attempt + 1 and status["state"] == "Running")
 
     victim.wait("the next attempt runs", has_recovered)
@@ -114,7 +114,10 @@ def test_hostile_tenant_cannot_disturb_another_job(
     for job in failing:
         job.signal_ranks(0)
     for job in failing:
-        job.wait("the failure is recorded", lambda status: status.get("failureHistory") or status.get("backoff"))
+        job.wait(
+            "the failure is recorded",
+            lambda status: status.get("failureHistory") or status.get("internal", {}).get("backoff"),
+        )
 
     # During a correlated failure the first restart is immediate; only the second would be delayed.
     for _ in range(2):
@@ -122,5 +125,5 @@ def test_hostile_tenant_cannot_disturb_another_job(
 
     assert victim.uids() == pod_uids
     assert [entry.get("correlated", False) for entry in victim.status()["failureHistory"]] == [False, False]
-    assert hog.status()["nextIncarnation"] < 2 * 4096, "a refused job retries one pod, not all of them"
+    assert hog.status()["internal"]["nextIncarnation"] < 2 * 4096, "a refused job retries one pod, not all of them"
     assert count_restarts(operator) == operator_restarts

@@ -12,7 +12,7 @@ from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import MAX_REQUEST_CHARACTERS
 from ciuic_api.reasons import WARNINGS
 from ciuic_api.schedulers import SCHEDULERS
-from ciuic_api.schema import Schema, Truncated
+from ciuic_api.schema import OMIT_IF_EMPTY, Schema, Truncated
 from ciuic_api.spec.scheduling import SchedulerName
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
@@ -110,11 +110,11 @@ class Failure(Problem):
 
     at: str
     """When the operator detected the failure, in RFC 3339 format."""
-    fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)] = ""
+    fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX), OMIT_IF_EMPTY] = ""
     """The error without its numbers, used to recognize repeats of the same failure."""
     signature: str | None = None
     """The name of the known error, which docs/troubleshooting.md explains. Absent if the error is not a known one."""
-    is_verified: bool = False
+    is_verified: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known only from the ranks."""
     counts_toward_limit: bool = True
     """Whether the failure counts toward the restart limit. Disruptions such as evictions do not."""
@@ -122,7 +122,7 @@ class Failure(Problem):
     """Whether many jobs, or several nodes of this job, failed together. No node is excluded for such a failure."""
     step: int = 0
     """The last step that the job completed before the failure."""
-    made_progress: bool = False
+    made_progress: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether a custom script without comparable step numbers ran for 10 minutes or committed a checkpoint in this
     attempt. Such a failure does not continue a crash loop.
     """
@@ -144,7 +144,7 @@ class Failure(Problem):
     resume: ResumeResult | None = None
     stages: Stages | None = None
     """The duration of each recovery stage in milliseconds."""
-    false_positive: bool = False
+    false_positive: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the restart was unnecessary because the ranks made progress again before they were killed."""
     recovered_seconds: int | None = None
     """Time from the failure to the next completed step. Absent if another failure or a suspension came first."""
@@ -311,14 +311,14 @@ CONDITION_STATES = {
     ConditionType.RECONCILING: (State.PENDING, State.STARTING, State.RESTARTING, State.SUSPENDING),
     ConditionType.STALLED: (State.FAILED,),
 }
-"""Each condition is True in these states, and False in all others."""
+"""Each condition is True in these states. It is absent until it first becomes True, and False in other states afterward."""
 
 
 class Condition(Schema):
     type: str
     status: str
     reason: str
-    message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
+    message: Annotated[str, Truncated(MESSAGE_MAX), OMIT_IF_EMPTY] = ""
     last_transition_time: str
     observed_generation: int = 0
 
@@ -339,13 +339,11 @@ class TrainingProgress(Schema):
     """The current optimizer step, counted across attempts and training stages. Absent until one is known."""
     total_steps: int | None = None
     """The step at which training ends. A custom script has one only if its training framework reports it."""
-    highest_step: int = 0
-    """Highest step that all ranks have completed. It goes down when the job restarts from an earlier checkpoint."""
     loss: str | None = None
     """The latest training loss."""
     eval_loss: str | None = None
     """The latest evaluation loss."""
-    metrics: Annotated[tuple[NamedMetric, ...], Truncated(MAX_STATUS_METRICS)] = ()
+    metrics: Annotated[tuple[NamedMetric, ...], Truncated(MAX_STATUS_METRICS), OMIT_IF_EMPTY] = ()
     """The first 12 named metrics. The job's history has all of them."""
     tokens_per_second: int | None = None
     """Training throughput of the whole job."""
@@ -368,8 +366,6 @@ class TrainingProgress(Schema):
     since the ranks first started. Suspensions are excluded."""
     ettr_last_hour: str | None = None
     """The effective training time ratio over the last hour."""
-    goodput: Goodput | None = None
-    """The timing data from which the effective training time ratio is computed."""
 
 
 class CheckpointStatus(Schema):
@@ -385,10 +381,7 @@ class CheckpointStatus(Schema):
     unsaved_steps: int | None = None
     """The number of completed steps that a crash would lose now. Absent unless the job is running and shows its step."""
     saves: SaveStatus | None = None
-    save_request: SaveRequest | None = None
-    counts_saves: bool | None = None
-    """If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no step."""
-    quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
+    quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED), OMIT_IF_EMPTY] = ()
     """Checkpoints that could not be restored and are not used again."""
     store_limitation: Annotated[str | None, Truncated(MESSAGE_MAX)] = None
     """Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none."""
@@ -436,8 +429,32 @@ class KnownScript(Schema):
 
 
 class InternalState(Schema):
-    """Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend on them."""
+    """Bookkeeping of the operator and its plugin. These fields can change in any release, so do not depend on them."""
 
+    ranks_started: bool = False
+    """Whether the agents may start the ranks of the current attempt. It is persisted before they are instructed."""
+    next_incarnation: int = 0
+    """The serial number of the next pod. It is persisted before the pod is created."""
+    handled_restart_request: Annotated[str, Truncated(MAX_REQUEST_CHARACTERS)] = ""
+    """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
+    revision: Revision | None = None
+    stop: Stop | None = None
+    start: Start | None = None
+    backoff: RestartBackoff | None = None
+    capacity_wait: CapacityWait | None = None
+    repairs: Annotated[tuple[Repair, ...], Truncated(MAX_REPAIRS)] = ()
+    """The containers and pods that were replaced since the job last made progress."""
+    preflight: PreflightStatus | None = None
+    slow_rank: SlowRank | None = None
+    highest_step: int = 0
+    """Highest step that all ranks have completed. It goes down when the job restarts from an earlier checkpoint."""
+    goodput: Goodput | None = None
+    """The timing data from which the effective training time ratio is computed."""
+    save_request: SaveRequest | None = None
+    counts_saves: bool | None = None
+    """If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no step."""
+    wait_series_since: str | None = None
+    """When the first of the consecutive waits without an alert began, in RFC 3339 format. Their total is limited too."""
     parent: int | None = None
     """The attempt that the current attempt continues from."""
     lineage: Annotated[tuple[Attempt, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
@@ -498,8 +515,8 @@ def flatten_fields(nested: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-class PublicStatus(TrainingProgress, CheckpointStatus):
-    """The documented part of the status, which clients can rely on."""
+class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
+    """The observed state of the job."""
 
     observed_generation: int = 0
     """The metadata.generation that this status is based on."""
@@ -514,16 +531,8 @@ class PublicStatus(TrainingProgress, CheckpointStatus):
     problem: Problem | None = None
     """The problem that `reason` names. Absent while the job starts, trains or stops normally."""
     wait: Wait | None = None
-    stop: Stop | None = None
     attempt: int = 0
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
-    ranks_started: bool = False
-    """Whether the agents may start the ranks of the current attempt. It is persisted before they are instructed."""
-    next_incarnation: int = 0
-    """The serial number of the next pod. It is persisted before the pod is created."""
-    handled_restart_request: Annotated[str, Truncated(MAX_REQUEST_CHARACTERS)] = ""
-    """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
-    revision: Revision | None = None
     launch_mode: LaunchMode | None = None
     """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first starts."""
     transport: Transport | None = None
@@ -541,16 +550,9 @@ class PublicStatus(TrainingProgress, CheckpointStatus):
     failure_history: Annotated[tuple[Failure, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
     """The newest failures and older ones that still count toward a limit, oldest first. The causes of all but the
     last are shortened."""
-    start: Start | None = None
     resume: ResumeStatus | None = None
-    backoff: RestartBackoff | None = None
-    capacity_wait: CapacityWait | None = None
     excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_SIGNALED_NODES)] = ()
     """Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes."""
-    repairs: Annotated[tuple[Repair, ...], Truncated(MAX_REPAIRS)] = ()
-    """The containers and pods that were replaced since the job last made progress."""
-    preflight: PreflightStatus | None = None
-    slow_rank: SlowRank | None = None
     image: Annotated[str | None, Truncated(1024)] = None
     """The image of the rank pods. A new default in the chart takes effect when the job is updated or resumed."""
     agent_image: Annotated[str | None, Truncated(1024)] = None
@@ -573,17 +575,19 @@ class PublicStatus(TrainingProgress, CheckpointStatus):
     def _flatten_groups(cls, data: Any) -> Any:
         return flatten_fields(data) if isinstance(data, dict) else data
 
-
-class JobStatus(PublicStatus, InternalState):
-    """The observed state of the job."""
-
     @property
     def previous_attempt(self) -> int:
         """The attempt whose end led to the current one."""
         return self.attempt - self.unused_attempts - 1
 
     def to_json(self) -> dict[str, Any]:
-        return group_fields(super().to_json())
+        """Serialize the status for people to read: in groups, and without internal fields that have their default."""
+        internal = set(InternalState.model_fields)
+        fields = self.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=internal)
+        fields |= self.model_dump(
+            mode="json", by_alias=True, exclude_none=True, exclude_defaults=True, include=internal
+        )
+        return {group: {} for group in STATUS_GROUPS} | group_fields(fields)
 
     @classmethod
     def __get_pydantic_json_schema__(cls, core_schema: Any, handler: GetJsonSchemaHandler) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The model of `status.preflight`."""
+"""The model of `status.internal.preflight`."""
 
 from typing import Annotated
 

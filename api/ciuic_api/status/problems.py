@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from ciuic_api.schema import Schema, Truncated
+from ciuic_api.schema import OMIT_IF_EMPTY, Schema, Truncated
 
 MESSAGE_MAX = 2048
 REMEDY_MAX = 512
@@ -50,5 +50,5 @@ class JobWarning(Problem):
 
     since: str
     """When the warning appeared, in RFC 3339 format."""
-    findings: Annotated[tuple[str, ...], Truncated(MAX_FINDINGS)] = ()
+    findings: Annotated[tuple[str, ...], Truncated(MAX_FINDINGS), OMIT_IF_EMPTY] = ()
     """Stable identifiers of the separate problems in `cause`. Only a new one repeats the alert."""

@@ -66,8 +66,6 @@ class Wait(Schema):
     """When this wait began, in RFC 3339 format."""
     deadline: str | None = None
     """When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue and Resumption."""
-    series_since: str | None = None
-    """When the first of the consecutive waits without an alert began, in RFC 3339 format. Their total is limited too."""
 
 
 class StopCause(enum.StrEnum):

@@ -20,7 +20,7 @@ from ciuic_api.names import (
     parse_slot_label,
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
-from ciuic_api.status.job import TERMINAL, ExclusionReason, PublicStatus, State, flatten_fields
+from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State, flatten_fields
 from ciuic_api.status.problems import JobWarning, Problem
 from ciuic_cli.common.errors import CliError
 
@@ -43,7 +43,7 @@ class Pod:
     created: str | None
 
 
-class JobSummary(PublicStatus):
+class JobSummary(JobStatus):
     """A job's status, together with the facts about its spec and its pods that the commands need."""
 
     namespace: str
@@ -90,8 +90,14 @@ class JobSummary(PublicStatus):
         return suggest_command(problem.reason, self.namespace, self.name, problem.node, problem.rank, options)
 
 
-def read_status(job: Json) -> PublicStatus:
-    return PublicStatus.read_leniently(flatten_fields(job.get("status") or {}))
+def read_status(job: Json) -> JobStatus:
+    return JobStatus.read_leniently(flatten_fields(job.get("status") or {}))
+
+
+def read_preflight(job: Json) -> Json:
+    """Return the job's preflight results with camelCase keys, or an empty mapping if it has none."""
+    preflight = read_status(job).preflight
+    return {} if preflight is None else preflight.to_json()
 
 
 def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
@@ -136,7 +142,7 @@ def _is_active(pod: Json) -> bool:
     return "deletionTimestamp" not in pod["metadata"] and phase in ("Pending", "Running")
 
 
-def _is_retry_pending(job: Json, status: PublicStatus) -> bool:
+def _is_retry_pending(job: Json, status: JobStatus) -> bool:
     if status.state is not State.FAILED or is_suspended(job):
         return False
     metadata = job["metadata"]
@@ -153,7 +159,7 @@ def _is_retry_pending(job: Json, status: PublicStatus) -> bool:
     )
 
 
-def describe_excluded_nodes(status: PublicStatus) -> dict[str, str]:
+def describe_excluded_nodes(status: JobStatus) -> dict[str, str]:
     """Describe each node that the operator has excluded, by node name."""
     descriptions = {}
     for entry in status.excluded_nodes:

@@ -30,6 +30,7 @@ from ciuic_api.names import (
     LABEL_JOB_UID,
 )
 from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
+from ciuic_api.status.job import flatten_fields
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 
 from .job_summary import JobSummary, summarize_job
@@ -519,6 +520,6 @@ def _extract_exec_error(error: client.ApiException) -> str:
 def _belongs_to(pod: Json, job: Json) -> bool:
     labels = pod["metadata"]["labels"]
     incarnation = labels.get(LABEL_INCARNATION, "")
-    next_incarnation = (job.get("status") or {}).get("nextIncarnation", 0)
+    next_incarnation = flatten_fields(job.get("status") or {}).get("nextIncarnation", 0)
     issued = incarnation.isdecimal() and int(incarnation) < next_incarnation
     return bool(issued and labels.get(LABEL_JOB_UID) == job["metadata"]["uid"])

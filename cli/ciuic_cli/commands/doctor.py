@@ -8,6 +8,7 @@ import typer
 from ciuic_api.wire.preflight import Severity
 from ciuic_cli.client import kube
 from ciuic_cli.client.installation import Health, check_installation, list_operators
+from ciuic_cli.client.job_summary import read_preflight
 from ciuic_cli.common.console import out, print_warning
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
@@ -26,8 +27,8 @@ def run_doctor(
     """Check the installation, and show a job's preflight results and variables. Exits with 1 if there is an error."""
     cluster = kube.connect(kubeconfig, context, namespace)
     checks = list(check_installation(cluster))
-    status = (cluster.get_job(name).get("status") or {}) if name is not None else {}
-    preflight = status.get("preflight", {})
+    job = cluster.get_job(name) if name is not None else {}
+    status, preflight = job.get("status") or {}, read_preflight(job)
     if output is OutputFormat.TABLE:
         out.print(render_section("Installation", ("CHECK", "RESULT", "DETAILS"), checks))
         if name is not None:

@@ -15,10 +15,11 @@ import msgspec
 from ciuic_api.names import LABEL_JOB, LABEL_JOB_UID, LABEL_SLOT
 from ciuic_api.pod_log import LogLine, parse_line, parse_marker
 from ciuic_api.records import History
+from ciuic_api.status.job import InternalState
 from ciuic_cli.client import records
 from ciuic_cli.client.diagnostics import read_incidents
 from ciuic_cli.client.job_log import JobLog, LogFilter, read_archived_log
-from ciuic_cli.client.job_summary import JobSummary, summarize_job
+from ciuic_cli.client.job_summary import JobSummary, read_preflight, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.store import RunLocation
 from ciuic_cli.common.errors import NotFoundError
@@ -49,7 +50,7 @@ def list_all_jobs(cluster: Cluster) -> Json:
 
 def describe_job(cluster: Cluster, name: str) -> Json:
     job, now = cluster.get_job(name), datetime.now(UTC)
-    summary, status = summarize_job(job, ()), job.get("status") or {}
+    summary = summarize_job(job, ())
     incidents, records_error = read_incidents(cluster, job)
     table, _ = records.read_if_allowed(records.read_ranks, cluster, job)
     return {
@@ -59,7 +60,7 @@ def describe_job(cluster: Cluster, name: str) -> Json:
         "incidents": [describe_incident(incident, summary) for incident in incidents],
         "time": break_down_time(summary, incidents, now),
         "ranks": None if table is None else build_rank_grid(table, summary, incidents),
-        "preflight": status.get("preflight"),
+        "preflight": read_preflight(job) or None,
         "records_error": records_error,
     }
 
@@ -211,7 +212,8 @@ def _serialize_listed_job(job: Json) -> Json:
 
 def _serialize_job(job: JobSummary) -> Json:
     """Return the summary with snake_case keys. The large parts of the status are left out, because a list has many jobs."""
-    fields = job.model_dump(mode="json", exclude={"failure_history", "goodput", "preflight", "conditions", "revision"})
+    unused = InternalState.model_fields.keys() - {"counts_saves"}
+    fields = job.model_dump(mode="json", exclude={"failure_history", "conditions", *unused})
     last_failure = job.last_failure.model_dump(mode="json") if job.last_failure is not None else None
     warnings = [warning.model_dump(mode="json") for warning in job.other_warnings]
     return fields | {"last_failure": last_failure, "started": job.started, "other_warnings": warnings}

@@ -11,7 +11,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_api.wire.preflight import GpuFact
-from ciuic_cli.client.job_summary import JobSummary, Pod, summarize_job
+from ciuic_cli.client.job_summary import JobSummary, Pod, read_preflight, summarize_job
 from ciuic_cli.client.kube import EXEC_TIMEOUT_SECONDS, Cluster, Json
 from ciuic_cli.common.errors import ApiUnreachableError, CliError
 
@@ -76,9 +76,9 @@ class SelfTest:
         job = self._wait("the pods to start", lambda job: job.ranks_started and len(_list_pods(job)) == job.nodes)
         nodes = ", ".join(sorted({pod.node for pod in _list_pods(job)}))
         lines = [f"Started {format_count(job.nodes * job.ranks_per_node, 'rank')} on {nodes}."]
-        findings = self._job["status"].get("preflight", {}).get("findings", ())
+        findings = read_preflight(self._job).get("findings", ())
         lines += [f"{finding['code']}: {finding['message']}; {finding.get('remedy', '')}" for finding in findings]
-        facts = self._job["status"].get("preflight", {}).get("facts", ())
+        facts = read_preflight(self._job).get("facts", ())
         gpu_tests = [fact for fact in facts if fact["name"] == GpuFact.TEST]
         lines += [f"GPU test in {format_count(fact['pods'], 'pod')}: {fact['value']}." for fact in gpu_tests]
         return Result(CheckResult.WARN if findings else CheckResult.PASS, "\n".join(lines))
@@ -87,7 +87,7 @@ class SelfTest:
         job = self._refresh()
         if job.nodes == 1:
             return Result(CheckResult.SKIP, "This needs at least 2 pods.")
-        preflight = self._job["status"].get("preflight", {})
+        preflight = read_preflight(self._job)
         megabits = preflight.get("benchmark", {}).get("allReduceMegabitsPerSecond")
         if not megabits:
             return Result(CheckResult.FAIL, "The all-reduce benchmark has no result. See the preflight findings.")

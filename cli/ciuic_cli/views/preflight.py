@@ -18,7 +18,7 @@ def render_section(title: str, headers: Iterable[str], rows: Iterable[Sequence[o
 
 
 def render_preflight(preflight: Json) -> Iterator[Group | Text]:
-    """Yield a table for each part of `status.preflight` that has entries."""
+    """Yield a table for each part of `status.internal.preflight` that has entries."""
     entries = preflight | preflight.get("benchmark", {})
     sections = (
         (

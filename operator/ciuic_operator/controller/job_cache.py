@@ -22,6 +22,7 @@ import msgspec
 from ciuic_api.records import AcceptedSpec
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
+from ciuic_api.status.job import flatten_fields
 from ciuic_operator.model.world import Job
 from ciuic_operator.runtime.cpu_budget import read_cpu_seconds
 from ciuic_operator.runtime.errors import KubeError, NotFound
@@ -174,7 +175,7 @@ def _find_accepted_spec(cached: ParsedJob | None, body: Mapping[str, Any]) -> Sp
     """Return the accepted spec if the job's previous version knows it, which saves reading the record."""
     if cached is None or cached.source is None:
         return None
-    revision = (body.get("status") or {}).get("revision") or {}
+    revision = flatten_fields(body.get("status") or {}).get("revision") or {}
     return cached.source if cached.source.generation == revision.get("generation") else cached.accepted
 
 

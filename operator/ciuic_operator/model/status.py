@@ -68,6 +68,8 @@ def _build_conditions(status: JobStatus, now: datetime) -> Iterator[Condition]:
     existing = {condition.type: condition for condition in status.conditions}
     for kind, states in CONDITION_STATES.items():
         is_true, previous, since = status.state in states, existing.get(kind), None
+        if previous is None and not is_true:
+            continue  # As in a Job, a condition appears when it first holds.
         if previous is not None and previous.status == str(is_true):
             # Messages contain counters. Following each change would turn every progress update into an immediate write.
             if previous.reason == status.reason:

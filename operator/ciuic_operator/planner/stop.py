@@ -3,9 +3,9 @@
 Lifecycle
 ---------
 1. A rule detects its trigger and calls `assess_checkpoint` with its cause, in every pass until the stop ends.
-2. While the answer is PENDING, the rule returns `wait_for_checkpoint`, which persists `status.stop`. The directives follow from
-   that record: a script is first asked to save, running ranks then get SIGTERM, and once they have exited, agents upload the
-   newest snapshot.
+2. While the answer is PENDING, the rule returns `wait_for_checkpoint`, which persists `status.internal.stop`. The directives
+   follow from that record: a script is first asked to save, running ranks then get SIGTERM, and once they have exited, agents
+   upload the newest snapshot.
 3. When the answer is SAVED or IMPOSSIBLE, the rule takes its next step.
 4. The record is removed when the attempt ends or the job is suspended. A stop of idle pods can also be abandoned.
 

@@ -60,7 +60,7 @@ def supervise_wait(world: World, plan: Plan) -> Plan:
     wait, recheck_seconds = _build_wait(world, plan), plan.recheck_after
     if wait is not None and wait.deadline is not None and not is_overdue(wait, world.now):
         recheck_seconds = min(recheck_seconds, (parse_time(wait.deadline) - world.now).total_seconds())
-    status = update_status(plan.status, wait=wait)
+    status = update_status(plan.status, wait=wait, wait_series_since=_find_series_start(world, wait))
     status = set_warning(world, status, Reason.WAIT_OVERDUE, _check_wait(world, status, overdue, pods))
     return replace(plan, status=status, recheck_after=recheck_seconds)
 
@@ -103,7 +103,7 @@ def _check_wait(world: World, status: JobStatus, overdue: Wait | None, pods: tup
         cause = join_sentences(f"The job has waited {seconds} s for {overdue.kind.subject}.", world.job.status.message)
         slot = pods[0].slot if pods else None
         return Notice(cause, slot, remedy=REMEDIES.get(overdue.kind), findings=(overdue.kind,))
-    if warning is None and seconds_since(wait.series_since, world.now) >= SERIES_LIMIT_SECONDS:
+    if warning is None and seconds_since(status.wait_series_since, world.now) >= SERIES_LIMIT_SECONDS:
         return Notice(join_sentences(f"The job has not trained for {SERIES_LIMIT_SECONDS} s.", status.message))
     return KEEP
 
@@ -132,10 +132,13 @@ def _build_wait(world: World, plan: Plan) -> Wait | None:
     if kind.timeout_seconds is None:
         return Wait(kind=kind, since=now)
     deadline = timestamp(waiting.deadline or world.now + timedelta(seconds=kind.timeout_seconds))
-    if kind.escalation is Escalation.ALERTED:
-        return Wait(kind=kind, since=now, deadline=deadline)
-    series_since = before.series_since if before is not None else None
-    return Wait(kind=kind, since=now, deadline=deadline, series_since=series_since or now)
+    return Wait(kind=kind, since=now, deadline=deadline)
+
+
+def _find_series_start(world: World, wait: Wait | None) -> str | None:
+    if wait is None or wait.kind.escalation in (Escalation.NONE, Escalation.ALERTED):
+        return None
+    return min(world.job.status.wait_series_since or wait.since, wait.since)
 
 
 def _has_missed_deadline(world: World, wait: Wait) -> bool:

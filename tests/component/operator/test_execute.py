@@ -43,7 +43,7 @@ async def test_status_is_written_before_directives_and_actions() -> None:
     await cluster.apply_plan(plan(*actions, urgent=True, next_incarnation=1))
     assert cluster.done[:2] == ["write status", "publish"]
     assert sorted(cluster.done[2:]) == ["create tiny-0-0", "delete job u", "delete old o 0"]
-    assert cluster.body["status"]["nextIncarnation"] == 1
+    assert cluster.body["status"]["internal"]["nextIncarnation"] == 1
 
 
 async def test_after_a_conflict_nothing_is_done() -> None:

@@ -61,8 +61,8 @@ async def test_a_request_a_drain_and_a_suspension_repeat_no_step(job: LiveJob, s
 
     plugin = bind_command(sys.executable, job.api.kubeconfig)
     await asyncio.to_thread(plugin, "-m", "ciuic_cli", "checkpoints", "save", job.name, "-n", job.namespace)
-    checkpoints = job.status()["checkpoints"]
-    assert checkpoints["saveRequest"]["step"] == checkpoints["lastCommitted"]["step"] > 0
+    status = job.status()
+    assert status["internal"]["saveRequest"]["step"] == status["checkpoints"]["lastCommitted"]["step"] > 0
 
     job.kubectl("delete", "pod", "tiny-1-1", "--wait=false")
     await wait_for_resume(job, 2)

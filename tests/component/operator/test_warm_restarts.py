@@ -80,7 +80,11 @@ async def test_workers_are_forked_again_with_the_new_resume_arguments(launch: La
     for attempt in (1, 2):
         await kill_worker(launch, attempt)
         status = await wait_until_resumed(launch, attempt + 1)
-        assert status["start"] == status["failureHistory"][-1]["start"] == {"attempt": attempt + 1, "kind": "Warm"}
+        assert (
+            status["internal"]["start"]
+            == status["failureHistory"][-1]["start"]
+            == {"attempt": attempt + 1, "kind": "Warm"}
+        )
         assert status["failureHistory"][-1]["reason"] == "RankKilled"
         workers = list_workers(launch, attempt + 1)
         assert {worker[1] for worker in workers} == {worker[1] for worker in list_workers(launch, 1)}
@@ -95,7 +99,11 @@ async def test_failed_warm_restart_is_repeated_cold_and_not_counted(launch: Laun
     await kill_worker(launch, 1)
     status = await wait_until_resumed(launch, 3)
     assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", "WarmRestartFailed"]
-    assert (status["start"]["kind"], status["restarts"]["software"], status["resume"]["checkpoint"]["attempt"]) == (
+    assert (
+        status["internal"]["start"]["kind"],
+        status["restarts"]["software"],
+        status["resume"]["checkpoint"]["attempt"],
+    ) == (
         "Cold",
         1,
         1,

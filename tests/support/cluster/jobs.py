@@ -162,7 +162,7 @@ class TrainingJob:
         return self.wait(f"step {step} is in S3", is_committed)
 
     def wait_step(self, step: int) -> dict[str, Any]:
-        return self.wait(f"step {step}", lambda status: int(status.get("progress", {}).get("highestStep") or 0) >= step)
+        return self.wait(f"step {step}", lambda status: int(status.get("internal", {}).get("highestStep") or 0) >= step)
 
     def pods(self) -> dict[int, dict[str, Any]]:
         """Return the newest non-terminating pod of each slot, excluding spares."""
@@ -253,7 +253,7 @@ class TrainingJob:
 
     def run(self) -> Run:
         """Return rank 0's losses from all of its pods, once the log has caught up with the status."""
-        last = int(self.status().get("progress", {}).get("highestStep") or 0)
+        last = int(self.status().get("internal", {}).get("highestStep") or 0)
 
         def read_complete_log() -> Run | None:
             result = self._parse_logs()

@@ -115,7 +115,8 @@ class Pods:
     def _has_restart_order(self) -> bool:
         """Return whether the operator has ordered a container restart. An agent that crashes stays down, so tests notice it."""
         return any(
-            repair["action"] == RepairAction.RESTART_CONTAINER for repair in self._job.status().get("repairs", ())
+            repair["action"] == RepairAction.RESTART_CONTAINER
+            for repair in self._job.status().get("internal", {}).get("repairs", ())
         )
 
     def lose(self, name: str) -> None:

@@ -64,7 +64,7 @@ class LiveJob:
         def matches() -> bool:
             seen.clear()
             seen.update(self.status())
-            values = seen | seen.get("progress", {})
+            values = seen | seen.get("progress", {}) | seen.get("internal", {})
             return all(values.get(name) == value for name, value in fields.items())
 
         try:

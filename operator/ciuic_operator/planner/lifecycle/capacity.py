@@ -1,6 +1,6 @@
 """Handles a job that cannot get all of its pods: it shrinks and later grows, or releases its pods and retries.
 
-`status.capacityWait` records since when the job has lacked pods. An elastic job continues on fewer pods after
+`status.internal.capacityWait` records since when the job has lacked pods. An elastic job continues on fewer pods after
 `shrinkAfterSeconds`, and grows again once warm spares are ready. Any other job deletes its pods after `releaseAfterSeconds`,
 so that two jobs cannot each hold half of the nodes forever. Both save the newest snapshot through the stop protocol first.
 

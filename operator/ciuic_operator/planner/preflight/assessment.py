@@ -1,4 +1,4 @@
-"""Combines the preflight results of all pods into the job's `status.preflight`."""
+"""Combines the preflight results of all pods into the job's `status.internal.preflight`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

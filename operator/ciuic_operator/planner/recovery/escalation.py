@@ -13,7 +13,7 @@ Leaving the node also replaces the container and the pod, so it is preferred onc
 
 Lifecycle of a repair
 ---------------------
-1. `escalate` records it in `status.repairs`, together with the container or pod that it applies to.
+1. `escalate` records it in `status.internal.repairs`, together with the container or pod that it applies to.
 2. Before the next attempt, that agent exits so that the kubelet restarts its container, or that pod is deleted. A new container
    keeps the snapshots. A pod is deleted only through the stop protocol.
 3. The record stays until the job makes progress, so that the next failure takes the next step and none is taken twice.

@@ -17,7 +17,7 @@ def test_grouped_status_matches_the_crd_and_round_trips() -> None:
     body = status.to_json()
     assert body["progress"]["step"] == 7
     assert body["checkpoints"]["restored"] == {"step": 5, "attempt": 1}
-    assert body["internal"]["unusedAttempts"] == 1
+    assert body["internal"] == {"unusedAttempts": 1}
     assert body["failureHistory"][-1]["diagnosticsURI"] == "s3://bucket/a1"
     assert JobStatus.model_validate(body) == status
 

@@ -93,7 +93,10 @@ def test_time_with_an_alert_does_not_count_against_later_waits() -> None:
     pending = world(SCRIPT, (PODS[0], pod(1, node=None, phase="Pending", unschedulable="0/2 nodes")))
     *_, (_, plan) = run(lambda seconds: pending if seconds < 600 else UNVERIFIED, range(0, 900, 100))
     wait = plan.status.wait
-    assert wait is not None and (wait.kind, wait.series_since) == (WaitKind.QUIESCENCE, "2026-11-30T12:10:00Z")
+    assert wait is not None and (wait.kind, plan.status.wait_series_since) == (
+        WaitKind.QUIESCENCE,
+        "2026-11-30T12:10:00Z",
+    )
 
 
 def test_active_uploads_extend_a_stop_up_to_its_limit() -> None:
