@@ -1,5 +1,5 @@
-"""The error type of the import and export commands."""
+"""The error type of the commands that select, copy or export a checkpoint."""
 
 
 class ExportError(Exception):
-    """An import or export failed. The message tells the user what is wrong and how to fix it."""
+    """A command failed. The message tells the user what is wrong and how to fix it."""

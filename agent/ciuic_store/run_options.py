@@ -1,23 +1,20 @@
-"""The command-line options that locate a run and select a checkpoint. S3 credentials come from the environment."""
+"""The command-line options that locate a run, select a checkpoint and name an export.
+
+S3 credentials come from the environment.
+"""
 
 import argparse
-import sys
+import os
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from datetime import UTC, datetime, timedelta
+from contextlib import contextmanager
+from pathlib import Path
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.backends.base import StoreError, StoreRejectedError
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.errors import ExportError
-from ciuic_store.manifest import Manifest
-from ciuic_store.pins import PinRefusedError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.selection import BEST, LATEST, CheckpointSelector, select_checkpoint
-
-READER_PIN_DURATION = timedelta(hours=24)
-"""The pin of a fork or an export expires after this time, in case its process is killed."""
+from ciuic_store.selection import parse_checkpoint
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
@@ -44,47 +41,42 @@ def add_checkpoint_option(parser: argparse._ActionsContainer) -> None:
     )
 
 
-def add_export_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--dtype",
-        choices=("bf16", "fp16", "fp32", "fp8"),
-        help="data type of the weights (default: as pretrained, or bf16)",
-    )
-    parser.add_argument(
-        "--data",
-        help="directory with the tokenizer.json to use (default: that of the pretrained model, or of the job's data)",
-    )
-    parser.add_argument("--pretrained", help="new location of the pretrained model's files, if they have moved")
-    parser.add_argument("--adapter", action="store_true", help="export only the LoRA adapters, not the merged model")
-    parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
-
-
-def parse_checkpoint(text: str) -> CheckpointSelector:
-    if text in (BEST, LATEST):
-        return text
-    checkpoint = int(text) if text.isdecimal() else CheckpointId.parse(text)
-    if checkpoint is None:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a checkpoint; use {LATEST}, {BEST}, a step such as 1000, or a name such as 1000.a2"
-        )
-    return checkpoint
+def add_destination_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("destination", metavar="DESTINATION", help="a path or a URI; it must not exist yet")
 
 
 @contextmanager
-def hold_checkpoint(run: CheckpointRepository, requested: CheckpointSelector, reason: str) -> Iterator[Manifest]:
-    """Select a checkpoint and pin it while it is read. A store that is full or read-only can still be read without a pin."""
-    manifest, key = select_checkpoint(run, requested), None
+def stage_export(options: argparse.Namespace) -> Iterator[Path]:
+    """Yield an empty directory, whose files appear at `options.destination` if the block succeeds. Raises ExportError."""
+    if "://" in options.destination:
+        config = locate_url(options, options.destination)
+        store = open_store(config)
+        if store.list(f"{config.prefix}/"):
+            raise ExportError(f"{options.destination} is not empty; specify a new location")
+        with tempfile.TemporaryDirectory() as scratch:
+            yield Path(scratch)
+            # config.json comes last, so that an incomplete model cannot be loaded.
+            for path in filter(
+                Path.is_file, sorted(Path(scratch).rglob("*"), key=lambda path: path.name == "config.json")
+            ):
+                with path.open("rb") as file:
+                    store.upload(f"{config.prefix}/{path.relative_to(scratch)}", file)
+        return
+    directory = Path(options.destination)
+    if directory.exists():
+        raise ExportError(f"{directory} already exists; specify a new directory")
     try:
-        key = run.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)
-    except (PinRefusedError, StoreRejectedError) as error:
-        message = f"checkpoint {manifest.checkpoint} is not pinned, so its job may delete it while it is read: {error}"
-        print(f"warning: {message}", file=sys.stderr)
-    try:
-        yield manifest
-    finally:
-        if key is not None:
-            with suppress(StoreError):  # The pin expires by itself.
-                run.pins.remove(key)
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        temporary = tempfile.TemporaryDirectory(prefix=f".{directory.name}-", dir=directory.parent)
+    except PermissionError as error:
+        raise ExportError(
+            f"user {os.getuid()} may not create {directory}; make its parent writable for this user"
+        ) from error
+    with temporary as scratch:
+        staging = Path(scratch, "files")
+        staging.mkdir()
+        yield staging
+        staging.rename(directory)
 
 
 def open_run(options: argparse.Namespace, compatibility_key: str = "") -> CheckpointRepository:

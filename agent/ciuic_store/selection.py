@@ -1,9 +1,15 @@
 """Selects a checkpoint of a run by its ID, its step or its evaluation loss. Ranks use this too, so it needs no S3 client."""
 
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
-from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreRejectedError
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.pins import PinRefusedError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import Traits, find_best
 
@@ -11,6 +17,8 @@ BEST = "best"
 """Selects the checkpoint with the lowest evaluation loss."""
 LATEST = "latest"
 CheckpointSelector = CheckpointId | int | str | None
+READER_PIN_DURATION = timedelta(hours=24)
+"""The pin of a fork or an export expires after this time, in case its process is killed."""
 
 
 def list_current_checkpoints(run: CheckpointRepository) -> list[CheckpointId]:
@@ -66,3 +74,32 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) 
         raise ExportError(
             f"checkpoint {matches[0]} cannot be used: {error}; choose another with --checkpoint"
         ) from error
+
+
+def parse_checkpoint(text: str) -> CheckpointSelector:
+    """Parse the value of a --checkpoint option. Raises ExportError."""
+    if text in (BEST, LATEST):
+        return text
+    checkpoint = int(text) if text.isdecimal() else CheckpointId.parse(text)
+    if checkpoint is None:
+        raise ExportError(
+            f"{text!r} is not a checkpoint; use {LATEST}, {BEST}, a step such as 1000, or a name such as 1000.a2"
+        )
+    return checkpoint
+
+
+@contextmanager
+def hold_checkpoint(run: CheckpointRepository, requested: CheckpointSelector, reason: str) -> Iterator[Manifest]:
+    """Select a checkpoint and pin it while it is read. A store that is full or read-only can still be read without a pin."""
+    manifest, key = select_checkpoint(run, requested), None
+    try:
+        key = run.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)
+    except (PinRefusedError, StoreRejectedError) as error:
+        message = f"checkpoint {manifest.checkpoint} is not pinned, so its job may delete it while it is read: {error}"
+        print(f"warning: {message}", file=sys.stderr)
+    try:
+        yield manifest
+    finally:
+        if key is not None:
+            with suppress(StoreError):  # The pin expires by itself.
+                run.pins.remove(key)

@@ -41,7 +41,8 @@ LEASE_NAMESPACE = "kube-system"
 LEASE_NAME = "deepseekjob-operator"
 """All installations share one leader election Lease, because two cluster-wide operators would conflict over every job."""
 ANNOTATION_AGENT_IMAGE = "ciuic.io/agent-image"
-"""The leader publishes its agent image in this annotation of the Lease, which every user can read."""
+ANNOTATION_TRAINER_IMAGE = "ciuic.io/trainer-image"
+"""The leader publishes its default images in these annotations of the Lease, which every user can read."""
 
 JSON_RECORD_PREFIX = re.compile(r'\{"kind": "[a-z-]+", "time": ')
 """Matches the start of a structured JSON record in a rank's output. Rank 0 also logs a human-readable version."""

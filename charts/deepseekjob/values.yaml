@@ -49,6 +49,7 @@ rbac:
   # uninstall the chart or disable this later; delete them manually.
   aggregate: true
   # These groups may read the operator's Lease, from which the CLI and the dashboard tell whether the operator is running.
+  # The CLI also reads the images for its temporary pods there.
   leaseReaderGroups: ["system:authenticated"]
 
 serviceAccount:

@@ -33,6 +33,7 @@ from typing import Any, TypeVar
 import kopf
 import uvloop
 
+from ciuic_api.names import ANNOTATION_AGENT_IMAGE, ANNOTATION_TRAINER_IMAGE
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.loop_guard import guard_loop_if_requested
 from ciuic_api.runtime.tasks import describe_failure, race, spawn, wait_for_failure
@@ -128,7 +129,7 @@ async def serve(config: Settings) -> int:
         pod_uid=config.pod_uid,
         process=uuid.uuid4().hex[:8],
         seconds=config.lease_seconds,
-        agent_image=config.agent_image,
+        images={ANNOTATION_AGENT_IMAGE: config.agent_image, ANNOTATION_TRAINER_IMAGE: config.trainer_image},
     )
     try:
         await run_unless_stopped(stop, lease_thread.run(lease.acquire(on_standby=lambda: probes.set_ready(True))))

@@ -10,7 +10,7 @@ import yaml
 
 from ciuic_api import API_VERSION
 from ciuic_api.spec.defaults import DEFAULTS_KIND, DEFAULTS_NAME
-from ciuic_cli.client.store_pod import LABEL_STORE_SERVER
+from ciuic_cli.client.store_pod import LABEL_STORE_POD
 from tests.e2e.conftest import Operator
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
@@ -120,5 +120,5 @@ def test_each_step_of_the_loop_takes_one_command(
     call(*keyless, "download", "low")
     assert json.loads((project / "low/result.json").read_text()) == {"version": "edited", "rate": 0.1}
     assert not (project / "low/train.py").exists()
-    list_servers = ("get", "pods", "-n", namespace, "-l", LABEL_STORE_SERVER, "-o", "name")
+    list_servers = ("get", "pods", "-n", namespace, "-l", LABEL_STORE_POD, "-o", "name")
     wait_until("the temporary pods are gone", lambda: not kubectl(*list_servers).stdout)

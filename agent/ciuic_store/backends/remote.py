@@ -9,6 +9,7 @@ KEEPALIVE_SECONDS, and `wait` exits when there has been none for IDLE_SECONDS.
 """
 
 import builtins
+import os
 import sys
 import tempfile
 import threading
@@ -196,14 +197,25 @@ def wait_until_idle() -> None:
         time.sleep(IDLE_SECONDS - idle_seconds)
 
 
+def print_owner(run: Path) -> None:
+    """Print `UID:GID` of a run's directory if it exists and this process cannot write to it."""
+    with suppress(OSError):
+        if not os.access(run, os.W_OK):
+            status = run.stat()
+            print(f"{status.st_uid}:{status.st_gid}")
+
+
 def main(arguments: Sequence[str]) -> None:
-    """Run `wait`, or `serve CONFIG` with a StoreConfig as JSON."""
+    """Run `wait`, or `owner CONFIG` or `serve CONFIG` with a StoreConfig as JSON."""
     if arguments[0] == "wait":
         wait_until_idle()
         return
+    config = msgspec.json.decode(arguments[1], type=StoreConfig)
+    if arguments[0] == "owner":
+        print_owner(Path(config.directory or "", config.prefix))
+        return
     from ciuic_store.backends.factory import open_store  # Importing boto3 is slow, and the client does not need it.
 
-    config = msgspec.json.decode(arguments[1], type=StoreConfig)
     serve(lambda: open_store(config), sys.stdin.buffer, sys.stdout.buffer, ACTIVITY_FILE.touch)
 
 

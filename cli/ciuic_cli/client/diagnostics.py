@@ -22,8 +22,9 @@ from ciuic_cli.common.errors import CliError
 
 from .job_summary import JobSummary, summarize_job
 from .kube import Cluster, Json
+from .location import RunLocation
 from .records import read_failures, read_if_allowed
-from .store import RunLocation, open_run_store
+from .store import open_run_store
 
 RANK_FAILURE_REQUEST = 0
 """Diagnostics collected because a rank failed have this request number. Requests for stalls are numbered from 1."""

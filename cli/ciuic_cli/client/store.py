@@ -4,7 +4,8 @@ The user needs only Kubernetes credentials. `open_run_store` takes the first rou
 
 1. Directly, if the store is a bucket, its endpoint answers this machine and the user may read its Secret. This is fastest, and it
    also works when the cluster is full.
-2. Through a temporary pod, which has the job's volumes, network and identity. See `ciuic_store.backends.remote`.
+2. Through a temporary pod, which has the run's volume, and the job's network and identity if the job exists.
+   See `ciuic_store.backends.remote`.
 
 Both give the same `Store`, so no caller depends on the route.
 """
@@ -14,85 +15,21 @@ import threading
 import urllib.parse
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
-from ciuic_api import names
-from ciuic_api.spec.checkpoint import PVC_SCHEME
-from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
 from ciuic_cli.common.errors import ApiRejectedError, CliError, NotFoundError
 from ciuic_store.backends.base import Store, StoreError
 from ciuic_store.backends.remote import RemoteStore
+from ciuic_store.errors import ExportError
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.pins import PinRefusedError
 
 from .kube import Cluster, Json
+from .location import RunLocation
 from .store_pod import StoreServer
 
 CONNECT_SECONDS = 1.0
 AWS_ENDPOINT = "https://s3.amazonaws.com"
-
-
-@dataclass(frozen=True, kw_only=True)
-class RunLocation:
-    namespace: str
-    path: str
-    """The job's `checkpoint.path`: `s3://BUCKET/PREFIX` or `pvc://CLAIM/PREFIX`."""
-    run: str
-    """The run's directory below the path, by default `NAMESPACE/JOB`."""
-    secret_name: str | None = None
-    s3: Json = field(default_factory=dict)
-    """The job's `checkpoint.s3`."""
-    job: Json | None = None
-    """The job, if it is known. A temporary pod gets its service account, user and placement."""
-
-    @classmethod
-    def from_settings(cls, namespace: str, name: str, checkpoint: Json, job: Json | None = None) -> "RunLocation":
-        """Locate the run of the job `name` from a `checkpoint` block that has a path."""
-        return cls(
-            namespace=namespace,
-            path=checkpoint["path"].rstrip("/"),
-            run=checkpoint.get("run") or names.default_run(namespace, name),
-            secret_name=checkpoint.get("secretName"),
-            s3=checkpoint.get("s3") or {},
-            job=job,
-        )
-
-    @classmethod
-    def from_job(cls, job: Json) -> "RunLocation | None":
-        """Locate a job's run. Returns None if the job has no store."""
-        metadata, checkpoint = job["metadata"], job["spec"].get("checkpoint") or {}
-        path = checkpoint.get("path") or (metadata.get("annotations") or {}).get(names.ANNOTATION_CHECKPOINT_PATH)
-        if not path:
-            return None
-        return cls.from_settings(metadata["namespace"], metadata["name"], checkpoint | {"path": path}, job)
-
-    @property
-    def uri(self) -> str:
-        return f"{self.path}/{self.run}"
-
-    @property
-    def root_uri(self) -> str:
-        """Return the URI of the bucket or the claim. Keys are relative to it."""
-        return "/".join(self.path.split("/")[:3])
-
-    @property
-    def path_prefix(self) -> str:
-        """Return the key prefix of `path`, without a trailing slash. It is empty for the root of a bucket or volume."""
-        return self.path.removeprefix(self.root_uri).strip("/")
-
-    @property
-    def prefix(self) -> str:
-        """Return the key prefix of the run, without a trailing slash."""
-        return f"{self.path_prefix}/{self.run}".strip("/")
-
-    @property
-    def config(self) -> StoreConfig:
-        return StoreConfig(
-            bucket=self.root_uri.partition("://")[2],
-            prefix=self.prefix,
-            endpoint=self.s3.get("endpoint"),
-            region=self.s3.get("region"),
-            path_style=self.s3.get("pathStyle"),
-            directory=STORE_VOLUME_PATH if self.path.startswith(PVC_SCHEME) else None,
-        )
 
 
 def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> RunLocation:
@@ -127,21 +64,23 @@ def select_store(cluster: Cluster, checkpoint: Json) -> Json:
 def open_run_store(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
     """Yield the bucket or volume of a run. The run's keys start with `location.prefix`.
 
-    Raises CliError, also for a StoreError that leaves the block. A temporary pod is awaited only on the first request.
+    Raises CliError, also for the store's errors that leave the block. A temporary pod is awaited only on the first request.
     """
     cluster = cluster.with_namespace(location.namespace)
     try:
         if store := _open_directly(cluster, location):
             yield store
             return
-        server = StoreServer(cluster, location.job, location.config, location.secret_name)
+        server = StoreServer(cluster, location)
         try:
             with closing(RemoteStore(server.connect, location.root_uri)) as remote:
                 yield remote
         finally:
             server.delete()
-    except StoreError as error:
+    except (StoreError, ExportError, PinRefusedError) as error:
         raise CliError(str(error)) from error
+    except DamagedCheckpointError as error:
+        raise CliError(f"the checkpoint is damaged: {error}; choose another with --checkpoint") from error
 
 
 def _open_directly(cluster: Cluster, location: RunLocation) -> Store | None:

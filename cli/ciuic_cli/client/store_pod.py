@@ -1,29 +1,33 @@
-"""Temporary pods that have a job's identity and store. They run the store command, or serve the store to the plugin.
+"""Temporary pods that have a run's store. Volumes, private endpoints and workload identities are available only in the cluster.
 
-Volumes, private endpoints and workload identities are available only inside the cluster.
+A pod either serves the store to the plugin, or runs one command that reads a whole checkpoint, so that the data stays in the
+cluster. The plugin shows that command's output and uses only its exit code.
+
+The images are those that the operator publishes, so a pod needs no job. If the job exists, the pod gets its identity and placement.
 """
 
 import itertools
-import json
+import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 
 import msgspec
 
-from ciuic_api import API_VERSION, KIND, names
-from ciuic_api.spec.checkpoint import PVC_SCHEME
+from ciuic_api import names
 from ciuic_api.spec.pod.rdma import get_security_context
-from ciuic_api.spec.pod.security import build_restricted_context, build_security_defaults
+from ciuic_api.spec.pod.security import build_restricted_context
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
-from ciuic_api.wire.agent_config import SESSION_TOKEN, STORE_KEYS, STORE_VOLUME_PATH, StoreConfig
+from ciuic_api.wire.agent_config import SESSION_TOKEN, STORE_KEYS
 from ciuic_cli.common.console import print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 from ciuic_store.backends.base import StoreUnreachableError
 
-from .kube import Cluster, ExecStream, Json
+from .kube import EXEC_TIMEOUT_SECONDS, Cluster, ExecStream, Json
 from .liveness import LEASE_PATH
+from .location import RunLocation
 
 POLL_SECONDS = 0.5
 START_POLL_SECONDS = 0.1
@@ -33,138 +37,97 @@ POD_FIELDS = (
     *("serviceAccountName", "automountServiceAccountToken", "imagePullSecrets", "securityContext"),
     *("nodeSelector", "tolerations", "hostNetwork", "hostAliases", "dnsPolicy", "dnsConfig"),
 )
-CONTAINER_FIELDS = ("imagePullPolicy", "envFrom")
 CONFIGURATION_VOLUMES = frozenset({"configMap", "secret", "projected"})
 """These volumes may hold credentials or certificates, and can be mounted on any node."""
-LABEL_STORE_SERVER = "ciuic.io/store-server"
+LABEL_STORE_POD = "ciuic.io/store-pod"
+SERVER_ROLE, COMMAND_ROLE = "server", "command"
 SERVER_COMMAND = (names.AGENT_PYTHON, "-m", "ciuic_store.backends.remote")
-SERVER_LIFETIME_SECONDS = 24 * 3600
+LIFETIME_SECONDS = 24 * 3600
+"""A server ends at this age. The pod of a finished command is retained until then, because its client may still read it."""
 SERVER_RESPONSE_SECONDS = 120.0
 SERVER_RESOURCES = {"requests": {"cpu": "10m", "memory": "128Mi"}, "limits": {"cpu": "2", "memory": "1Gi"}}
+COMMAND_REQUESTS = {"cpu": "100m", "memory": "256Mi"}
 
 
-def run_store_command(
+def run_in_pod(
     cluster: Cluster,
-    job: Json,
-    action: str,
-    uri: str,
+    location: RunLocation,
+    program: Sequence[str],
     arguments: Sequence[str],
     print_line: Callable[[str], None],
-    claims: dict[str, str] | None = None,
+    *,
+    trainer_image: str | None = None,
+    claims: Mapping[str, str] | None = None,
 ) -> int:
-    """Run an action of the store command on `uri` in a temporary pod, and return its exit code. Raises CliError.
+    """Run a program on a run, print its output and return its exit code. Raises CliError if it cannot run.
 
-    `claims` maps further mount paths to claims.
+    The program gets the options of `ciuic_store.run_options` before `arguments`. It runs in the agent image, or else in
+    `trainer_image` with the job's data volumes. `claims` maps further mount paths to claims.
     """
-    claims = dict(claims or {})
-    if uri.startswith(PVC_SCHEME):
-        claims[STORE_VOLUME_PATH] = uri.removeprefix(PVC_SCHEME).partition("/")[0]
-    converts_model = action == "export" and "training" in job["spec"]  # This needs PyTorch and the tokenizer.
-    command = ["python" if converts_model else names.AGENT_PYTHON, "-u", "-m", "ciuic_store", action, uri, *arguments]
-    s3 = (job["spec"].get("checkpoint") or {}).get("s3") or {}
-    command += [f"--{option}={s3[option]}" for option in ("endpoint", "region") if s3.get(option)]
-    if "pathStyle" in s3:
-        command.append("--path-style" if s3["pathStyle"] else "--no-path-style")
-    pod = build_store_pod(job, command, claims, mount_data=converts_model)
-    if claims:
-        inherit_user(pod, cluster.list_pods(job))
-    return run_pod(cluster, pod, print_line)
-
-
-def query_store(cluster: Cluster, job: Json, action: str, uri: str, arguments: Sequence[str], kind: str) -> list[Json]:
-    """Run an action of the store command and return the records of one kind. Its other output is shown. Raises CliError."""
-    records: list[Json] = []
-
-    def sort_line(line: str) -> None:
+    config, user = location.config, None
+    command = [*program, location.uri, *arguments]
+    command += [f"--{option}={location.s3[option]}" for option in ("endpoint", "region") if location.s3.get(option)]
+    if config.path_style is not None:
+        command.append("--path-style" if config.path_style else "--no-path-style")
+    if config.directory is not None:
+        server = StoreServer(cluster, location)
         try:
-            record = json.loads(line)
-        except ValueError:
-            record = None
-        if isinstance(record, dict) and record.pop("kind", None) == kind:
-            records.append(record)
-        else:
-            print_hint(line)
-
-    if run_store_command(cluster, job, action, uri, arguments, sort_line):
-        raise CliError(f"{uri} cannot be read")
-    return records
-
-
-def build_store_pod(job: Json, command: Sequence[str], claims: dict[str, str], *, mount_data: bool) -> Json:
-    """Build a pod without accelerators. `claims` maps mount paths to claims. `mount_data` adds the job's data volumes."""
-    metadata, status = job["metadata"], job.get("status") or {}
-    template = build_effective_template(job["spec"])
-    if error := next(iter(find_template_errors(template)), None):
-        raise CliError(error)
-    if not status.get("image") or not status.get("agentImage"):
-        raise CliError(f"job {metadata['name']} has not created its pods yet; try again after it has started")
-    spec, trainer = template.get("spec", {}), find_trainer_container(template)
-    volumes, mounts = _build_volumes(spec, trainer, claims, mount_data)
-    defaults = build_security_defaults(
-        template, is_trainer_image=not (job["spec"].get("image") or trainer.get("image"))
-    )
-    container = {
-        "name": names.CONTAINER,
-        "image": status["image"],
-        "imagePullPolicy": "IfNotPresent",
-        "command": list(command),
-        "env": _build_environment((job["spec"].get("checkpoint") or {}).get("secretName"), trainer),
-        "volumeMounts": mounts,
-        "resources": _build_resources(trainer),
-        "securityContext": defaults | trainer.get("securityContext", {}),
-        **{field: trainer[field] for field in CONTAINER_FIELDS if field in trainer},
-    }
-    init_container = {
-        "name": names.AGENT_INIT_CONTAINER,
-        "image": status["agentImage"],
-        "imagePullPolicy": "IfNotPresent",
-        "args": ["/target"],
-        "volumeMounts": [{"name": names.AGENT_INIT_CONTAINER, "mountPath": "/target"}],
-        "resources": container["resources"],
-        "securityContext": build_restricted_context()
-        | {"runAsNonRoot": spec.get("securityContext", {}).get("runAsUser") != 0},
-    }
-    content = {"initContainers": [init_container], "containers": [container], "volumes": volumes}
-    pod = _build_pod(f"{metadata['name']}-checkpoints-", template, metadata["uid"], content)
-    owner = {"apiVersion": API_VERSION, "kind": KIND, "name": metadata["name"], "uid": metadata["uid"]}
-    pod["metadata"]["ownerReferences"] = [owner]
-    return pod
+            user = server.find_owner()
+        finally:
+            server.delete()
+    image = trainer_image or find_image(cluster, names.ANNOTATION_AGENT_IMAGE)
+    manifest = build_pod(location, image, command, user=user, claims=claims, mount_data=trainer_image is not None)
+    name = _create_pod(cluster, manifest, COMMAND_ROLE)
+    try:
+        _wait_until_started(cluster, name)
+        return _follow_output(cluster, name, print_line)
+    finally:
+        _delete_pod(cluster, name)
 
 
-def build_server_pod(job: Json | None, image: str, config: StoreConfig, secret: str | None) -> Json:
-    """Build a pod with only the agent image. `job` may be a manifest that has not been created yet."""
+def build_pod(
+    location: RunLocation,
+    image: str,
+    command: Sequence[str],
+    *,
+    user: Json | None = None,
+    claims: Mapping[str, str] | None = None,
+    mount_data: bool = False,
+) -> Json:
+    """Build a restricted pod without accelerators. The location's job may be a manifest that has not been created yet.
+
+    `user` replaces the job's `runAsUser` and `runAsGroup`. `claims` maps further mount paths to claims, and `mount_data` adds
+    the job's data volumes. Raises CliError for an invalid pod template.
+    """
+    job, config = location.job, location.config
     template = build_effective_template(job["spec"]) if job else {}
     if error := next(iter(find_template_errors(template)), None):
         raise CliError(error)
-    trainer = find_trainer_container(template)
-    claims = {config.directory: config.bucket} if config.directory else {}
-    volumes, mounts = _build_volumes(template.get("spec", {}), trainer, claims, mount_data=False, mount_agent=False)
-    user = {
-        name: value for name, value in get_security_context(template).items() if name in ("runAsUser", "runAsGroup")
-    }
+    spec, trainer = template.get("spec", {}), find_trainer_container(template)
+    claims = dict(claims or {})
+    if config.directory is not None:
+        claims[config.directory] = config.bucket
+    volumes, mounts = _build_volumes(spec, trainer, claims, mount_data)
+    user = user or _pick(get_security_context(template), ("runAsUser", "runAsGroup"))
+    limits = _pick(trainer.get("resources", {}).get("limits", {}), COMMAND_REQUESTS)
     container = {
         "name": names.CONTAINER,
         "image": image,
         "imagePullPolicy": "IfNotPresent",
-        "command": [*SERVER_COMMAND, "wait"],
-        "env": _build_environment(secret, trainer),
+        "command": list(command),
+        "env": _build_environment(location.secret_name, trainer),
         "envFrom": trainer.get("envFrom", []),
         "volumeMounts": mounts,
-        "resources": SERVER_RESOURCES,
+        # Small requests let the pod fit next to the job. A quota may require the limits.
+        "resources": {"requests": COMMAND_REQUESTS, "limits": limits},
         "securityContext": build_restricted_context() | user | {"runAsNonRoot": user.get("runAsUser") != 0},
     }
-    content = {"containers": [container], "volumes": volumes, "activeDeadlineSeconds": SERVER_LIFETIME_SECONDS}
-    pod = _build_pod("deepseek-store-", template, job["metadata"].get("uid") if job else None, content)
-    pod["metadata"]["labels"][LABEL_STORE_SERVER] = "true"
-    return pod
-
-
-def _build_pod(name_prefix: str, template: Json, job_uid: str | None, content: Json) -> Json:
-    spec = template.get("spec", {})
     affinity = {"nodeAffinity": spec.get("affinity", {}).get("nodeAffinity", {})}
-    if job_uid:  # The job's nodes already have the image, and a ReadWriteOnce volume is available only there.
+    if (
+        job and "uid" in job["metadata"]
+    ):  # The job's nodes have the image, and only they can mount a ReadWriteOnce volume.
         term = {
-            "labelSelector": {"matchLabels": {names.LABEL_JOB_UID: job_uid}},
+            "labelSelector": {"matchLabels": {names.LABEL_JOB_UID: job["metadata"]["uid"]}},
             "topologyKey": "kubernetes.io/hostname",
         }
         affinity["podAffinity"] = {
@@ -174,8 +137,8 @@ def _build_pod(name_prefix: str, template: Json, job_uid: str | None, content: J
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
-            "generateName": name_prefix,
-            "labels": template.get("metadata", {}).get("labels", {}),
+            "generateName": "deepseek-store-",
+            "labels": dict(template.get("metadata", {}).get("labels", {})),
             "annotations": {"sidecar.istio.io/inject": "false"},
         },
         "spec": {
@@ -185,17 +148,15 @@ def _build_pod(name_prefix: str, template: Json, job_uid: str | None, content: J
             "terminationGracePeriodSeconds": 1,
             "dnsPolicy": "ClusterFirstWithHostNet",
             "affinity": affinity,
-            **content,
-            **{field: spec[field] for field in POD_FIELDS if field in spec},
+            "containers": [container],
+            "volumes": volumes,
+            **_pick(spec, POD_FIELDS),
         },
     }
 
 
-def inherit_user(manifest: Json, job_pods: Sequence[Json]) -> None:
-    """Use the security settings of the job's pods. The operator may have selected root, for example for RDMA."""
-    context = find_trainer_container(job_pods[0]).get("securityContext", {}) if job_pods else {}
-    if context:
-        manifest["spec"]["containers"][0]["securityContext"] = context
+def _pick(source: Json, fields: Iterable[str]) -> Json:
+    return {field: source[field] for field in fields if field in source}
 
 
 def _build_environment(secret: str | None, trainer: Json) -> list[Json]:
@@ -209,15 +170,8 @@ def _build_environment(secret: str | None, trainer: Json) -> list[Json]:
     return [*credentials, *own]
 
 
-def _build_resources(trainer: Json) -> Json:
-    """Request little, so that the pod fits next to the job. Its limits are kept, because a quota may require them."""
-    limits = trainer.get("resources", {}).get("limits", {})
-    requests = {"cpu": "100m", "memory": "256Mi"}
-    return {"requests": requests, "limits": {name: limits[name] for name in requests if name in limits}}
-
-
 def _build_volumes(
-    spec: Json, trainer: Json, claims: dict[str, str], mount_data: bool, mount_agent: bool = True
+    spec: Json, trainer: Json, claims: dict[str, str], mount_data: bool
 ) -> tuple[list[Json], list[Json]]:
     available = {
         volume["name"]: volume
@@ -225,10 +179,8 @@ def _build_volumes(
         if mount_data or CONFIGURATION_VOLUMES & set(volume)
     }
     mounts = {mount["mountPath"]: mount for mount in trainer.get("volumeMounts", ()) if mount["name"] in available}
-    empty = {"ciuic-scratch": "/tmp"} | ({names.AGENT_INIT_CONTAINER: names.AGENT_PATH} if mount_agent else {})
-    for name, path in empty.items():
-        available[name] = {"name": name, "emptyDir": {}}
-        mounts.setdefault(path, {"name": name, "mountPath": path})
+    available["ciuic-scratch"] = {"name": "ciuic-scratch", "emptyDir": {}}
+    mounts.setdefault("/tmp", {"name": "ciuic-scratch", "mountPath": "/tmp"})
     for index, (path, claim) in enumerate(claims.items()):
         # A pod that lists a claim twice may never start.
         existing = {
@@ -241,29 +193,18 @@ def _build_volumes(
     return [volume for name, volume in available.items() if name in used], list(mounts.values())
 
 
-def run_pod(cluster: Cluster, manifest: Json, print_line: Callable[[str], None]) -> int:
-    """Create a pod, print its output, delete it and return its exit code. Raises CliError if it cannot run."""
-    name = cluster.create_pod(manifest)["metadata"]["name"]
-    try:
-        _wait_until_started(cluster, name)
-        return _follow_output(cluster, name, print_line)
-    finally:
-        _delete_pod(cluster, name)
-
-
 class StoreServer:
     """A pod that serves a store. It is created at once and starts while the caller does other work.
 
-    If the plugin is killed, the pod exits by itself, and the next server in the namespace deletes it.
+    If the plugin is killed, the pod exits by itself.
     """
 
-    def __init__(self, cluster: Cluster, job: Json | None, config: StoreConfig, secret: str | None) -> None:
+    def __init__(self, cluster: Cluster, location: RunLocation) -> None:
         self._cluster = cluster
-        self._command = (*SERVER_COMMAND, "serve", msgspec.json.encode(config).decode())
-        self._manifest = build_server_pod(job, _find_agent_image(cluster, job), config, secret)
-        if config.directory and job and "uid" in job["metadata"]:
-            inherit_user(self._manifest, cluster.list_pods(job))
-        self._name = self._create_pod()
+        self._location = location
+        self._config = msgspec.json.encode(location.config).decode()
+        self._user: Json | None = None
+        self._name = self._create_pod(None)
 
     def connect(self) -> ExecStream:
         """Wait for the pod and start a server in it. Raises CliError."""
@@ -272,37 +213,67 @@ class StoreServer:
         except NotFoundError:
             has_ended = True
         if has_ended:  # It was evicted, or this machine was asleep.
-            self._name = self._create_pod()
+            self._name = self._create_pod(self._user)
+        if self._location.config.directory is not None and (owner := self.find_owner()):
+            try:
+                name = self._create_pod(owner)
+            except CliError as error:
+                print_warning(f"{self._location.uri} can only be read, because another user owns it: {error}")
+            else:
+                self.delete()
+                self._name, self._user = name, owner
         _wait_until_started(self._cluster, self._name)
-        return self._cluster.open_stream(self._name, self._command, SERVER_RESPONSE_SECONDS, StoreUnreachableError)
+        command = (*SERVER_COMMAND, "serve", self._config)
+        return self._cluster.open_stream(self._name, command, SERVER_RESPONSE_SECONDS, StoreUnreachableError)
+
+    def find_owner(self) -> Json | None:
+        """Return the user and group that own a run on a volume, unless this pod can already write to it. Raises CliError.
+
+        Only the volume knows them if the job was deleted, or if its image has selected the user.
+        """
+        _wait_until_started(self._cluster, self._name)
+        _, output = self._cluster.execute(self._name, (*SERVER_COMMAND, "owner", self._config), EXEC_TIMEOUT_SECONDS)
+        if match := re.fullmatch(r"(\d+):(\d+)", output):
+            return {"runAsUser": int(match[1]), "runAsGroup": int(match[2])}
+        return None
 
     def delete(self) -> None:
         _delete_pod(self._cluster, self._name)
 
-    def _create_pod(self) -> str:
-        for pod in self._cluster.list_objects(f"/api/v1/namespaces/{self._cluster.namespace}/pods", LABEL_STORE_SERVER):
-            if pod["status"].get("phase") in ("Succeeded", "Failed"):
-                _delete_pod(self._cluster, pod["metadata"]["name"])
+    def _create_pod(self, user: Json | None) -> str:
+        image = find_image(self._cluster, names.ANNOTATION_AGENT_IMAGE)
+        manifest = build_pod(self._location, image, (*SERVER_COMMAND, "wait"), user=user)
+        manifest["spec"]["activeDeadlineSeconds"] = LIFETIME_SECONDS
+        manifest["spec"]["containers"][0]["resources"] = SERVER_RESOURCES
         try:
-            return str(self._cluster.create_pod(self._manifest)["metadata"]["name"])
+            return _create_pod(self._cluster, manifest, SERVER_ROLE)
         except ApiRejectedError as error:
             raise CliError(
                 f"the store cannot be used from this machine, and a temporary pod for it was refused: {error}"
             ) from error
 
 
-def _find_agent_image(cluster: Cluster, job: Json | None) -> str:
-    """Prefer the operator's current image, because an old job's image may not have the server."""
-    annotations: Json = {}
+def find_image(cluster: Cluster, annotation: str) -> str:
+    """Return the image that the operator has published in an annotation of its Lease. Raises CliError."""
     with suppress(NotFoundError, ApiRejectedError):
-        annotations = cluster.get_object(LEASE_PATH)["metadata"].get("annotations") or {}
-    image = annotations.get(names.ANNOTATION_AGENT_IMAGE) or ((job or {}).get("status") or {}).get("agentImage")
-    if not image:
-        raise CliError(
-            "the store cannot be used from this machine, and the operator has not published the image for a temporary pod;"
-            " `kubectl deepseek doctor` checks the operator"
-        )
-    return str(image)
+        if image := cluster.get_object(LEASE_PATH)["metadata"].get("annotations", {}).get(annotation):
+            return str(image)
+    raise CliError(
+        f"this command needs a temporary pod, but its image cannot be read from the annotation {annotation} of the operator's"
+        " Lease; `kubectl deepseek doctor` checks the operator"
+    )
+
+
+def _create_pod(cluster: Cluster, manifest: Json, role: str) -> str:
+    """Create a pod and return its name. First delete the finished pods that killed clients have left in the namespace."""
+    for pod in cluster.list_objects(f"/api/v1/namespaces/{cluster.namespace}/pods", LABEL_STORE_POD):
+        metadata = pod["metadata"]
+        age_seconds = time.time() - datetime.fromisoformat(metadata["creationTimestamp"]).timestamp()
+        may_be_read = metadata["labels"][LABEL_STORE_POD] == COMMAND_ROLE and age_seconds < LIFETIME_SECONDS
+        if pod["status"].get("phase") in ("Succeeded", "Failed") and not may_be_read:
+            _delete_pod(cluster, metadata["name"])
+    manifest["metadata"]["labels"][LABEL_STORE_POD] = role
+    return str(cluster.create_pod(manifest)["metadata"]["name"])
 
 
 def _delete_pod(cluster: Cluster, name: str) -> None:

@@ -3,35 +3,60 @@
 import getpass
 import re
 import time
-from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
 import typer
 
-from ciuic.protocol.records import CheckpointId
+from ciuic.protocol.units import format_bytes
 from ciuic_api import names
-from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, RetentionPolicy
+from ciuic_api.spec import checkpoint as spec
+from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
 from ciuic_api.status.saves import SaveOutcome, SaveRequest
 from ciuic_api.training.spec import ExportDtype
-from ciuic_cli.client import kube
+from ciuic_api.wire.messages import RetentionPolicy
+from ciuic_cli.client import checkpoints, kube
+from ciuic_cli.client.checkpoints import open_repository
 from ciuic_cli.client.job_summary import read_status
-from ciuic_cli.client.kube import Cluster, Json
+from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import OperatorMonitor
-from ciuic_cli.client.store import RunLocation
-from ciuic_cli.client.store_pod import query_store, run_store_command
+from ciuic_cli.client.store import locate_run
+from ciuic_cli.client.store_pod import find_image, run_in_pod
 from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
+from ciuic_cli.views.preflight import render_section
+from ciuic_store.local_files import is_plain_path
+from ciuic_store.retention import MIN_RECENT_CHECKPOINTS
+from ciuic_store.selection import select_checkpoint
 
-from .options import Context, JobName, Kubeconfig, Namespace, Output, format_options, parse_checkpoint
+from .options import (
+    Context,
+    JobName,
+    Kubeconfig,
+    Namespace,
+    Output,
+    RunName,
+    StoreEndpoint,
+    StorePath,
+    StoreSecret,
+    build_store_settings,
+    check_run_name,
+    format_options,
+    parse_checkpoint,
+)
 
+STORE_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_store")
+MODEL_EXPORT_COMMAND = ("ciuic-export",)
 EXPORT_MOUNT_PATH = "/ciuic-export"
+MAX_PIN_DAYS = 3650
 POLL_SECONDS = 0.5
 
-app = typer.Typer(help="Save, list, verify, export, fork, pin and prune a job's checkpoints.", no_args_is_help=True)
+app = typer.Typer(
+    help="Save, list, verify, export, fork, pin and prune checkpoints, also of a deleted job.", no_args_is_help=True
+)
 
-Run = Annotated[str | None, typer.Option(help="Use another run under the job's checkpoint.path, such as team/old-job.")]
 Step = Annotated[
     str | None,
     typer.Option("--step", "--checkpoint", help="A step, a checkpoint such as 1000.a2, best or latest (the default)."),
@@ -78,7 +103,10 @@ def _wait_for_save(cluster: Cluster, name: str, request_id: str, timeout_seconds
 @app.command("list")
 def list_checkpoints(
     name: JobName,
-    run: Run = None,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
     output: Output = OutputFormat.TABLE,
     namespace: Namespace = None,
     context: Context = None,
@@ -86,14 +114,33 @@ def list_checkpoints(
 ) -> None:
     """List the committed checkpoints, newest first."""
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.get_job(name)
-    if output is OutputFormat.TABLE:
-        _run_action(cluster, job, "list", run, [])
+    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    with open_repository(cluster, location) as repository:
+        entries = checkpoints.list_checkpoints(repository)
+        outputs, sizes = repository.list_outputs(), repository.measure_directories()
+    if output is not OutputFormat.TABLE:
+        listing = {"run": location.uri, "checkpoints": entries, "outputs": outputs, "storedBytes": sizes}
+        print_data(listing, output)
         return
-    listings = query_store(cluster, job, "list", _locate_run(job, run), ["--json"], "CheckpointList")
-    if not listings:
-        raise CliError("the pod that lists the checkpoints printed no result; run the command without -o")
-    print_data(listings[0], output)
+    if entries:
+        headers = ("CHECKPOINT", "SHARDS", "SIZE", "COMMITTED", "STATE")
+        out.print(render_section(location.uri, headers, map(_format_entry, entries)))
+    else:
+        out.print(f"{location.uri} has no checkpoints.", soft_wrap=True)
+    if parts := [f"{format_bytes(size)} in {directory}/" for directory, size in sizes.items() if size]:
+        out.print(f"Stored: {', '.join(parts)}")
+    for uri in outputs:
+        out.print(f"Final outputs: {uri}", soft_wrap=True)
+
+
+def _format_entry(entry: checkpoints.CheckpointEntry) -> tuple[object, ...]:
+    notes = [entry.state, entry.damage, *entry.pins]
+    if entry.best:
+        notes.append("lowest evaluation loss")
+    if entry.automatic:
+        notes.append("automatic save")
+    size = "-" if entry.size_bytes is None else format_bytes(entry.size_bytes)
+    return entry.checkpoint, entry.shards or "-", size, entry.committed, "; ".join(filter(None, notes))
 
 
 @app.command("verify")
@@ -101,7 +148,10 @@ def verify_checkpoints(
     name: JobName,
     step: Step = None,
     verify_all: Annotated[bool, typer.Option("--all", help="Verify every checkpoint.")] = False,
-    run: Run = None,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -109,8 +159,10 @@ def verify_checkpoints(
     """Read a whole checkpoint and compare its checksums. The exit code is 1 if it is damaged."""
     if verify_all and step is not None:
         raise CliError("--all and --step cannot be combined; remove one of them")
+    arguments = ["--all"] if verify_all else [f"--checkpoint={parse_checkpoint(step)}"]
     cluster = kube.connect(kubeconfig, context, namespace)
-    _run_action(cluster, cluster.get_job(name), "verify", run, ["--all"] if verify_all else _build_selection(step))
+    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    raise typer.Exit(run_in_pod(cluster, location, (*STORE_COMMAND, "verify"), arguments, typer.echo))
 
 
 @app.command("export")
@@ -136,28 +188,48 @@ def export_checkpoint(
         bool, typer.Option("--adapter", help="Export only the LoRA adapters, not the merged model.")
     ] = False,
     tokenizer: Annotated[bool, typer.Option(help="Include the tokenizer.")] = True,
-    run: Run = None,
+    image: Annotated[
+        str | None, typer.Option(help="Trainer image that converts the model (default: the operator's).")
+    ] = None,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Export a checkpoint as a Hugging Face model or, for a custom script, as the files that it saved."""
     volume, _, directory = destination.partition("://")[2].partition("/")
-    if not re.fullmatch(CHECKPOINT_URI_PATTERN, destination) or not _is_relative_path(directory.rstrip("/")):
+    if not re.fullmatch(CHECKPOINT_URI_PATTERN, destination) or not is_plain_path(directory.rstrip("/")):
         raise CliError(f"the destination is {destination!r}; use pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX")
-    claims = {EXPORT_MOUNT_PATH: volume} if destination.startswith(PVC_SCHEME) else {}
-    arguments = [f"{EXPORT_MOUNT_PATH}/{directory}" if claims else destination, *_build_selection(step)]
-    arguments += [
-        f"--{option}={value}"
-        for option, value in (("dtype", dtype), ("data", data), ("pretrained", pretrained))
-        if value
-    ]
+    requested = parse_checkpoint(step)
+    arguments, claims = [destination, f"--checkpoint={requested}"], {}
+    if destination.startswith(PVC_SCHEME):
+        arguments[0], claims = f"{EXPORT_MOUNT_PATH}/{directory}", {EXPORT_MOUNT_PATH: volume}
+    values = {"dtype": dtype, "data": data, "pretrained": pretrained}
+    model_options = [f"--{option}={value}" for option, value in values.items() if value]
     if adapter:
-        arguments.append("--adapter")
+        model_options.append("--adapter")
     if not tokenizer:
-        arguments.append("--no-tokenizer")
+        model_options.append("--no-tokenizer")
     cluster = kube.connect(kubeconfig, context, namespace)
-    _run_action(cluster, cluster.get_job(name), "export", run, arguments, claims)
+    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    with open_repository(cluster, location) as repository:
+        is_model = bool(
+            select_checkpoint(repository, requested).compatibility_key
+        )  # Only the built-in trainer has one.
+    program: tuple[str, ...] = (*STORE_COMMAND, "export")
+    if is_model:
+        program, image = MODEL_EXPORT_COMMAND, image or find_image(cluster, names.ANNOTATION_TRAINER_IMAGE)
+    elif model_options or image:
+        raise CliError(
+            "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained, --adapter,"
+            " --no-tokenizer and --image"
+        )
+    arguments += model_options
+    if exit_code := run_in_pod(cluster, location, program, arguments, typer.echo, trainer_image=image, claims=claims):
+        raise typer.Exit(exit_code)
     print_hint(f"The export is in {destination}.")
 
 
@@ -166,15 +238,22 @@ def fork_run(
     name: JobName,
     new_run: Annotated[str, typer.Argument(help="Name of the new run, such as team/lower-lr.")],
     step: Step = None,
-    run: Run = None,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Start a new run from a checkpoint by copying it. The checkpoint is pinned during the copy."""
+    check_run_name(new_run)
+    requested = parse_checkpoint(step)
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.get_job(name)
-    _run_action(cluster, job, "fork", run, [_locate_run(job, new_run), *_build_selection(step)])
+    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    arguments = [f"{location.path}/{new_run}", f"--checkpoint={requested}"]
+    if exit_code := run_in_pod(cluster, location, (*STORE_COMMAND, "fork"), arguments, typer.echo):
+        raise typer.Exit(exit_code)
     print_hint(f"To continue from it, apply a job with the same checkpoint.path and with checkpoint.run: {new_run}")
 
 
@@ -184,20 +263,29 @@ def pin_checkpoint(
     step: Step = None,
     reason: Annotated[str | None, typer.Option(help="Why the checkpoint is needed. `list` shows this.")] = None,
     days: Annotated[
-        int | None, typer.Option(min=1, help="Remove the pin after this many days (default: never).")
+        int | None, typer.Option(min=1, max=MAX_PIN_DAYS, help="Remove the pin after this many days (default: never).")
     ] = None,
-    run: Run = None,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Keep a checkpoint, whatever checkpoint.keep says."""
-    arguments = _build_selection(step)
-    arguments += [f"--{option}={value}" for option, value in (("reason", reason), ("days", days)) if value]
+    requested, user = parse_checkpoint(step), None
     with suppress(KeyError, OSError):  # A user in a container may have no name.
-        arguments.append(f"--user={getpass.getuser()}")
+        user = getpass.getuser()
+    expires = datetime.now(UTC) + timedelta(days=days) if days else None
     cluster = kube.connect(kubeconfig, context, namespace)
-    _run_action(cluster, cluster.get_job(name), "pin", run, arguments)
+    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    with open_repository(cluster, location) as repository:
+        manifest = select_checkpoint(repository, requested)
+        repository.check_present(manifest)
+        repository.pin(manifest, user=user, reason=reason, expires=expires)
+    expiry = f"{expires:%Y-%m-%dT%H:%M:%SZ}" if expires else "it is unpinned"
+    out.print(f"Checkpoint {manifest.checkpoint} is pinned until {expiry}.")
 
 
 @app.command("unpin")
@@ -205,22 +293,29 @@ def unpin_checkpoint(
     name: JobName,
     step: Annotated[str, typer.Option("--step", "--checkpoint", help="A step, or a checkpoint such as 1000.a2.")],
     remove_all: Annotated[bool, typer.Option("--all", help="Remove all of its pins if it has several.")] = False,
-    run: Run = None,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Remove a pin. A running job then deletes the checkpoint, unless checkpoint.keep retains it."""
-    arguments = _build_selection(step) + (["--all"] if remove_all else [])
+    requested = parse_checkpoint(step)
     cluster = kube.connect(kubeconfig, context, namespace)
-    _run_action(cluster, cluster.get_job(name), "unpin", run, arguments)
+    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    with open_repository(cluster, location) as repository:
+        for pin in checkpoints.remove_pins(repository, requested, remove_all=remove_all):
+            out.print(f"Removed the pin of {pin.checkpoint}, {pin.describe()}.", soft_wrap=True)
 
 
 @app.command("prune")
 def prune_run(
     name: JobName,
     keep_last: Annotated[
-        int | None, typer.Option(min=2, help="Keep this many recent checkpoints (default: checkpoint.keep.last).")
+        int | None,
+        typer.Option(min=MIN_RECENT_CHECKPOINTS, help="Keep this many of the newest (default: checkpoint.keep.last)."),
     ] = None,
     keep_every_steps: Annotated[
         int | None, typer.Option(min=0, help="Keep one per this many steps (default: checkpoint.keep.everySteps).")
@@ -229,58 +324,35 @@ def prune_run(
         bool, typer.Option("--abandoned", help="Include the abandoned checkpoints of the last 24 hours.")
     ] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the checkpoints instead of showing them.")] = False,
-    run: Run = None,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Show or delete the checkpoints that are no longer needed. The newest two and the pinned ones always stay."""
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.get_job(name)
-    is_own_run = _locate_run(job, run) == _locate_run(job, None)
-    if not is_own_run and None in (keep_last, keep_every_steps):
-        raise CliError(f"the retention policy of the run {run!r} is unknown; set --keep-last and --keep-every-steps")
-    keep, defaults = (job["spec"].get("checkpoint") or {}).get("keep") or {}, RetentionPolicy()
-    if keep_last is None:
-        keep_last = keep.get("last", defaults.last)
-    if keep_every_steps is None:
-        keep_every_steps = keep.get("everySteps", defaults.every_steps)
-    arguments = [f"--keep-last={keep_last}", f"--keep-every-steps={keep_every_steps}"]
-    arguments += [f"--{option}" for option, is_set in (("abandoned", abandoned), ("delete", delete)) if is_set]
-    if is_own_run:
+    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    job, policy, status = checkpoints.find_last_job(cluster, location), spec.RetentionPolicy(), None
+    if job is not None:
+        policy = spec.RetentionPolicy.model_validate(job["spec"].get("checkpoint", {}).get("keep") or {})
         status = read_status(job)
-        in_use = (status.restored, status.last_committed)
-        arguments += [f"--protect={CheckpointId(item.step, item.attempt)}" for item in in_use if item is not None]
-        arguments.append(f"--attempt={status.attempt}")
-    _run_action(cluster, job, "prune", run, arguments)
-
-
-def _build_selection(step: str | None) -> list[str]:
-    return [] if step is None else [f"--checkpoint={parse_checkpoint(step)}"]
-
-
-def _is_relative_path(path: str) -> bool:
-    return not {"", ".", ".."} & set(path.split("/"))
-
-
-def _locate_run(job: Json, run: str | None) -> str:
-    """Return the URI of a run under the job's checkpoint path, by default that of the job's own run."""
-    location = RunLocation.from_job(job)
-    if location is None:
-        name = job["metadata"]["name"]
-        raise CliError(f"job {name} has no checkpoint.path, so the operator does not manage its checkpoints")
-    if run is not None and not (re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,255}", run) and _is_relative_path(run)):
-        raise CliError(f"{run!r} is not the name of a run; use a name such as team-a/moe-16b")
-    return f"{location.path}/{run or location.run}"
-
-
-def _run_action(
-    cluster: Cluster,
-    job: Json,
-    action: str,
-    run: str | None,
-    arguments: Sequence[str],
-    claims: dict[str, str] | None = None,
-) -> None:
-    if exit_code := run_store_command(cluster, job, action, _locate_run(job, run), arguments, typer.echo, claims):
-        raise typer.Exit(exit_code)
+    elif keep_last is None or keep_every_steps is None:
+        raise CliError(
+            f"no job uses {location.uri}, so its retention policy is unknown; set --keep-last and --keep-every-steps"
+        )
+    if keep_every_steps is None:
+        keep_every_steps = policy.every_steps
+    keep = RetentionPolicy(last=keep_last or policy.last, every_steps=keep_every_steps)
+    verb, count = "Deleted" if delete else "Would delete", 0
+    with open_repository(cluster, location) as repository:
+        for deletion in checkpoints.prune_checkpoints(repository, keep, status, abandoned=abandoned, delete=delete):
+            size = "" if deletion.size_bytes is None else f", {format_bytes(deletion.size_bytes)}"
+            out.print(f"{verb} {deletion.checkpoint} ({deletion.cause.lower()}{size})")
+            count += 1
+    if not count:
+        out.print("No checkpoint can be deleted with this policy.")
+    elif not delete:
+        out.print("Nothing was deleted. To delete these checkpoints, add --delete.")

@@ -1,6 +1,5 @@
 """The `diagnostics` subcommand, which shows the stack traces and last output that agents collected for a failure or stall."""
 
-import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -26,7 +25,7 @@ from ciuic_cli.client.diagnostics import (
     read_stack,
 )
 from ciuic_cli.client.kube import Cluster, Json
-from ciuic_cli.client.store import RunLocation
+from ciuic_cli.client.location import RunLocation
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
@@ -69,7 +68,7 @@ def show_diagnostics(
     else:
         failure = diagnostics.incident.problem | {"attempt": diagnostics.incident.attempt}
         data = {"failure": failure, "evidence": diagnostics.evidence, "pods": diagnostics.pods}
-        print_data(json.loads(msgspec.json.encode(data)), output)
+        print_data(data, output)
     if RunLocation.from_job(job) is None:
         print_hint("To also keep child processes, GPUs, memory and RDMA ports, set checkpoint.path.")
     if save is not None:

@@ -5,7 +5,8 @@ from typing import Annotated
 
 import typer
 
-from ciuic_cli.client import kube
+from ciuic_cli.client import kube, results
+from ciuic_cli.client.checkpoints import open_repository
 from ciuic_cli.client.store import locate_run, open_run_store
 from ciuic_cli.common.errors import CliError
 
@@ -50,14 +51,13 @@ def download_results(
     """
     if checkpoint is not None and attempt is not None:
         raise CliError("--attempt selects outputs, so it cannot be combined with --checkpoint; remove one of them")
-    requested = None if checkpoint is None else parse_checkpoint(checkpoint)
+    requested = parse_checkpoint(checkpoint)
     cluster = kube.connect(kubeconfig, context, namespace)
     location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
     destination = destination or Path(name)
-    from ciuic_cli.client import results  # The store's modules are slow to import.
-
-    with open_run_store(cluster, location) as store:
-        if checkpoint is None:
+    if checkpoint is None:
+        with open_run_store(cluster, location) as store:
             results.download_outputs(store, location, attempt, destination, force=force)
-        else:
-            results.download_checkpoint(store, location, requested, destination, force=force)
+    else:
+        with open_repository(cluster, location) as repository:
+            results.download_checkpoint(repository, location, requested, destination, force=force)

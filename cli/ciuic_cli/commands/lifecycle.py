@@ -25,7 +25,8 @@ from ciuic_cli.client.job_summary import (
 )
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.liveness import OperatorMonitor
-from ciuic_cli.client.store import RunLocation, open_run_store
+from ciuic_cli.client.location import RunLocation
+from ciuic_cli.client.store import open_run_store
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
 
@@ -125,6 +126,7 @@ def delete_job(
     out.print(_describe_saved(job))
     print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
     print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
+    print_hint(f"To list checkpoints: kubectl deepseek checkpoints list {name}{options}")
     print_hint("To free the space, delete that directory with the tools of your store.")
 
 

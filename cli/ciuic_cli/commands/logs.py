@@ -16,7 +16,8 @@ from ciuic_cli.client import kube
 from ciuic_cli.client.job_log import JobLog, LogFilter, build_archive_opener, read_archived_log
 from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
-from ciuic_cli.client.store import RunLocation, locate_run, open_run_store
+from ciuic_cli.client.location import RunLocation
+from ciuic_cli.client.store import locate_run, open_run_store
 from ciuic_cli.common.console import err, out
 from ciuic_cli.common.errors import CliError, NotFoundError
 from ciuic_store.run_archive import RunArchive

@@ -1,6 +1,5 @@
 """The arguments and options that several subcommands share."""
 
-import argparse
 import re
 import sys
 from pathlib import Path
@@ -8,12 +7,15 @@ from typing import Annotated
 
 import typer
 
-from ciuic.protocol.records import CheckpointId
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.common.console import print_hint
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat
+from ciuic_store import selection
+from ciuic_store.errors import ExportError
+from ciuic_store.local_files import is_plain_path
+from ciuic_store.selection import CheckpointSelector
 
 JobName = Annotated[str, typer.Argument(help="Name of the job.")]
 Namespace = Annotated[str | None, typer.Option("--namespace", "-n", help="Namespace (default: from the context).")]
@@ -30,7 +32,9 @@ StorePath = Annotated[
 StoreSecret = Annotated[
     str | None, typer.Option("--store-secret", help="Secret with the keys for the bucket in --store.")
 ]
-RunName = Annotated[str | None, typer.Option("--run", help="The checkpoint.run of a deleted job, if it had one.")]
+RunName = Annotated[
+    str | None, typer.Option("--run", help="Another run in the store, or the checkpoint.run of a deleted job.")
+]
 StoreEndpoint = Annotated[str | None, typer.Option("--store-endpoint", help="S3 endpoint of the bucket in --store.")]
 
 
@@ -42,17 +46,23 @@ def build_store_settings(path: str | None, secret: str | None, endpoint: str | N
         )
     if path is not None and not re.fullmatch(CHECKPOINT_URI_PATTERN, path):
         raise CliError(f"--store is {path!r}; use s3://BUCKET/PREFIX or pvc://CLAIM/PREFIX")
+    if run is not None:
+        check_run_name(run)
     settings = {"path": path, "run": run, "secretName": secret, "s3": {"endpoint": endpoint} if endpoint else None}
     return {name: value for name, value in settings.items() if value}
 
 
-def parse_checkpoint(text: str) -> CheckpointId | int | str | None:
-    """Parse the value of --checkpoint as the store command does. Raises CliError."""
-    from ciuic_store import run_options  # The store's modules are slow to import.
+def check_run_name(run: str) -> None:
+    """Raise CliError unless `run` names a directory below a store's path."""
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,255}", run) or not is_plain_path(run):
+        raise CliError(f"{run!r} is not the name of a run; use a name such as team-a/moe-16b")
 
+
+def parse_checkpoint(text: str | None) -> CheckpointSelector:
+    """Parse the value of --checkpoint, which selects the newest checkpoint by default. Raises CliError."""
     try:
-        return run_options.parse_checkpoint(text)
-    except argparse.ArgumentTypeError as error:
+        return selection.parse_checkpoint(text or selection.LATEST)
+    except ExportError as error:
         raise CliError(str(error)) from error
 
 

@@ -51,7 +51,7 @@ def profile_job(
     if output is OutputFormat.TABLE:
         out.print(render_samples(ranks))
     else:
-        print_data({"findings": list_findings(ranks), "ranks": msgspec.to_builtins(ranks)}, output)
+        print_data({"findings": list_findings(ranks), "ranks": ranks}, output)
     now = datetime.now().astimezone()
     path = flame_graph or Path(f"{name}-profile-{now:%Y%m%d-%H%M%S}.html")
     title = f"{name}: {seconds} s of samples at {now:%Y-%m-%d %H:%M:%S %Z}"

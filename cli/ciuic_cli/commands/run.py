@@ -38,7 +38,8 @@ from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.liveness import OperatorMonitor, warn_unless_operator_runs
-from ciuic_cli.client.store import RunLocation, open_run_store
+from ciuic_cli.client.location import RunLocation
+from ciuic_cli.client.store import open_run_store
 from ciuic_cli.common.console import err, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
 from ciuic_cli.common.output import OutputFormat, print_data

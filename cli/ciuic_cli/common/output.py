@@ -4,6 +4,7 @@ import enum
 import json
 from typing import Any
 
+import msgspec
 import yaml
 
 
@@ -14,7 +15,8 @@ class OutputFormat(enum.StrEnum):
 
 
 def print_data(data: Any, output: OutputFormat) -> None:
-    """Print JSON-compatible data as YAML if that format is selected, and otherwise as JSON."""
+    """Print JSON-compatible data and msgspec structures as YAML if that format is selected, and otherwise as JSON."""
+    data = json.loads(msgspec.json.encode(data))
     if output is OutputFormat.YAML:
         print(yaml.safe_dump(data, sort_keys=False, allow_unicode=True), end="")
     else:

@@ -21,7 +21,7 @@ from ciuic_cli.client.diagnostics import read_incidents
 from ciuic_cli.client.job_log import JobLog, LogFilter, read_archived_log
 from ciuic_cli.client.job_summary import JobSummary, read_preflight, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
-from ciuic_cli.client.store import RunLocation
+from ciuic_cli.client.location import RunLocation
 from ciuic_cli.common.errors import NotFoundError
 from ciuic_store.backends.base import StoreError
 from ciuic_store.run_archive import RunArchive, RunSummary, list_runs

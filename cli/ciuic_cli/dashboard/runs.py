@@ -16,7 +16,8 @@ from ciuic_api.spec.fingerprint import mask_secret_options
 from ciuic_api.spec.job import Accelerator
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Cluster, Json
-from ciuic_cli.client.store import RunLocation, open_run_store, select_store
+from ciuic_cli.client.location import RunLocation
+from ciuic_cli.client.store import open_run_store, select_store
 from ciuic_cli.common.errors import CliError, NotFoundError
 from ciuic_store.backends.base import Store, StoreError
 from ciuic_store.redaction import redact

@@ -1,6 +1,5 @@
-"""Tests of listing, verifying, exporting and forking checkpoints."""
+"""Tests of verifying, exporting and forking checkpoints."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -28,25 +27,6 @@ def source(tmp_path: Path) -> Path:
     base, *_ = (save(run, step, FIRST) for step in (10, 20, 30))
     save(run, 20, attempt_link(2, 1, base))
     return tmp_path / "source"
-
-
-def test_list_shows_abandoned_and_damaged_checkpoints(source: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (source / "steps/10.a1.mine/rank-00001").unlink()
-    main(["list", str(source), "--json"])
-    states = [(row["checkpoint"], row["state"]) for row in json.loads(capsys.readouterr().out)["checkpoints"]]
-    assert states == [("30.a1", "Abandoned"), ("20.a2", "Available"), ("20.a1", "Abandoned"), ("10.a1", "Damaged")]
-    main(["list", str(source)])
-    assert "Damaged: rank-00001 is missing\nStored: 8." in capsys.readouterr().out
-
-
-def test_list_marks_the_best_checkpoint(source: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    path = source / "manifests/20.a2.mine.json"
-    manifest = json.loads(path.read_text())
-    manifest["shards"][0]["best_checkpoint"] = {"step": 10, "attempt": 1}
-    path.write_text(json.dumps(manifest))
-    main(["list", str(source)])
-    (line,) = (line for line in capsys.readouterr().out.splitlines() if line.endswith(": lowest evaluation loss"))
-    assert line.startswith("10.a1 ")
 
 
 def test_verify_finds_a_flipped_bit(source: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -19,7 +19,7 @@ from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store import __main__ as checkpoints
+from ciuic_trainer.commands.export import main as export_checkpoint
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.train.jobs import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
@@ -159,7 +159,7 @@ def test_export_has_the_template_and_stops_after_an_answer(finished: tuple[Job, 
 def test_checkpoint_export_equals_the_export_on_completion(finished: tuple[Job, Attempt, StoreConfig]) -> None:
     directory = finished[0].directory.parent
     commit_snapshot(finished[0], CheckpointId(3, 1), directory / "run")
-    checkpoints.main(["export", str(directory / "run"), str(directory / "offline")])
+    export_checkpoint([str(directory / "run"), str(directory / "offline")])
     first, second = (
         {file.name: file.read_bytes() for file in (directory / name).iterdir() if file.name != "ciuic_export.json"}
         for name in ("export", "offline")

@@ -14,9 +14,9 @@ from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store import __main__ as checkpoints
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.repository import CheckpointRepository
+from ciuic_trainer.commands.export import main as export_checkpoint
 from tests.component.train.jobs import commit_snapshot
 from tests.component.train.patches import with_logits_limit
 from tests.support.processes.ranks import Attempt, Job, call, job
@@ -168,7 +168,7 @@ def test_checkpoint_exports_as_adapter_and_merged(
 ) -> None:
     directory = finished[0].directory.parent
     for name, options in (("adapter", ["--adapter"]), ("merged", [])):
-        call(context, checkpoints.main, ["export", str(directory / "last"), str(tmp_path / name), *options])
+        call(context, export_checkpoint, [str(directory / "last"), str(tmp_path / name), *options])
     for name in ("adapter_model.safetensors", "adapter_config.json"):
         assert (tmp_path / "adapter" / name).read_bytes() == (directory / "adapter" / name).read_bytes()
     error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged")
@@ -184,7 +184,7 @@ def test_checkpoint_is_not_merged_into_other_weights(
     save_file(tensors, changed / "model.safetensors")
     arguments = [str(finished[0].directory.parent / "last"), str(tmp_path / "merged"), f"--pretrained={changed}"]
     with pytest.raises(AssertionError, match=f"the weights in {changed} are not those that the run was trained with"):
-        call(context, checkpoints.main, ["export", *arguments])
+        call(context, export_checkpoint, arguments)
     assert list(tmp_path.iterdir()) == [changed]
 
 

@@ -18,7 +18,7 @@ from ciuic_api.pod_log import Position
 from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.kube import JOBS, Cluster, Json
-from ciuic_cli.client.store import RunLocation
+from ciuic_cli.client.location import RunLocation
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, NotFoundError
 from ciuic_store.backends.base import Store
 from ciuic_store.backends.directory import DirectoryStore

@@ -22,10 +22,11 @@ from ciuic_agent.directories.source import DirectorySource
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.__main__ import _extract_save
-from ciuic_store.archive import ArchiveReader, FileVersion, Part, read_version
+from ciuic_store.archive import ArchiveReader, FileVersion, Part, list_saved_files, read_version
 from ciuic_store.backends.base import StoreError, StoreRejectedError
 from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.errors import ExportError
+from ciuic_store.local_files import write_files
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.checkpoint_files import write_file
@@ -200,11 +201,11 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
         files = {expand(name): expand(link) for name, link in files.items()}
         run = commit(base, expand(root), files, "a guessed key", stages=stages, has_discovered_root=True)
         source, downloader = DirectorySource(configure(output), run), restore.Downloader(run, lambda: True)
-        with suppress(RestoreRefusedError, DamagedCheckpointError, OSError):
+        with suppress(RestoreRefusedError, DamagedCheckpointError, ExportError, OSError):
             if use == "own":
                 source.prepare_directories(DIRECTIVE, CHECKPOINT, lambda: True)
             elif use == "export":
-                _extract_save(downloader.open(CHECKPOINT), unpacked)
+                write_files(list_saved_files(downloader.open(CHECKPOINT)), unpacked)
             else:
                 unpacked.mkdir()
                 plan = restore.plan_automatic_save(configure(output), downloader, CHECKPOINT, 0, str(unpacked))

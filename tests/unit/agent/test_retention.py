@@ -2,7 +2,6 @@
 
 import io
 import itertools
-import json
 import random
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -15,7 +14,6 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreFullError
-from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.claims import find_attempt_owner
 from ciuic_store.pins import PinRefusedError, PinSet
@@ -26,7 +24,6 @@ from tests.support.processes.runs import FIRST, apply_retention, content, owner,
 
 KEEP = RetentionPolicy(last=2)
 OLDEST = CheckpointId(10, 1)
-POLICY = ["--keep-last=2", "--keep-every-steps=0"]
 
 
 def open_run(directory: Path, uid: str = "mine") -> CheckpointRepository:
@@ -153,20 +150,6 @@ def test_a_pin_at_any_moment_of_a_deletion_is_either_refused_or_honored(
         assert set(itertools.takewhile(lambda result: result is not None, results)) == {True, False}
 
 
-def test_pins_are_listed_honored_and_removed(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    main(["pin", str(path), "--checkpoint=10", "--user=li", "--reason=paper"])
-    main(["pin", str(path), "--checkpoint=10", "--days=7"])
-    capsys.readouterr()
-    main(["list", str(path), "--json"])
-    listing = json.loads(capsys.readouterr().out)
-    assert "pinned by li (paper)" in listing["checkpoints"][-1]["pins"] and listing["storedBytes"]["steps"] > 6000
-    assert apply_retention(open_run(path), 1, (FIRST,)) == []
-    with pytest.raises(SystemExit, match="there are 2 pins"):
-        main(["unpin", str(path), "--checkpoint=10"])
-    main(["unpin", str(path), "--checkpoint=10", "--all"])
-    assert apply_retention(open_run(path), 1, (FIRST,)) == [OLDEST]
-
-
 def test_an_expired_pin_keeps_nothing_and_an_unreadable_one_never_expires(path: Path) -> None:
     run, now = open_run(path), datetime.now(UTC)
     save(run, 40, FIRST)
@@ -190,7 +173,7 @@ def test_fork_pins_its_source_during_the_copy(path: Path, monkeypatch: pytest.Mo
     assert apply_retention(open_run(path), 1, (FIRST,)) == [OLDEST]
 
 
-def test_a_full_store_can_be_forked_and_pruned(
+def test_a_full_store_can_be_forked(
     path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refuse(*arguments: object, **options: object) -> None:
@@ -199,22 +182,6 @@ def test_a_full_store_can_be_forked_and_pruned(
     monkeypatch.setattr(PinSet, "add", refuse)
     main(["fork", str(path), str(path.with_name("fork"))])
     assert "30.a1 is not pinned" in capsys.readouterr().err
-    monkeypatch.setattr(DirectoryStore, "put", refuse)
-    main(["prune", str(path), *POLICY])
-    assert "Would delete 10.a1 (expired" in capsys.readouterr().out and list_steps(path) == [10, 20, 30]
-    main(["prune", str(path), *POLICY, "--delete"])
-    assert list_steps(path) == [20, 30]
-
-
-def test_prune_spares_what_a_job_may_need(path: Path) -> None:
-    arguments = ["prune", str(path), *POLICY, "--delete"]
-    main([*arguments, "--protect=10.a1"])
-    open_run(path).claim(owner(2), "")
-    with pytest.raises(SystemExit, match="has started or restarted"):
-        main([*arguments, "--attempt=1"])
-    (path / "steps/30.a1.mine/rank-00001").unlink()
-    main(arguments)
-    assert list_steps(path) == [10, 20, 30], "a damaged checkpoint takes no place from an intact one"
 
 
 def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

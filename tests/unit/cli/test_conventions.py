@@ -76,13 +76,11 @@ def test_global_options_work_before_the_subcommand(
         ("top tiny --sort-by gpu", lambda data: [rank["node"] for rank in data["ranks"]] == ["gpu-02", "gpu-01"]),
         ("doctor tiny", lambda data: data["installation"][0]["result"] == "OK"),
         ("version --client", lambda data: data["client"]["version"][0].isdigit()),
-        ("checkpoints list tiny", lambda data: data == {"checkpoints": []}),
     ],
 )
 def test_json_and_yaml_contain_the_same_data(
     monkeypatch: pytest.MonkeyPatch, api: FakeApi, arguments: str, is_correct: Callable[[Any], bool]
 ) -> None:
-    monkeypatch.setattr("ciuic_cli.commands.checkpoints.query_store", lambda *_: [{"checkpoints": []}])
     as_json, as_yaml = (run(monkeypatch, api, *arguments.split(), "-o", form).stdout for form in ("json", "yaml"))
     assert is_correct(json.loads(as_json)) and json.loads(as_json) == yaml.safe_load(as_yaml)
     assert not as_yaml.startswith("{")

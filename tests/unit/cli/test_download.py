@@ -2,18 +2,17 @@
 
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_cli.client.results import write_files
-from ciuic_cli.common.errors import CliError
 from ciuic_store.__main__ import main as run_store_command
 from ciuic_store.archive import StoredFile
 from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.errors import ExportError
+from ciuic_store.local_files import write_files
 from tests.support import ROOT
 from tests.support.checkpoint_files import read_tree
 from tests.unit.cli.test_commands import FakeApi, run
@@ -27,7 +26,7 @@ def download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Download:
     """Return a function that downloads from the deleted job `tiny`, whose run is in `store/x/tiny`."""
     (tmp_path / "store").mkdir()
     store = DirectoryStore(StoreConfig(bucket="runs", prefix="x/tiny", directory=str(tmp_path / "store")))
-    monkeypatch.setattr("ciuic_cli.commands.download.open_run_store", lambda *_: nullcontext(store))
+    monkeypatch.setattr("ciuic_cli.client.store._open_directly", lambda *_: store)
     monkeypatch.chdir(tmp_path)
     return lambda *arguments: run(monkeypatch, FakeApi({}), "download", "tiny", "--store=pvc://runs", *arguments)
 
@@ -68,7 +67,7 @@ def make_file(name: str, link: str = "") -> StoredFile:
 
 
 def write(destination: Path, *files: StoredFile) -> list[str]:
-    return [file.name for file in write_files(files, destination, force=True, report_bytes=lambda _: None)]
+    return [file.name for file in write_files(files, destination, force=True)]
 
 
 def test_hostile_names_and_links_are_left_out(tmp_path: Path) -> None:
@@ -86,7 +85,7 @@ def test_existing_links_are_not_followed(tmp_path: Path) -> None:
     destination.mkdir()
     (destination / "directory").symlink_to(outside)
     (destination / "file").symlink_to(outside / "file")
-    with pytest.raises(CliError, match="must be a directory"):
+    with pytest.raises(ExportError, match="must be a directory"):
         write(destination, make_file("directory/file"))
     assert write(destination, make_file("file")) == ["file"]
     assert not list(outside.iterdir())

@@ -11,7 +11,7 @@ import pytest
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.kube import Cluster
-from ciuic_cli.client.store import RunLocation
+from ciuic_cli.client.location import RunLocation
 from ciuic_cli.common.errors import CliError
 from ciuic_store.backends.factory import open_store
 from tests.unit.cli.recordings import update_status
@@ -96,9 +96,9 @@ def test_delete_says_what_stays(
         raise CliError("stop")
 
     for command in re.findall(r"kubectl deepseek (.*)", output):
-        monkeypatch.setattr(f"ciuic_cli.commands.{command.split()[0]}.open_run_store", open_store)
+        monkeypatch.setattr("ciuic_cli.client.store._open_directly", open_store)
         run(monkeypatch, api, *command.split())
-    assert len(opened) == (2 if checkpoint else 0)
+    assert len(opened) == (3 if checkpoint else 0)
     for location in opened:
         assert f"stay in {location.uri}\n" in output and location.secret_name == checkpoint.get("secretName")
 

@@ -15,7 +15,9 @@ from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import LEASE_PATH
-from ciuic_cli.client.store import RunLocation, locate_run, open_run_store
+from ciuic_cli.client.location import RunLocation
+from ciuic_cli.client.store import locate_run, open_run_store
+from ciuic_cli.client.store_pod import LABEL_STORE_POD
 from ciuic_cli.common.errors import CliError
 from ciuic_store.backends import remote
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError, WriteConflictError
@@ -58,13 +60,23 @@ def streams(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[list[Lo
         return opened[-1]
 
     monkeypatch.setattr(Cluster, "open_stream", open_stream)
+    monkeypatch.setattr(Cluster, "execute", lambda *_: (0, ""))
     yield opened
     assert all(stream.socket.fileno() < 0 for stream in opened)
 
 
 @pytest.fixture
 def api(streams: list[LocalStream]) -> FakeApi:
-    pods = {name: {"metadata": {"name": name}, "status": {"phase": name.title()}} for name in ("running", "succeeded")}
+    def build_pod(name: str, role: str, phase: str, year: int = 2000) -> dict[str, Any]:
+        metadata = {"name": name, "labels": {LABEL_STORE_POD: role}, "creationTimestamp": f"{year}-01-01T00:00:00Z"}
+        return {"metadata": metadata, "status": {"phase": phase}}
+
+    pods = {
+        "running": build_pod("running", "server", "Running"),
+        "succeeded": build_pod("succeeded", "server", "Succeeded", year=9000),
+        "old": build_pod("old", "command", "Failed"),
+        "recent": build_pod("recent", "command", "Succeeded", year=9000),
+    }
     bodies: dict[str, Any] = {
         f"GET {LEASE_PATH}": {"metadata": {"annotations": {ANNOTATION_AGENT_IMAGE: "agent:2"}}},
         f"GET {PODS}": {"items": list(pods.values())},
@@ -99,7 +111,7 @@ def test_store_behind_a_pod_behaves_like_the_store(api: FakeApi, streams: list[L
         store.delete(f"{prefix}b")  # This connects again.
         with pytest.raises(ObjectNotFoundError):
             store.get(f"{prefix}b")
-    assert list_deleted_pods(api) == ["succeeded", "server"]
+    assert list_deleted_pods(api) == ["succeeded", "old", "server"]
 
 
 def test_user_who_cannot_read_the_secret_gets_a_pod_that_is_deleted_after_an_error(api: FakeApi) -> None:
@@ -111,6 +123,24 @@ def test_user_who_cannot_read_the_secret_gets_a_pod_that_is_deleted_after_an_err
     (container,) = spec["containers"]
     assert container["image"] == "agent:2" and container["env"][0]["valueFrom"]["secretKeyRef"]["name"] == "keys"
     assert spec["activeDeadlineSeconds"] and list_deleted_pods(api)[-1] == "server"
+
+
+def test_pod_is_replaced_by_one_that_runs_as_the_owner_of_the_run(
+    api: FakeApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Cluster, "execute", lambda *_: (0, "1234:50"))
+    with open_run_store(Cluster(api, "x"), VOLUME) as store:
+        store.list(VOLUME.prefix)
+    first, second = (parts["body"]["spec"]["containers"][0] for method, _, parts in api.requests if method == "POST")
+    assert second["securityContext"] == first["securityContext"] | {"runAsUser": 1234, "runAsGroup": 50}
+    assert list_deleted_pods(api).count("server") == 2
+
+
+def test_run_can_be_read_if_its_owner_is_refused(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Cluster, "execute", lambda *_: (0, "0:0"))
+    with open_run_store(Cluster(api, "x"), VOLUME) as store:
+        api.responses[f"POST {PODS}"] = (403, {"message": "violates PodSecurity"})
+        assert store.list(VOLUME.prefix) == []
 
 
 def test_default_keys_are_used_only_for_the_default_store(api: FakeApi) -> None:

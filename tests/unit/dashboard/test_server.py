@@ -19,7 +19,7 @@ from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Throttle, Tier
 from ciuic_cli.client import records
-from ciuic_cli.client.store import RunLocation
+from ciuic_cli.client.location import RunLocation
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.dashboard import queries, runs
 from ciuic_cli.dashboard.incidents import IncidentState

@@ -1,7 +1,7 @@
-"""Export a checkpoint as a Hugging Face model: `ciuic-export s3://BUCKET/PATH/NAMESPACE/JOB DIRECTORY`.
+"""Export a checkpoint as a Hugging Face model: `ciuic-export s3://BUCKET/PATH/NAMESPACE/JOB DESTINATION`.
 
-Reads the run's newest checkpoint by default and writes a directory that `from_pretrained` can load. No accelerator is needed.
-The configuration, tokenizer, chat template and code of a pretrained model are carried over.
+Reads the run's newest checkpoint by default and writes a directory or an S3 prefix that `from_pretrained` can load.
+No accelerator is needed. The configuration, tokenizer, chat template and code of a pretrained model are carried over.
 The export needs 4 bytes of temporary disk space per parameter, and enough memory for the largest parameter.
 Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 """
@@ -9,7 +9,6 @@ Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 import argparse
 import math
 import mmap
-import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence, Set
@@ -33,12 +32,12 @@ from ciuic_store.manifest import DamagedCheckpointError, Manifest, RunMetadata, 
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
     add_checkpoint_option,
-    add_export_options,
+    add_destination_option,
     add_run_options,
-    hold_checkpoint,
     open_run,
+    stage_export,
 )
-from ciuic_store.selection import select_checkpoint
+from ciuic_store.selection import hold_checkpoint
 from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.export.adapters import merge_adapters, write_adapters
@@ -88,22 +87,18 @@ def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `ciuic-export` with the given arguments, or with `sys.argv` by default."""
-    options = _parse_options(arguments)
     try:
-        with hold_checkpoint(open_run(options), options.checkpoint, "export") as manifest:
-            options.checkpoint = manifest.checkpoint
-            export(options)
-    except (ExportError, StoreError, ShardFormatError, ConfigurationError) as error:
+        options = _parse_options(arguments)
+        run = open_run(options)
+        with hold_checkpoint(run, options.checkpoint, "export") as manifest, stage_export(options) as staging:
+            description = _write_export(options, run, manifest, staging)
+    except (ExportError, StoreError, ShardFormatError, ConfigurationError, OSError) as error:
         sys.exit(f"error: {error}")
+    print(f"{options.destination}: checkpoint {manifest.checkpoint}, {description}")
 
 
-def export(options: argparse.Namespace) -> None:
-    """Export a checkpoint. On failure, removes the partial output and raises ExportError or StoreError."""
-    directory: Path = options.directory
-    if directory.exists():
-        raise ExportError(f"{directory} already exists; specify a new directory")
-    run = open_run(options)
-    manifest = select_checkpoint(run, options.checkpoint)
+def _write_export(options: argparse.Namespace, run: CheckpointRepository, manifest: Manifest, staging: Path) -> str:
+    """Write a checkpoint to an empty directory, and describe what was written. Raises ExportError or StoreError."""
     model = read_model(manifest)
     if options.pretrained and model.pretrained is None:
         raise ExportError("the run did not start from a pretrained model; remove --pretrained")
@@ -114,43 +109,35 @@ def export(options: argparse.Namespace) -> None:
         raise ExportError("an adapter can have neither --dtype=fp8 nor the changes of model.config; remove --adapter")
     origin, model = model.pretrained, model.model_copy(update={"pretrained": options.pretrained or model.pretrained})
     metadata = read_run_metadata(run, manifest)
-    directory.parent.mkdir(parents=True, exist_ok=True)
-    staging = Path(tempfile.mkdtemp(prefix=f".{directory.name}-", dir=directory.parent))
-    try:
-        with tempfile.TemporaryDirectory(prefix=".", dir=staging) as scratch:
-            try:
-                pretrained, revision = fetch_pretrained(options, model, metadata.pretrained_revision, Path(scratch))
-                description = describe_model(model, metadata.sequence_length, pretrained, options.dtype)
-            except ConfigurationError as error:
-                raise ExportError(f"{error}. If the model has moved, pass its location with --pretrained") from error
-            if options.no_tokenizer:
-                description.remove_tokenizer()
-            elif options.data or metadata.overrides_tokenizer or not description.has_tokenizer():
-                _add_tokenizer(description, options, options.data or metadata.data_paths[0])
-            description.add_stop_token(metadata.stop_token)
-            shard = download_parameters(run, manifest, Path(scratch) / "parameters")
-            provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
-            provenance["revision"] = metadata.pretrained_revision or revision
-            weights = list(list_weights(shard, torch.float32 if lora else description.dtype))
-            source, shapes = None, {weight.name: weight.shape for weight in weights}
-            if model.pretrained and pretrained and not options.adapter and (lora or description.needs_source(shapes)):
-                source = open_source_weights(options, model.pretrained, pretrained)
-                _verify_source(source, description, shapes.keys(), metadata.frozen_digest)
-                weights = merge_adapters(weights, lora, description.dtype) if lora else weights
-            if lora and options.adapter:
-                written = write_adapters(LocalFolder(staging), description, weights, lora, options.dtype, provenance)
-            else:
-                written = write_model(LocalFolder(staging), description, weights, provenance, source)
-        staging.chmod(0o755)
-        staging.rename(directory)
-    except BaseException:
-        shutil.rmtree(staging, ignore_errors=True)
-        raise
+    with tempfile.TemporaryDirectory(prefix=".", dir=staging) as scratch:
+        try:
+            pretrained, revision = fetch_pretrained(options, model, metadata.pretrained_revision, Path(scratch))
+            description = describe_model(model, metadata.sequence_length, pretrained, options.dtype)
+        except ConfigurationError as error:
+            raise ExportError(f"{error}. If the model has moved, pass its location with --pretrained") from error
+        if options.no_tokenizer:
+            description.remove_tokenizer()
+        elif options.data or metadata.overrides_tokenizer or not description.has_tokenizer():
+            _add_tokenizer(description, options, options.data or metadata.data_paths[0])
+        description.add_stop_token(metadata.stop_token)
+        shard = download_parameters(run, manifest, Path(scratch) / "parameters")
+        provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
+        provenance["revision"] = metadata.pretrained_revision or revision
+        weights = list(list_weights(shard, torch.float32 if lora else description.dtype))
+        source, shapes = None, {weight.name: weight.shape for weight in weights}
+        if model.pretrained and pretrained and not options.adapter and (lora or description.needs_source(shapes)):
+            source = open_source_weights(options, model.pretrained, pretrained)
+            _verify_source(source, description, shapes.keys(), metadata.frozen_digest)
+            weights = merge_adapters(weights, lora, description.dtype) if lora else weights
+        if lora and options.adapter:
+            written = write_adapters(LocalFolder(staging), description, weights, lora, options.dtype, provenance)
+        else:
+            written = write_model(LocalFolder(staging), description, weights, provenance, source)
     parameters = sum(math.prod(shape) for group in shard.state["layout"] for _, shape in group)
     content = "fp8" if description.keeps_fp8 else str(description.dtype).removeprefix("torch.")
     if options.adapter:
         content = "adapters"
-    print(f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {content}")
+    return f"{parameters:,} parameters, {written:,} bytes of {content}"
 
 
 def _verify_source(source: WeightFiles, description: Description, trained: Set[str], saved_digest: str | None) -> None:
@@ -228,9 +215,20 @@ def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
         prog="ciuic-export", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add_run_options(parser)
-    parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="output directory; must not exist yet")
+    add_destination_option(parser)
     add_checkpoint_option(parser)
-    add_export_options(parser)
+    parser.add_argument(
+        "--dtype",
+        choices=("bf16", "fp16", "fp32", "fp8"),
+        help="data type of the weights (default: as pretrained, or bf16)",
+    )
+    parser.add_argument(
+        "--data",
+        help="directory with the tokenizer.json to use (default: that of the pretrained model, or of the job's data)",
+    )
+    parser.add_argument("--pretrained", help="new location of the pretrained model's files, if they have moved")
+    parser.add_argument("--adapter", action="store_true", help="export only the LoRA adapters, not the merged model")
+    parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
     return parser.parse_args(arguments)
 
 

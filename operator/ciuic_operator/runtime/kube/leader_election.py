@@ -28,11 +28,11 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC
 from typing import Any, Protocol, TypeVar
 
-from ciuic_api.names import ANNOTATION_AGENT_IMAGE, LEASE_NAME, LEASE_NAMESPACE
+from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.runtime.clock import system_time
 from ciuic_operator.runtime.errors import AlreadyExists, Conflict, KubeError, LeaseRefused, NotFound
@@ -113,12 +113,13 @@ class Lease:
         pod_uid: str,
         process: str,
         seconds: float,
-        agent_image: str = "",
+        images: Mapping[str, str] | None = None,
         clock: Callable[[], float] = uptime,
     ) -> None:
         self._client = client
         self._release = release
-        self._agent_image = agent_image
+        self._images = images or {}
+        """The images for the plugin's temporary pods, by the annotation in which they are published."""
         self._pod = f"{pod_name}/{pod_uid}"
         self._pod_uid = pod_uid
         self._identity = f"{release}/{pod_uid or 'outside'}/{process}"
@@ -270,7 +271,7 @@ class Lease:
             **(meta.get("annotations") or {}),
             ANNOTATION_RELEASE: self._release,
             ANNOTATION_POD: self._pod,
-            ANNOTATION_AGENT_IMAGE: self._agent_image,
+            **self._images,
         }
         return {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": meta, "spec": spec}
 

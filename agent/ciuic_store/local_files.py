@@ -1,0 +1,105 @@
+"""Writes files from a store to a local directory.
+
+Everything that can write to the store chooses the names, so they are not trusted:
+
+- Files are written only below the destination, and never through a symbolic link.
+- Conflicts are found before the first byte is written. An existing file is replaced only with `--force`.
+- A file gets its name only when it is complete, so an interrupted download leaves no truncated file.
+"""
+
+import os
+import sys
+import threading
+import uuid
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path, PurePath
+
+from ciuic_store.archive import FileTree, FileVersion, StoredFile
+from ciuic_store.errors import ExportError
+
+CONCURRENT_FILES = 4
+
+
+def write_files(
+    files: Sequence[StoredFile],
+    destination: Path,
+    *,
+    force: bool = False,
+    report_bytes: Callable[[int], object] = lambda _: None,
+) -> list[StoredFile]:
+    """Write files below `destination` and return those that were written. Raises ExportError, OSError or StoreError."""
+    safe = _select_safe_files(files)
+    for file in safe:
+        _check_path(destination, file.name, force=force)
+    is_canceled = threading.Event()
+
+    def write(file: StoredFile) -> None:
+        path = destination / file.name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        temporary = path.with_name(f".{uuid.uuid4().hex}.partial")
+        try:
+            with temporary.open("xb") as output:
+                for chunk in file.read():
+                    if is_canceled.is_set():
+                        return
+                    report_bytes(output.write(chunk))
+                if output.tell() != file.size_bytes:
+                    raise ExportError(f"{file.name!r} changed in the store during the download; run the command again")
+            _check_path(destination, file.name, force=force)  # Two names may differ only in case.
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+    with ThreadPoolExecutor(CONCURRENT_FILES) as pool:
+        try:
+            list(pool.map(write, [file for file in safe if not file.link]))
+        finally:
+            is_canceled.set()
+    for link in (file for file in safe if file.link):
+        _check_path(destination, link.name, force=force)
+        path = destination / link.name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.unlink(missing_ok=True)
+        path.symlink_to(link.link)
+    return safe
+
+
+def _select_safe_files(files: Sequence[StoredFile]) -> list[StoredFile]:
+    """Leave out, with a warning, the names and links that do not stay below the destination."""
+    root = f"/{uuid.uuid4().hex}"  # No link can name this directory, so one that leaves it never returns.
+    named = [file for file in files if is_plain_path(file.name)]
+    tree = FileTree({f"{root}/{file.name}": FileVersion(file.size_bytes, 0, file.link) for file in named})
+    safe = []
+    for file in files:
+        path = f"{root}/{file.name}"
+        if not is_plain_path(file.name) or tree.is_directory(path):
+            _warn(f"{file.name!r} is left out, because it is not a valid name for a file in the destination")
+        elif file.link and not tree.is_inner_link(path, [root]):
+            _warn(f"the link {file.name!r} is left out, because {file.link!r} is not a downloaded file")
+        else:
+            safe.append(file)
+    return safe
+
+
+def is_plain_path(name: str) -> bool:
+    """Return whether this system splits a name only at its slashes, into components that each lead one level down."""
+    parts = name.split("/")
+    return "\0" not in name and not {"", ".", ".."} & set(parts) and all(PurePath(part).name == part for part in parts)
+
+
+def _check_path(destination: Path, name: str, *, force: bool) -> None:
+    path = destination / name
+    for parent in (destination / parent for parent in PurePath(name).parents[:-1]):
+        if parent.is_symlink() or (parent.exists() and not parent.is_dir()):
+            raise ExportError(
+                f"{str(parent)!r} is a link or a file, but must be a directory; choose another destination"
+            )
+    if path.is_dir() and not path.is_symlink():
+        raise ExportError(f"{str(path)!r} is a directory, but must be a file; choose another destination")
+    if os.path.lexists(path) and not force:
+        raise ExportError(f"{str(path)!r} already exists; choose another destination, or add --force to replace files")
+
+
+def _warn(message: str) -> None:
+    print(f"warning: {message}", file=sys.stderr)

@@ -1,0 +1,161 @@
+"""Lists, pins and prunes the checkpoints of a run, whether or not its job still exists.
+
+These operations read and write only small objects, so they run on this machine. Verifying, forking and exporting read whole
+checkpoints, and run in a pod; see `store_pod.py`.
+"""
+
+import enum
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+import msgspec
+
+from ciuic_api.status.job import PublicStatus
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import RetentionPolicy
+from ciuic_cli.common.errors import CliError, NotFoundError
+from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.pins import Pin
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, select_deletions
+from ciuic_store.selection import CheckpointSelector, find_best_checkpoint, find_last_attempt, list_current_checkpoints
+
+from .job_summary import read_status
+from .kube import Cluster, Json
+from .location import RunLocation
+from .store import open_run_store
+
+
+class CheckpointState(enum.StrEnum):
+    AVAILABLE = "Available"
+    ABANDONED = "Abandoned"
+    DAMAGED = "Damaged"
+
+
+class CheckpointEntry(msgspec.Struct, kw_only=True, rename="camel", omit_defaults=True):
+    checkpoint: str
+    step: int
+    committed: str
+    state: CheckpointState
+    best: bool = False
+    """Whether the checkpoint has the lowest evaluation loss."""
+    automatic: bool = False
+    pins: tuple[str, ...] = ()
+    shards: int | None = None
+    size_bytes: int | None = None
+    damage: str | None = None
+
+
+@dataclass(frozen=True)
+class Deletion:
+    checkpoint: CheckpointId
+    cause: Cause
+    size_bytes: int | None
+    """It is unknown for a checkpoint that was never committed."""
+
+
+@contextmanager
+def open_repository(cluster: Cluster, location: RunLocation) -> Iterator[CheckpointRepository]:
+    """Yield the checkpoints of a run. Raises CliError, also for the errors of the store that leave the block."""
+    with open_run_store(cluster, location) as store:
+        if location.job is None and not store.list_directories(f"{location.prefix}/"):
+            raise NotFoundError(
+                f"nothing is stored in {location.uri}; check the name of the job, the namespace, --run and --store"
+            )
+        yield CheckpointRepository(store, location.prefix, compatibility_key="")
+
+
+def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
+    """Return the committed checkpoints, newest first. Shards are checked for their size but not read."""
+    times, current, best = run.list_commit_times(), list_current_checkpoints(run), find_best_checkpoint(run)
+    pins = _read_active_pins(run).values()
+    entries = []
+    for checkpoint in sorted(times, reverse=True):
+        entry = CheckpointEntry(
+            checkpoint=str(checkpoint),
+            step=checkpoint.step,
+            committed=f"{times[checkpoint]:%Y-%m-%dT%H:%M:%SZ}",
+            state=CheckpointState.AVAILABLE if checkpoint in current else CheckpointState.ABANDONED,
+            best=checkpoint == best,
+            pins=tuple(pin.describe() for pin in pins if pin.checkpoint == checkpoint),
+        )
+        try:
+            manifest = run.get_manifest(checkpoint)
+            entry.shards, entry.size_bytes = manifest.world_size, manifest.size_bytes
+            entry.automatic = manifest.is_automatic
+            run.check_present(manifest)
+        except (DamagedCheckpointError, ObjectNotFoundError) as error:
+            if checkpoint not in run.list_checkpoints():
+                continue  # The job has deleted it in the meantime.
+            entry.state, entry.damage = CheckpointState.DAMAGED, str(error)
+        entries.append(entry)
+    return entries
+
+
+def remove_pins(run: CheckpointRepository, requested: CheckpointSelector, *, remove_all: bool) -> list[Pin]:
+    """Remove and return the pin of a checkpoint or a step. Raises CliError if it has none, or several without `remove_all`."""
+    active = _read_active_pins(run)
+    pins = {key: pin for key, pin in active.items() if requested in (pin.checkpoint, pin.checkpoint.step)}
+    if not pins:
+        pinned = ", ".join(map(str, sorted({pin.checkpoint for pin in active.values()}))) or "none"
+        raise CliError(f"checkpoint {requested} is not pinned; the pinned checkpoints are: {pinned}")
+    if len(pins) > 1 and not remove_all:
+        descriptions = "; ".join(f"{pin.checkpoint}, {pin.describe()}" for pin in pins.values())
+        raise CliError(f"there are {len(pins)} pins: {descriptions}. Add --all to remove them")
+    for key in pins:
+        run.pins.remove(key)
+    return list(pins.values())
+
+
+def _read_active_pins(run: CheckpointRepository) -> dict[str, Pin]:
+    return {key: pin for key, pin in run.pins.read().items() if pin.is_active(datetime.now(UTC))}
+
+
+def find_last_job(cluster: Cluster, location: RunLocation) -> Json | None:
+    """Return the namespace's job that has used a run last, under whichever name the run was located. Raises CliError."""
+    jobs = []
+    for job in cluster.list_jobs():
+        other = RunLocation.from_job(job)
+        if other is not None and other.uri == location.uri:
+            jobs.append(job)
+    return max(jobs, key=lambda job: read_status(job).attempt, default=None)
+
+
+def prune_checkpoints(
+    run: CheckpointRepository, keep: RetentionPolicy, status: PublicStatus | None, *, abandoned: bool, delete: bool
+) -> Iterator[Deletion]:
+    """Yield the checkpoints that `keep` does not retain. With `delete`, each has been deleted when it is yielded.
+
+    `status` is that of the run's job, if it exists. `abandoned` includes recent abandoned checkpoints. Raises CliError.
+    """
+    owner, now = run.read_owner(), datetime.now(UTC)
+
+    def is_unchanged() -> bool:
+        """Check that no new attempt has begun, which could restore any checkpoint."""
+        is_known = owner is None or status is None or owner.attempt <= status.attempt
+        if not is_known or run.read_owner() != owner:
+            raise CliError("a job has started or restarted in this run since the command began; run it again")
+        return True
+
+    inventory = run.take_inventory(find_last_attempt(run), (), now if abandoned else now - MIN_ABANDONED_AGE)
+    committed, protected = dict(inventory.committed), set(inventory.protected)
+    for checkpoint, traits in inventory.committed.items():
+        try:
+            run.check_present(run.get_manifest(checkpoint))
+        except (DamagedCheckpointError, ObjectNotFoundError):  # It must not take the place of an intact one.
+            committed[checkpoint] = traits._replace(is_damaged=True)
+    if status is not None:
+        # The job may have fallen back to an older checkpoint, which the store shows only after its next commit.
+        for in_use in (status.restored, status.last_committed):
+            if in_use is not None:
+                protected.add(CheckpointId(in_use.step, in_use.attempt))
+    inventory = replace(inventory, committed=committed, protected=protected)
+    causes = select_deletions(inventory, keep)
+    for checkpoint in run.delete_checkpoints(causes, is_unchanged) if delete else causes:
+        size_bytes = committed[checkpoint].size_bytes if checkpoint in committed else None
+        yield Deletion(checkpoint, causes[checkpoint], size_bytes)
+    if delete:
+        run.abort_stale_uploads(inventory, now, is_unchanged)

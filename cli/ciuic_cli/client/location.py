@@ -1,0 +1,74 @@
+"""Where the objects of a run are stored, and with which settings they can be reached."""
+
+from dataclasses import dataclass, field
+
+from ciuic_api import names
+from ciuic_api.spec.checkpoint import PVC_SCHEME
+from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
+
+from .kube import Json
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunLocation:
+    namespace: str
+    path: str
+    """The job's `checkpoint.path`: `s3://BUCKET/PREFIX` or `pvc://CLAIM/PREFIX`."""
+    run: str
+    """The run's directory below the path, by default `NAMESPACE/JOB`."""
+    secret_name: str | None = None
+    s3: Json = field(default_factory=dict)
+    """The job's `checkpoint.s3`."""
+    job: Json | None = None
+    """The job, if it is known. A temporary pod gets its service account, user and placement."""
+
+    @classmethod
+    def from_settings(cls, namespace: str, name: str, checkpoint: Json, job: Json | None = None) -> "RunLocation":
+        """Locate the run of the job `name` from a `checkpoint` block that has a path."""
+        return cls(
+            namespace=namespace,
+            path=checkpoint["path"].rstrip("/"),
+            run=checkpoint.get("run") or names.default_run(namespace, name),
+            secret_name=checkpoint.get("secretName"),
+            s3=checkpoint.get("s3") or {},
+            job=job,
+        )
+
+    @classmethod
+    def from_job(cls, job: Json) -> "RunLocation | None":
+        """Locate a job's run. Returns None if the job has no store."""
+        metadata, checkpoint = job["metadata"], job["spec"].get("checkpoint") or {}
+        path = checkpoint.get("path") or (metadata.get("annotations") or {}).get(names.ANNOTATION_CHECKPOINT_PATH)
+        if not path:
+            return None
+        return cls.from_settings(metadata["namespace"], metadata["name"], checkpoint | {"path": path}, job)
+
+    @property
+    def uri(self) -> str:
+        return f"{self.path}/{self.run}"
+
+    @property
+    def root_uri(self) -> str:
+        """Return the URI of the bucket or the claim. Keys are relative to it."""
+        return "/".join(self.path.split("/")[:3])
+
+    @property
+    def path_prefix(self) -> str:
+        """Return the key prefix of `path`, without a trailing slash. It is empty for the root of a bucket or volume."""
+        return self.path.removeprefix(self.root_uri).strip("/")
+
+    @property
+    def prefix(self) -> str:
+        """Return the key prefix of the run, without a trailing slash."""
+        return f"{self.path_prefix}/{self.run}".strip("/")
+
+    @property
+    def config(self) -> StoreConfig:
+        return StoreConfig(
+            bucket=self.root_uri.partition("://")[2],
+            prefix=self.prefix,
+            endpoint=self.s3.get("endpoint"),
+            region=self.s3.get("region"),
+            path_style=self.s3.get("pathStyle"),
+            directory=STORE_VOLUME_PATH if self.path.startswith(PVC_SCHEME) else None,
+        )
