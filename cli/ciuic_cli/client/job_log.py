@@ -31,7 +31,8 @@ from ciuic_store.run_archive import RunArchive, Segment
 
 from .job_summary import JobSummary, Pod, is_suspended, summarize_job
 from .kube import Cluster, Json
-from .store import RunLocation, open_run_store
+from .location import RunLocation
+from .store import open_run_store
 
 POLL_SECONDS = 2.0
 FAST_POLL_SECONDS = 0.25
@@ -200,8 +201,6 @@ class JobLog:
         positions = [line.position for line in lines if line.position is not None]
         if not lines:  # The container has just started, or the pod has just been deleted.
             return cursor.is_complete or self._last.attempt == 0 or (pod.running and self._last.state == State.PENDING)
-        if not positions:  # Only an earlier version of the agent starts without a position.
-            return lines[0].rank is None
         if len({position.boot for position in positions}) <= pod.restarts:
             return False
         for position in positions:
