@@ -6,7 +6,7 @@ from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 
 
-def read_limit_per_rank(spec: JobSpec, resource: str) -> int | None:
+def _read_limit_per_rank(spec: JobSpec, resource: str) -> int | None:
     """Return one rank's share of a limit of the trainer container in bytes, or None if there is no such limit."""
     limits = find_trainer_container(spec.effective_template).get("resources", {}).get("limits", {})
     try:
@@ -21,5 +21,5 @@ def read_snapshot_space(spec: JobSpec) -> SnapshotSpace:
     return SnapshotSpace(
         has_peer=memory is not None and memory.peers > 0 and spec.nodes > 1,
         volume_bytes=volume_bytes // spec.ranks_per_node if volume_bytes else None,
-        disk_bytes=read_limit_per_rank(spec, "ephemeral-storage"),
+        disk_bytes=_read_limit_per_rank(spec, "ephemeral-storage"),
     )

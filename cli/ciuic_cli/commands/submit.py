@@ -4,7 +4,6 @@ import difflib
 import json
 import re
 import shlex
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,7 +14,6 @@ import typer
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from ciuic.protocol.units import format_bytes
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG, MAX_JOB_NAME
 from ciuic_api.reasons import Reason
@@ -29,7 +27,6 @@ from ciuic_api.schema import (
     without_nulls,
 )
 from ciuic_api.spec.defaults import add_defaults, has_store_in_metadata, read_recorded_defaults
-from ciuic_api.spec.host_memory import read_limit_per_rank, read_snapshot_space
 from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_api.spec.loader import load_documents
 from ciuic_api.spec.validation import (
@@ -41,8 +38,7 @@ from ciuic_api.spec.validation import (
 )
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.training.deepspeed_config import DeepSpeed
-from ciuic_api.training.memory_estimate import Estimate, MemoryBudget, estimate_memory, find_model_size_error
-from ciuic_api.training.snapshot_layout import choose_snapshot_layout
+from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
 from ciuic_api.training.spec import Training
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import has_watchdog, is_suspended, read_status
@@ -311,25 +307,9 @@ def describe_memory(job: Json) -> str | None:
     if detail := find_model_size_error(resolved, spec.min_world_size):
         raise CliError(detail)
     estimate = estimate_memory(resolved, spec.min_world_size, cpu=spec.accelerator is Accelerator.CPU)
-    needed = f"{estimate}{_describe_host_memory(spec, estimate)}"
     if "auto" not in (resolved.micro_batch_size, resolved.sequence_length):
-        return f"about {needed}"
-    return f"at least {needed}; settings that are auto will grow to use the available memory"
-
-
-def _describe_host_memory(spec: JobSpec, needed: Estimate) -> str:
-    """Describe a pod's host memory with the snapshot layout that the spec allows. The node may allow less."""
-    space = read_snapshot_space(spec)
-    layout = choose_snapshot_layout(needed.shard, None, space)
-    if layout is None:  # The operator reports this.
-        return ""
-    # The operator adds the memory tier to the limit.
-    limit_bytes = (read_limit_per_rank(spec, "memory") or sys.maxsize) + (space.volume_bytes or layout.memory_bytes)
-    device_bytes = None if spec.accelerator is Accelerator.CPU else needed.device
-    budget = MemoryBudget(host=limit_bytes, device=device_bytes, snapshots=space)
-    layout = budget.place_snapshots(needed) or layout
-    pod_bytes = (budget.sum_host_bytes(needed) + layout.memory_bytes) * spec.ranks_per_node
-    return f"; {format_bytes(pod_bytes)} of host memory per pod, with {layout}"
+        return f"about {estimate}"
+    return f"at least {estimate}; settings that are auto will grow to use the available memory"
 
 
 def list_deepspeed_notes(job: Json) -> tuple[str, ...]:

@@ -70,12 +70,6 @@ def test_memory_estimate_with_auto_is_a_lower_bound() -> None:
     )
 
 
-@pytest.mark.parametrize(("memory", "place"), [({}, "in memory"), ({"sizeLimit": "1Mi"}, "on disk")])
-def test_memory_estimate_includes_the_snapshots(memory: dict[str, str], place: str) -> None:
-    message = describe_memory(make_job(checkpoint={"path": "s3://ckpt/a", "memory": memory}))
-    assert f" of host memory per pod, with 3 snapshot buffers {place} (" in (message or "")
-
-
 def test_out_of_range_values_skip_the_estimate_and_fail_lr() -> None:
     """`submit` leaves range errors to the API server, but `lr` has to report them itself."""
     assert describe_memory(JOB) is not None and describe_memory(make_job(nodes=0)) is None
