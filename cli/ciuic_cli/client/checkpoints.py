@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from ciuic_api.status.job import PublicStatus
+from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_cli.common.errors import CliError, NotFoundError
@@ -125,7 +125,7 @@ def find_last_job(cluster: Cluster, location: RunLocation) -> Json | None:
 
 
 def prune_checkpoints(
-    run: CheckpointRepository, keep: RetentionPolicy, status: PublicStatus | None, *, abandoned: bool, delete: bool
+    run: CheckpointRepository, keep: RetentionPolicy, status: JobStatus | None, *, abandoned: bool, delete: bool
 ) -> Iterator[Deletion]:
     """Yield the checkpoints that `keep` does not retain. With `delete`, each has been deleted when it is yielded.
 
