@@ -2,12 +2,13 @@
 
 import math
 import statistics
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from ciuic.protocol.named_values import MAX_VALUES, is_valid_name
+from ciuic_api.gpu_readings import Statistic, summarize_gpus
 from ciuic_api.records import Commit, GpuSample, History, Sample
 from ciuic_api.wire.messages import Metrics, Report
 
@@ -60,20 +61,8 @@ def build_gpu_sample(time: float, attempt: int, reports: Iterable[Report]) -> Gp
     gpus = [gpu for report in reports for gpu in report.gpus]
     if not gpus:
         return None
-
-    def summarize(function: Callable[[list[int]], float], field: str) -> float | None:
-        values = [value for gpu in gpus if (value := getattr(gpu, field)) is not None]
-        return round_metric(function(values)) if values else None
-
-    return GpuSample(
-        time=round(time, 2),
-        attempt=attempt,
-        busy_percent=summarize(statistics.fmean, "busy_percent"),
-        min_busy_percent=summarize(min, "busy_percent"),
-        max_used_bytes=summarize(max, "used_bytes"),
-        max_temperature_celsius=summarize(max, "temperature_celsius"),
-        power_watts=summarize(statistics.fmean, "power_watts"),
-    )
+    summaries = {name: round_metric(value) or 0.0 for name, value in summarize_gpus(gpus).items()}
+    return GpuSample(time=round(time, 2), attempt=attempt, summaries=summaries)
 
 
 def downsample(samples: Sequence[S], limit: int) -> list[S]:
@@ -115,6 +104,8 @@ def _merge_field(group: Sequence[S], field: str) -> Any:
         return sum(values)
     if field == "values":
         return _merge_named_values(values, [sample.count for sample in group])
+    if field == "summaries":
+        return _merge_gpu_summaries(values, [sample.count for sample in group])
     if field.startswith("max_"):  # A single sample has only the value itself.
         values += [getattr(sample, field.removeprefix("max_"), None) for sample in group]
     known = [value for value in values if value is not None]
@@ -122,8 +113,6 @@ def _merge_field(group: Sequence[S], field: str) -> Any:
         return None
     if field.startswith("max_") or field == "nonfinite":
         return max(known)
-    if field.startswith("min_"):
-        return min(known)
     weights = [sample.count for sample, value in zip(group, values, strict=True) if value is not None]
     return round_metric(statistics.fmean(known, weights))
 
@@ -137,6 +126,18 @@ def _merge_named_values(samples: Sequence[dict[str, float]], counts: Sequence[in
             sums[name] = sums.get(name, 0.0) + value * count
             weights[name] = weights.get(name, 0) + count
     return {name: round_metric(sums[name] / weights[name]) or 0.0 for name in list(sums)[:MAX_VALUES]}
+
+
+def _merge_gpu_summaries(samples: Sequence[dict[str, float]], counts: Sequence[int]) -> dict[str, float]:
+    """Return the most extreme value of each minimum and maximum, and the weighted mean of the other summaries."""
+    merged = _merge_named_values(samples, counts)
+    for name in merged:
+        known = [summaries[name] for summaries in samples if name in summaries]
+        if name.startswith(Statistic.MIN):
+            merged[name] = min(known)
+        elif name.startswith(Statistic.MAX):
+            merged[name] = max(known)
+    return merged
 
 
 def extend_history(stored: History, new: History) -> History:

@@ -11,6 +11,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ciuic_api.wire.messages import GpuUsage
+
 from . import API_VERSION, KIND
 
 RECORD_KIND = "DeepSeekJobRecord"
@@ -68,11 +70,8 @@ class GpuSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
     time: float
     count: int = 1
     attempt: int = 0
-    busy_percent: float | None = None
-    min_busy_percent: float | None = None
-    max_used_bytes: float | None = None
-    max_temperature_celsius: float | None = None
-    power_watts: float | None = None
+    summaries: dict[str, float] = {}
+    """See `gpu_readings.summarize_gpus`."""
 
 
 class AttemptStart(msgspec.Struct, frozen=True):
@@ -107,11 +106,7 @@ class RankRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     compute_seconds: float | None = None
     """The compute time per micro-step, excluding waits for other ranks."""
     exit_code: int | None = None
-    gpu_busy_percent: int | None = None
-    gpu_used_bytes: int | None = None
-    gpu_total_bytes: int | None = None
-    gpu_temperature_celsius: int | None = None
-    gpu_throttle: str | None = None
+    gpu: GpuUsage = GpuUsage()
     data_seconds: float | None = None
     """The part of a custom script's compute time that precedes forward passes. Both times are then per step."""
     is_straggler: bool = False

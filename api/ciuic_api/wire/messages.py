@@ -488,7 +488,7 @@ class Throttle(enum.StrEnum):
 
 
 class GpuUsage(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """The latest metrics of one GPU. A value that the driver does not provide is None."""
+    """The latest metrics of one GPU. A value that the driver does not provide is None. See `gpu_readings.py`."""
 
     busy_percent: Int64 | None = None
     used_bytes: Int64 | None = None

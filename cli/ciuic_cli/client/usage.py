@@ -1,38 +1,30 @@
-"""The usage of a job's ranks and GPUs. The JSON form of these structs is the output of `top -o json`."""
+"""The usage of a job's ranks and GPUs. `top -o json` prints the same fields in camel case."""
 
-from collections.abc import Iterable
-from statistics import fmean
+from typing import NamedTuple
 
 import msgspec
 
-from ciuic_api.records import RankTable
+from ciuic_api.gpu_readings import summarize_gpus
+from ciuic_api.records import PodRow, RankRow, RankTable
+from ciuic_api.wire.messages import GpuUsage
 
 from .job_summary import JobSummary
+from .kube import Json
 
 MIN_IDLE_SECONDS = 10
 MIN_IDLE_STEPS = 3
 
 
-class RankUsage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    rank: int
-    pod: str
-    node: str | None
-    heartbeat_age_seconds: int | None
-    phase: str
-    step: int
-    stalled_seconds: int
-    compute_seconds: float | None
-    data_seconds: float | None
-    is_straggler: bool
-    exit_code: int | None
-    gpu_busy_percent: int | None
-    gpu_used_bytes: int | None
-    gpu_total_bytes: int | None
-    gpu_temperature_celsius: int | None
-    gpu_throttle: str | None
+class RankUsage(NamedTuple):
+    pod: PodRow
+    row: RankRow
+
+    def serialize(self) -> Json:
+        place = {"pod": self.pod.name, "node": self.pod.node, "heartbeat_age_seconds": self.pod.heartbeat_age_seconds}
+        return place | msgspec.structs.asdict(self.row)
 
 
-class JobUsage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+class JobUsage(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str
     name: str
     state: str
@@ -40,33 +32,18 @@ class JobUsage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     tokens_per_second: int | None
     max_stalled_seconds: int | None
     gpus: int
-    gpu_busy_percent: int | None
-    min_gpu_busy_percent: int | None
-    max_gpu_used_bytes: int | None
-    max_gpu_temperature_celsius: int | None
+    gpu: dict[str, float]
+    """See `summarize_gpus`."""
 
 
 def list_rank_usage(table: RankTable) -> list[RankUsage]:
-    return [
-        RankUsage(
-            pod=pod.name,
-            node=pod.node,
-            heartbeat_age_seconds=pod.heartbeat_age_seconds,
-            **{
-                name: value
-                for name, value in msgspec.structs.asdict(rank).items()
-                if name in RankUsage.__struct_fields__
-            },
-        )
-        for pod in table.pods
-        for rank in pod.ranks
-    ]
+    return [RankUsage(pod, row) for pod in table.pods for row in pod.ranks]
 
 
 def summarize_usage(job: JobSummary, table: RankTable | None) -> JobUsage:
-    """Aggregate the usage of a job's ranks. Values that no rank reports are None."""
-    ranks = list_rank_usage(table) if table else []
-    busy = _omit_unknown(rank.gpu_busy_percent for rank in ranks)
+    """Aggregate the usage of a job's ranks. Values that no rank reports are None or left out."""
+    ranks = [rank.row for rank in list_rank_usage(table)] if table else []
+    gpus = [rank.gpu for rank in ranks if rank.gpu != GpuUsage()]
     return JobUsage(
         namespace=job.namespace,
         name=job.name,
@@ -74,11 +51,8 @@ def summarize_usage(job: JobSummary, table: RankTable | None) -> JobUsage:
         ranks=len(ranks),
         tokens_per_second=job.tokens_per_second,
         max_stalled_seconds=max((rank.stalled_seconds for rank in ranks if rank.exit_code is None), default=None),
-        gpus=len(busy),
-        gpu_busy_percent=round(fmean(busy)) if busy else None,
-        min_gpu_busy_percent=min(busy, default=None),
-        max_gpu_used_bytes=max(_omit_unknown(rank.gpu_used_bytes for rank in ranks), default=None),
-        max_gpu_temperature_celsius=max(_omit_unknown(rank.gpu_temperature_celsius for rank in ranks), default=None),
+        gpus=len(gpus),
+        gpu=summarize_gpus(gpus),
     )
 
 
@@ -95,7 +69,3 @@ def find_unusual_idle_seconds(job: JobSummary, table: RankTable | None) -> int |
     step_seconds = (job.eta_seconds or 0) / max((job.total_steps or 0) - job.step, 1)
     idle_seconds = min(rank.stalled_seconds for rank in ranks)
     return idle_seconds if idle_seconds >= max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * step_seconds) else None
-
-
-def _omit_unknown(values: Iterable[int | None]) -> list[int]:
-    return [value for value in values if value is not None]

@@ -1,6 +1,7 @@
 """The `top` subcommand."""
 
 import enum
+import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -9,11 +10,13 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
+from pydantic.alias_generators import to_camel
 from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
 from ciuic.protocol.units import format_duration
+from ciuic_api.gpu_readings import Statistic
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import summarize_job
@@ -24,7 +27,7 @@ from ciuic_cli.client.usage import JobUsage, RankUsage, list_rank_usage, summari
 from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import ApiUnreachableError, CliError
 from ciuic_cli.common.output import OutputFormat, print_data
-from ciuic_cli.views.usage import render_job_usage, render_rank_usage
+from ciuic_cli.views.usage import COLUMNS, render_job_usage, render_rank_usage
 
 from .options import AllNamespaces, Context, Kubeconfig, Namespace, Output, describe_scope
 
@@ -32,21 +35,29 @@ POLL_SECONDS = 5.0
 WITHOUT_RANKS = (*TERMINAL, State.SUSPENDED)
 
 
-class SortKey(enum.StrEnum):
-    IDLE = "idle"
-    COMPUTE = "compute"
-    GPU = "gpu"
-    MEMORY = "memory"
-    TEMPERATURE = "temperature"
+SortKey = enum.StrEnum("SortKey", ["IDLE", "COMPUTE", *COLUMNS])  # type: ignore[misc]
 
 
-SEVERITY: dict[SortKey, Callable[[RankUsage], float]] = {
-    SortKey.IDLE: lambda rank: rank.stalled_seconds,
-    SortKey.COMPUTE: lambda rank: rank.compute_seconds or 0,
-    SortKey.GPU: lambda rank: 0 if rank.gpu_busy_percent is None else 100 - rank.gpu_busy_percent,
-    SortKey.MEMORY: lambda rank: rank.gpu_used_bytes or 0,
-    SortKey.TEMPERATURE: lambda rank: rank.gpu_temperature_celsius or 0,
-}
+def _measure_severity(key: SortKey, rank: RankUsage) -> float:
+    """Return a number that is highest for the rank with the worst value in a column."""
+    if key.name == "IDLE":
+        return rank.row.stalled_seconds
+    if key.name == "COMPUTE":
+        return rank.row.compute_seconds or 0
+    reading = COLUMNS[key.name]
+    value: int | None = getattr(rank.row.gpu, reading.field)
+    if value is None:
+        return -math.inf
+    return -value if Statistic.MIN in reading.statistics else value
+
+
+def _convert_keys(value: Any) -> Any:
+    """Return JSON data with its keys in camel case, like the output of the other commands."""
+    if isinstance(value, dict):
+        return {to_camel(key): _convert_keys(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_convert_keys(item) for item in value]
+    return value
 
 
 def show_usage(
@@ -74,7 +85,7 @@ def show_usage(
     data, view = read()
     warn_unless_operator_runs(cluster)
     if output is not OutputFormat.TABLE:
-        print_data(msgspec.json.decode(msgspec.json.encode(data)), output)
+        print_data(_convert_keys(msgspec.json.decode(msgspec.json.encode(data))), output)
     elif watch:
         _watch(view, lambda: read()[1])
     else:
@@ -99,8 +110,8 @@ def _read_job(cluster: Cluster, name: str, sort_by: SortKey | None) -> tuple[Any
     table = None if job.state in WITHOUT_RANKS else read_ranks(cluster, body)
     ranks = list_rank_usage(table) if table else []
     if sort_by is not None:
-        ranks.sort(key=SEVERITY[sort_by], reverse=True)
-    data = {"time": table.time if table else None, "ranks": ranks}
+        ranks.sort(key=partial(_measure_severity, sort_by), reverse=True)
+    data = {"time": table.time if table else None, "ranks": [rank.serialize() for rank in ranks]}
     if table is None or not ranks:
         return data, f"Job {name} has no running ranks. It is {job.state}: {job.message}"
     details = f"  {job.state}  attempt {table.attempt}  measured {format_duration(time.time() - table.time)} ago"

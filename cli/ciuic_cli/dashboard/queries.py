@@ -202,6 +202,8 @@ def _serialize_history(history: History) -> Json:
     }
     for sample in lists["samples"]:
         sample |= {f"values.{name}": value for name, value in sample.pop("values").items()}
+    for sample in lists["gpus"]:
+        sample |= sample.pop("summaries")
     return lists
 
 

@@ -62,7 +62,11 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
             health = Health.STARTING
         if health is None:
             health = Health.SLOW if row is not None and _is_slow(row, slowdown) else Health.HEALTHY
-        return {**(msgspec.structs.asdict(row) if row else {}), "rank": rank, "health": health, "slowdown": slowdown}
+        cell: Json = {"rank": rank, "health": health, "slowdown": slowdown}
+        if row is not None:
+            cell |= msgspec.structs.asdict(row)
+            cell |= {f"gpu_{name}": value for name, value in msgspec.to_builtins(cell.pop("gpu")).items()}
+        return cell
 
     pods = []
     for pod in table.pods:
@@ -79,7 +83,7 @@ def _is_slow(row: RankRow, slowdown: float | None) -> bool:
 
 def _get_condition(row: RankRow) -> tuple[str, bool]:
     """Return what can set a stalled rank apart. Steps cannot, because the ranks of a stall may be one step apart."""
-    return row.phase, row.gpu_busy_percent is not None and row.gpu_busy_percent <= IDLE_GPU_PERCENT
+    return row.phase, row.gpu.busy_percent is not None and row.gpu.busy_percent <= IDLE_GPU_PERCENT
 
 
 def _classify_process(pod: PodRow, row: RankRow | None) -> Health | None:

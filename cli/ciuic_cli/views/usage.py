@@ -6,10 +6,14 @@ from rich.table import Table
 from rich.text import Text
 
 from ciuic.protocol.units import format_duration
+from ciuic_api.gpu_readings import READINGS, Statistic
+from ciuic_api.records import PodRow, RankRow
+from ciuic_api.wire.messages import GpuUsage
 from ciuic_cli.client.usage import JobUsage, RankUsage
 
 GIB = 2**30
 LATE_HEARTBEAT_SECONDS = 5
+COLUMNS = {reading.column: reading for reading in READINGS if reading.column}
 
 
 def render_job_usage(jobs: Sequence[JobUsage], all_namespaces: bool) -> Table:
@@ -21,54 +25,62 @@ def render_job_usage(jobs: Sequence[JobUsage], all_namespaces: bool) -> Table:
             "RANKS": str(job.ranks),
             "TOKENS/S": _format_optional(job.tokens_per_second, "{:,}"),
             "MAX IDLE": "" if job.max_stalled_seconds is None else format_duration(job.max_stalled_seconds),
-            "GPU": _format_optional(job.gpu_busy_percent, "{}%"),
-            "MIN GPU": _format_optional(job.min_gpu_busy_percent, "{}%"),
-            "MAX MEMORY": _format_memory(job.max_gpu_used_bytes, None),
-            "MAX TEMP": _format_optional(job.max_gpu_temperature_celsius, "{} C"),
+            **_format_gpu_summaries(job.gpu),
         }
         for job in jobs
     ]
     return _render_rows(rows, left_aligned=("NAMESPACE", "JOB", "STATE"))
 
 
+def _format_gpu_summaries(summaries: Mapping[str, float]) -> dict[str, str]:
+    cells = {}
+    for reading in COLUMNS.values():
+        for statistic in reading.statistics:
+            text = reading.format(summaries.get(reading.name_summary(statistic)))
+            if statistic.is_extreme:
+                cells[f"{statistic.upper()} {reading.column}"] = text
+            elif statistic is Statistic.MEAN:
+                cells[reading.column] = text
+    return cells
+
+
 def render_rank_usage(ranks: Sequence[RankUsage]) -> Table:
     rows = [
         {
             "RANK": str(rank.rank),
-            "NODE": rank.node or "",
+            "NODE": pod.node or "",
             "PHASE": rank.phase,
             "STEP": f"{rank.step:,}",
             "IDLE": format_duration(rank.stalled_seconds),
             "COMPUTE": _format_optional(rank.compute_seconds, "{:.3f}s"),
             "DATA": _format_optional(rank.data_seconds, "{:.3f}s"),
-            "GPU": _format_optional(rank.gpu_busy_percent, "{}%"),
-            "MEMORY": _format_memory(rank.gpu_used_bytes, rank.gpu_total_bytes),
-            "TEMP": _format_optional(rank.gpu_temperature_celsius, "{} C"),
-            "NOTE": _describe_problem(rank),
+            **_format_gpu(rank.gpu),
+            "NOTE": _describe_problem(pod, rank),
         }
-        for rank in ranks
+        for pod, rank in ranks
     ]
     return _render_rows(rows, left_aligned=("NODE", "PHASE", "NOTE"))
 
 
-def _describe_problem(rank: RankUsage) -> str:
+def _format_gpu(gpu: GpuUsage) -> dict[str, str]:
+    cells = {column: reading.format(getattr(gpu, reading.field)) for column, reading in COLUMNS.items()}
+    if gpu.used_bytes is not None and gpu.total_bytes:
+        cells["MEMORY"] = f"{gpu.used_bytes / GIB:.1f}/{gpu.total_bytes / GIB:.0f} GiB"
+    return cells
+
+
+def _describe_problem(pod: PodRow, rank: RankRow) -> str:
     if rank.exit_code is not None:
         return f"exited with code {rank.exit_code}"
-    if rank.heartbeat_age_seconds is not None and rank.heartbeat_age_seconds > LATE_HEARTBEAT_SECONDS:
-        return f"no heartbeat for {format_duration(rank.heartbeat_age_seconds)}"
-    if rank.gpu_throttle:
-        return f"throttled: {rank.gpu_throttle}"
+    if pod.heartbeat_age_seconds is not None and pod.heartbeat_age_seconds > LATE_HEARTBEAT_SECONDS:
+        return f"no heartbeat for {format_duration(pod.heartbeat_age_seconds)}"
+    if rank.gpu.throttle:
+        return f"throttled: {rank.gpu.throttle}"
     return "straggler" if rank.is_straggler else ""
 
 
 def _format_optional(value: float | None, template: str) -> str:
     return "" if value is None else template.format(value)
-
-
-def _format_memory(used_bytes: int | None, total_bytes: int | None) -> str:
-    if used_bytes is None:
-        return ""
-    return f"{used_bytes / GIB:.1f}/{total_bytes / GIB:.0f} GiB" if total_bytes else f"{used_bytes / GIB:.1f} GiB"
 
 
 def _render_rows(rows: Sequence[Mapping[str, str]], left_aligned: Sequence[str]) -> Table:

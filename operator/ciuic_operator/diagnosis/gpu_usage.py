@@ -8,6 +8,7 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
 from ciuic.protocol.phases import Phase
+from ciuic_api.gpu_readings import READINGS
 from ciuic_api.wire.messages import GpuUsage, Report, Throttle
 
 from .hang_attribution import Suspect
@@ -74,9 +75,9 @@ def describe_slow_gpu(gpus: Mapping[int, GpuUsage], rank: int) -> str | None:
 
 
 def _format_medians(gpus: Sequence[GpuUsage]) -> str:
-    units = {"busy_percent": "% utilization", "temperature_celsius": " °C", "power_watts": " W", "clock_mhz": " MHz"}
     parts = []
-    for field, unit in units.items():
-        if values := [value for gpu in gpus if (value := getattr(gpu, field)) is not None]:
-            parts.append(f"{statistics.median(values):.0f}{unit}")
+    for reading in READINGS:
+        if reading.speed_unit and (values := reading.list_values(gpus)):
+            median = statistics.median(values)
+            parts.append(f"{median:.0f}{reading.speed_unit}")
     return ", ".join(parts)

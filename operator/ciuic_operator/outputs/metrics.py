@@ -5,14 +5,14 @@ Per-job series are computed from the job cache at scrape time, so they disappear
 
 import logging
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from statistics import fmean
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from ciuic_api.gpu_readings import READINGS, Statistic, summarize_gpus
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.verdicts import Verdict
@@ -27,16 +27,7 @@ ALL_STAGES = "all"
 JOB_LABELS = ("namespace", "name")
 RESTART_CLASSES = ("software", "hardware", "disruption")
 """These restart classes match the field names in status.restarts."""
-GPU_GAUGES: tuple[tuple[str, str, str, Callable[[Sequence[int]], float]], ...] = (
-    ("utilization_ratio", "Mean utilization of the job's GPUs.", "busy_percent", lambda values: fmean(values) / 100),
-    ("min_utilization_ratio", "Utilization of the least busy GPU.", "busy_percent", lambda values: min(values) / 100),
-    ("memory_used_bytes", "Used memory of all of the job's GPUs.", "used_bytes", sum),
-    ("max_memory_used_bytes", "Highest memory usage of any GPU.", "used_bytes", max),
-    ("memory_capacity_bytes", "Memory capacity of all of the job's GPUs.", "total_bytes", sum),
-    ("max_temperature_celsius", "Temperature of the hottest GPU.", "temperature_celsius", max),
-    ("power_watts", "Power draw of all of the job's GPUs.", "power_watts", sum),
-)
-"""Each gauge has a name, a help text, a field of GpuUsage and a function that aggregates that field."""
+STATISTIC_WORDS = {Statistic.MEAN: "Mean", Statistic.MIN: "Lowest", Statistic.MAX: "Highest", Statistic.TOTAL: "Total"}
 
 
 class _JobSeries(Collector):
@@ -392,9 +383,13 @@ class GpuSeries(Collector):
 
     def collect(self) -> Iterable[Metric]:
         labels = ("namespace", "name")
-        families = {
-            name: GaugeMetricFamily(f"deepseekjob_job_gpu_{name}", text, labels=labels) for name, text, *_ in GPU_GAUGES
-        }
+        families = {}
+        for reading in READINGS:
+            for statistic in reading.statistics:
+                prefix = f"{statistic}_" if statistic.is_extreme else ""
+                text = f"{STATISTIC_WORDS[statistic]} {reading.noun} of the job's GPUs."
+                family = GaugeMetricFamily(f"deepseekjob_job_gpu_{prefix}{reading.metric}", text, labels=labels)
+                families[reading.name_summary(statistic)] = family
         count = GaugeMetricFamily("deepseekjob_job_gpus", "Number of GPUs that report metrics.", labels=labels)
         throttled = GaugeMetricFamily(
             "deepseekjob_job_gpus_throttled", "Number of throttled GPUs, by reason.", labels=(*labels, "reason")
@@ -405,9 +400,9 @@ class GpuSeries(Collector):
             if not gpus:
                 continue
             count.add_metric([job.namespace, job.name], len(gpus))
-            for name, _, field, aggregate in GPU_GAUGES:
-                if values := [value for gpu in gpus if (value := getattr(gpu, field)) is not None]:
-                    families[name].add_metric([job.namespace, job.name], aggregate(values))
+            for name, value in summarize_gpus(gpus).items():
+                divisor = 100 if families[name].name.endswith("_ratio") else 1
+                families[name].add_metric([job.namespace, job.name], value / divisor)
             reasons = Tally(gpu.throttle for gpu in gpus)
             for reason in Throttle:
                 throttled.add_metric([job.namespace, job.name, reason], reasons[reason])

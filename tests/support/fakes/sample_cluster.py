@@ -17,6 +17,7 @@ from ciuic_api.history import extend_history, round_metric
 from ciuic_api.pod_log import Position
 from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
 from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_cli.client.kube import JOBS, Cluster, Json
 from ciuic_cli.client.location import RunLocation
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, NotFoundError
@@ -280,7 +281,14 @@ def _build_history(start: float, end: float, steps: int, failure_times: list[flo
             "steps_per_second": speed / 16.8e6,
         }
         samples.append(r.Sample(at, 1, attempt, step, **{key: round_metric(value) for key, value in values.items()}))  # type: ignore[arg-type]
-        gpus.append(r.GpuSample(at, 1, attempt, noise(96, 0.5), noise(85, 2), 7.1e10, noise(74, 1), noise(610, 6)))
+        summaries = {
+            "mean_busy_percent": noise(96, 0.5),
+            "min_busy_percent": noise(85, 2),
+            "max_used_bytes": 7.1e10,
+            "max_temperature_celsius": noise(74, 1),
+            "total_power_watts": noise(610_000, 6000),
+        }
+        gpus.append(r.GpuSample(at, 1, attempt, summaries))
     attempts = (r.AttemptStart(index + 1, at + 100) for index, at in enumerate((start, *failure_times)))
     commits = (r.Commit(sample.time, sample.attempt, sample.step) for sample in samples[49::50])
     return extend_history(r.History(), r.History(tuple(samples), tuple(gpus), tuple(attempts), tuple(commits)))
@@ -306,10 +314,12 @@ def _build_ranks(name: str, now: float, step: int, stalled: bool) -> r.RankTable
             step=step,
             stalled_seconds=240 if stalled else 0,
             compute_seconds=(1.6 if is_slow else 1) * (0.8 + noise(30) / 1000),
-            gpu_busy_percent=0 if stalled and rank == SUSPECT else 94 + noise(6),
-            gpu_used_bytes=7 * 10**10,
-            gpu_temperature_celsius=89 if is_slow else 62 + noise(8),
-            gpu_throttle="thermal" if is_slow else None,
+            gpu=GpuUsage(
+                busy_percent=0 if stalled and rank == SUSPECT else 94 + noise(6),
+                used_bytes=7 * 10**10,
+                temperature_celsius=89 if is_slow else 62 + noise(8),
+                throttle=Throttle.THERMAL if is_slow else None,
+            ),
         )
 
     pods = (

@@ -12,6 +12,7 @@ import yaml
 from typer.testing import CliRunner
 
 from ciuic_api.records import RECORD_PLURAL, Part, PodRow, RankRow, RankTable, build_record
+from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_cli.__main__ import app
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.errors import CliError
@@ -28,11 +29,13 @@ def api() -> FakeApi:
     answers = responses("running")
     job = answers[f"GET {TINY}"][1]
     job["metadata"] |= {"namespace": "x", "managedFields": []}
+    busy = GpuUsage(busy_percent=98, used_bytes=60 * GIB, total_bytes=80 * GIB, temperature_celsius=61)
+    hot = GpuUsage(
+        busy_percent=2, used_bytes=70 * GIB, total_bytes=80 * GIB, temperature_celsius=91, throttle=Throttle.THERMAL
+    )
     pods = (
-        PodRow(0, "tiny-0-0", "gpu-01", 1, (RankRow(0, "step", 40, 0, 0.21, None, 98, 60 * GIB, 80 * GIB, 61),)),
-        PodRow(
-            1, "tiny-1-1", "gpu-02", 1, (RankRow(1, "data", 39, 75, 0.5, None, 2, 70 * GIB, 80 * GIB, 91, "thermal"),)
-        ),
+        PodRow(0, "tiny-0-0", "gpu-01", 1, (RankRow(0, "step", 40, 0, 0.21, None, busy),)),
+        PodRow(1, "tiny-1-1", "gpu-02", 1, (RankRow(1, "data", 39, 75, 0.5, None, hot),)),
         PodRow(2, "tiny-2-2"),
     )
     record = build_record("x", "tiny", job["metadata"]["uid"], Part.RANKS, RankTable(time.time(), 1, pods))
@@ -72,8 +75,12 @@ def test_global_options_work_before_the_subcommand(
         ("list -A", lambda data: data["items"][0]["metadata"]["name"] == "tiny"),
         ("status tiny", lambda data: data["status"]["state"] == "Running" and "managedFields" not in data["metadata"]),
         ("history tiny", lambda data: set(data) == {"restarts", "failureHistory"}),
-        ("top", lambda data: (data["jobs"][0]["gpuBusyPercent"], data["jobs"][0]["maxStalledSeconds"]) == (50, 75)),
+        (
+            "top",
+            lambda data: (data["jobs"][0]["gpu"]["meanBusyPercent"], data["jobs"][0]["maxStalledSeconds"]) == (50, 75),
+        ),
         ("top tiny --sort-by gpu", lambda data: [rank["node"] for rank in data["ranks"]] == ["gpu-02", "gpu-01"]),
+        ("top tiny --sort-by temp", lambda data: data["ranks"][0]["gpu"]["temperatureCelsius"] == 91),
         ("doctor tiny", lambda data: data["installation"][0]["result"] == "OK"),
         ("version --client", lambda data: data["client"]["version"][0].isdigit()),
     ],
@@ -93,11 +100,16 @@ def test_list_shows_namespaces_and_passes_the_selector(monkeypatch: pytest.Monke
     assert api.requests[0][2]["query_params"] == [("labelSelector", "team=a")]
 
 
+def test_top_summarizes_the_gpus_of_each_job(monkeypatch: pytest.MonkeyPatch, api: FakeApi) -> None:
+    heading, row = (" ".join(line.split()) for line in run(monkeypatch, api, "top").stdout.splitlines())
+    assert heading.endswith("GPU MIN GPU MAX MEMORY MAX TEMP") and row.endswith("50% 2% 70.0 GiB 91 °C")
+
+
 def test_top_shows_the_worst_rank_first(monkeypatch: pytest.MonkeyPatch, api: FakeApi) -> None:
     output = run(monkeypatch, api, "top", "tiny", "--sort-by", "idle").stdout
     _, note, _, worst, _ = (" ".join(line.split()) for line in output.splitlines())
     assert note == "No ranks are reported by: tiny-2-2"
-    assert worst == "1 gpu-02 data 39 1 min 15 s 0.500s 2% 70.0/80 GiB 91 C throttled: thermal"
+    assert worst == "1 gpu-02 data 39 1 min 15 s 0.500s 2% 70.0/80 GiB 91 °C throttled: thermal"
     assert "has no running ranks" in run(monkeypatch, FakeApi(responses("complete")), "top", "tiny").stdout
 
 

@@ -192,6 +192,9 @@ async def test_table_of_1024_ranks_is_small() -> None:
                     busy_percent=90 + noise(10),
                     used_bytes=7 * 10**10 + noise(10**9),
                     temperature_celsius=60 + noise(15),
+                    power_watts=600 + noise(100),
+                    clock_mhz=1980 - 15 * noise(8),
+                    busy_seconds=noise(10**6) / 7,
                 )
                 for _ in range(8)
             ),
@@ -203,4 +206,4 @@ async def test_table_of_1024_ranks_is_small() -> None:
     await harness.run(1)
     assert sum(len(pod.ranks) for pod in harness.read(Part.RANKS, RankTable).pods) == 1024
     assert max(harness.written_bytes) < BYTES_PER_SECOND / 8
-    assert harness.read(Part.HISTORY, History).gpus[0].min_busy_percent == 90
+    assert harness.read(Part.HISTORY, History).gpus[0].summaries["min_busy_percent"] == 90

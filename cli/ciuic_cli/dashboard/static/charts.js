@@ -17,10 +17,10 @@ const CHARTS = [
   { id: "gradientNorm", source: "samples", zero: true, series: [{ field: "gradient_norm" }, { field: "max_gradient_norm", label: "peak", faint: true }] },
   { id: "tokensPerSecond", source: "samples", zero: true, series: [{ field: "tokens_per_second" }] },
   { id: "stepRate", source: "samples", zero: true, series: [{ field: "steps_per_second" }] },
-  { id: "gpuBusy", source: "gpus", zero: true, series: [{ field: "busy_percent" }, { field: "min_busy_percent", label: "lowest", faint: true }] },
+  { id: "gpuBusy", source: "gpus", zero: true, series: [{ field: "mean_busy_percent" }, { field: "min_busy_percent", label: "lowest", faint: true }] },
   { id: "gpuMemory", source: "gpus", zero: true, divisor: 2 ** 30, format: (value) => gibibytes(value * 2 ** 30), series: [{ field: "max_used_bytes" }] },
   { id: "gpuTemperature", source: "gpus", series: [{ field: "max_temperature_celsius" }] },
-  { id: "gpuPower", source: "gpus", zero: true, series: [{ field: "power_watts" }] },
+  { id: "gpuPower", source: "gpus", zero: true, series: [{ field: "total_power_watts" }] },
 ];
 
 const plots = new Map();

@@ -156,7 +156,7 @@ export const TEXTS = {
   gpuBusy: ["GPU utilization (mean and lowest, %)", "GPU 利用率（平均与最低，%）"],
   gpuMemory: ["GPU memory (highest, GiB)", "显存（最高，GiB）"],
   gpuTemperature: ["GPU temperature (highest, °C)", "GPU 温度（最高，°C）"],
-  gpuPower: ["GPU power (mean, W)", "GPU 功耗（平均，W）"],
+  gpuPower: ["GPU power (total, W)", "GPU 功耗（总计，W）"],
   "mark.failure": ["Failure and recovery", "故障与恢复"],
   "mark.attempt": ["Attempt", "尝试开始"],
   "mark.checkpoint": ["Checkpoint", "检查点"],

@@ -2,12 +2,12 @@
 
 from functools import partial
 
+from ciuic_api.gpu_readings import READINGS
 from ciuic_api.records import PodRow, RankRow, RankTable
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import GpuUsage, RankState, Report
 from ciuic_operator.model.world import World, to_job_step
 
-MEBIBYTE = 1024**2
 NO_GPU = GpuUsage()
 
 
@@ -30,6 +30,14 @@ def _build_rank_rows(status: JobStatus, report: Report, limit: int) -> tuple[Ran
     return tuple(map(partial(_build_rank_row, status), report.ranks[:limit], gpus))
 
 
+def _round_usage(gpu: GpuUsage) -> GpuUsage:
+    rounded = {}
+    for reading in READINGS:
+        if reading.resolution and (value := getattr(gpu, reading.field)) is not None:
+            rounded[reading.field] = value - value % reading.resolution
+    return GpuUsage(throttle=gpu.throttle, **rounded)
+
+
 def _build_rank_row(status: JobStatus, state: RankState, gpu: GpuUsage) -> RankRow:
     straggler = status.slow_rank
     return RankRow(
@@ -39,11 +47,7 @@ def _build_rank_row(status: JobStatus, state: RankState, gpu: GpuUsage) -> RankR
         stalled_seconds=int(max(state.stalled_seconds, state.no_output_seconds)),
         compute_seconds=float(f"{state.compute_seconds:.3g}") or None,
         exit_code=state.exit_code,
-        gpu_busy_percent=gpu.busy_percent,
-        gpu_used_bytes=None if gpu.used_bytes is None else gpu.used_bytes // (64 * MEBIBYTE) * 64 * MEBIBYTE,
-        gpu_total_bytes=gpu.total_bytes,
-        gpu_temperature_celsius=gpu.temperature_celsius,
-        gpu_throttle=gpu.throttle,
+        gpu=_round_usage(gpu),
         data_seconds=None if state.timing is None else float(f"{state.timing.data_seconds:.2g}"),
         is_straggler=straggler is not None and straggler.sustained and straggler.rank == state.rank,
     )

@@ -1,0 +1,122 @@
+"""Describes each numeric reading of a GPU once, for the history, the metrics, `top` and the explanation of a straggler.
+
+To add a reading, add a field to `GpuUsage`, fill it in `ciuic_agent/health/nvml.py`, and describe it in `READINGS`. Every layer
+in between passes `GpuUsage` on as a whole.
+"""
+
+import enum
+import statistics
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from ciuic_api.wire.messages import GpuUsage
+
+
+class Statistic(enum.StrEnum):
+    """A way to summarize a reading over the GPUs of a job."""
+
+    MEAN = "mean"
+    MIN = "min"
+    MAX = "max"
+    TOTAL = "total"
+
+    @property
+    def is_extreme(self) -> bool:
+        return self in (self.MIN, self.MAX)
+
+
+_FUNCTIONS: dict[Statistic, Callable[[Sequence[int]], float]] = {
+    Statistic.MEAN: statistics.fmean,
+    Statistic.MIN: min,
+    Statistic.MAX: max,
+    Statistic.TOTAL: sum,
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reading:
+    field: str
+    """The field of `GpuUsage`."""
+    noun: str
+    statistics: tuple[Statistic, ...] = ()
+    """The summaries that the history keeps and the operator exports. `top` ranks a reading with a minimum from the lowest."""
+    metric: str = ""
+    """The name in Prometheus, which has base units. A ratio is the reading divided by 100."""
+    resolution: int = 0
+    """The table of ranks rounds the reading down to a multiple of this, since noise does not compress. 0 leaves it out."""
+    column: str = ""
+    """The heading in `top`, if it shows the reading. That needs a `resolution`."""
+    template: str = ""
+    """Formats a value for that column, after it has been divided by `divisor`."""
+    divisor: int = 1
+    speed_unit: str = ""
+    """Follows the value in the explanation of a straggler, if the reading can explain one."""
+
+    def list_values(self, gpus: Iterable[GpuUsage]) -> list[int]:
+        """Return the values of the GPUs that provide this reading."""
+        return [value for gpu in gpus if (value := getattr(gpu, self.field)) is not None]
+
+    def format(self, value: float | None) -> str:
+        return "" if value is None else self.template.format(value / self.divisor)
+
+    def name_summary(self, statistic: Statistic) -> str:
+        return f"{statistic}_{self.field}"
+
+
+READINGS = (
+    Reading(
+        field="busy_percent",
+        noun="utilization",
+        template="{:.0f}%",
+        statistics=(Statistic.MEAN, Statistic.MIN),
+        metric="utilization_ratio",
+        resolution=1,
+        column="GPU",
+        speed_unit="% utilization",
+    ),
+    Reading(
+        field="used_bytes",
+        noun="memory usage",
+        template="{:.1f} GiB",
+        divisor=2**30,
+        statistics=(Statistic.TOTAL, Statistic.MAX),
+        metric="memory_used_bytes",
+        resolution=64 * 2**20,
+        column="MEMORY",
+    ),
+    Reading(
+        field="total_bytes",
+        noun="memory capacity",
+        statistics=(Statistic.TOTAL,),
+        metric="memory_capacity_bytes",
+        resolution=1,
+    ),
+    Reading(
+        field="temperature_celsius",
+        noun="temperature",
+        template="{:.0f} °C",
+        statistics=(Statistic.MAX,),
+        metric="temperature_celsius",
+        resolution=1,
+        column="TEMP",
+        speed_unit=" °C",
+    ),
+    Reading(
+        field="power_watts",
+        noun="power draw",
+        statistics=(Statistic.TOTAL,),
+        metric="power_watts",
+        speed_unit=" W",
+    ),
+    Reading(field="clock_mhz", noun="clock", speed_unit=" MHz"),
+)
+
+
+def summarize_gpus(gpus: Sequence[GpuUsage]) -> dict[str, float]:
+    """Return each summary that the GPUs provide, by a name such as `max_temperature_celsius`."""
+    summaries = {}
+    for reading in READINGS:
+        if values := reading.list_values(gpus):
+            for statistic in reading.statistics:
+                summaries[reading.name_summary(statistic)] = _FUNCTIONS[statistic](values)
+    return summaries
