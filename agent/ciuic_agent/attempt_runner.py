@@ -37,7 +37,6 @@ from ciuic_api.wire.messages import (
     EntryScript,
     GpuFault,
 )
-from ciuic_store.backends.factory import open_store
 
 logger = logging.getLogger(__name__)
 
@@ -85,8 +84,8 @@ class AttemptRunner:
         self.gpus = GpuMonitor(wakeup.set_threadsafe)
         self.diagnostics = DiagnosticsRecorder(checkpoints.store, threads, wakeup.set, self.gpus.get_diagnostics)
         self._log_uploader: LogUploader | None = None
-        if config.store is not None and checkpoints.store is not None and launcher.trackers:
-            self._log_uploader = LogUploader(open_store(config.store), config.store.prefix, launcher.log_dir)
+        if checkpoints.store is not None and launcher.trackers:
+            self._log_uploader = LogUploader(checkpoints.store, launcher.log_dir)
             self._log_uploader.start()
 
     def observe(self) -> Facts:

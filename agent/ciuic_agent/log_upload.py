@@ -9,11 +9,10 @@ import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import IO
 
 from ciuic_agent.threads import Worker
 from ciuic_api.runtime.logs import OnceLogger
-from ciuic_store.backends.base import Store
+from ciuic_store.repository import CheckpointRepository
 
 logger = logging.getLogger(__name__)
 
@@ -27,22 +26,11 @@ JOURNAL_SUFFIXES = (".db-journal", ".db-wal", ".db-shm")
 """SQLite's journal files are not uploaded, because a stale journal would roll back the uploaded database."""
 
 
-def _open_for_upload(file: Path, scratch_dir: Path) -> IO[bytes]:
-    """Open a file for upload. For a SQLite database, return a consistent temporary backup in `scratch_dir`."""
-    if file.suffix != DATABASE_SUFFIX:
-        return file.open("rb")
-    copy = tempfile.NamedTemporaryFile(dir=scratch_dir)  # noqa: SIM115 - the caller closes it
-    with closing(sqlite3.connect(file)) as live, closing(sqlite3.connect(copy.name)) as backup:
-        live.backup(backup)
-    return copy
-
-
 class LogUploader:
     """Periodically uploads changed log files to the store in a background thread."""
 
-    def __init__(self, store: Store, prefix: str, directory: Path) -> None:
-        self._store = store
-        self._prefix = f"{prefix}/logs"
+    def __init__(self, repository: CheckpointRepository, directory: Path) -> None:
+        self._repository = repository
         self._directory = directory
         self._uploaded: dict[Path, tuple[int, int, float]] = {}
         """Each file's size in bytes and modification time at its last upload, and the monotonic time of that upload."""
@@ -74,8 +62,7 @@ class LogUploader:
                 for file in self._list_due_files(flush=failing or requested != self._finished_flushes):
                     status = file.stat()
                     try:
-                        with _open_for_upload(file, self._directory.parent) as stream:
-                            self._store.upload(f"{self._prefix}/{file.relative_to(self._directory)}", stream)
+                        self._upload(file)
                     except (OSError, sqlite3.Error) as error:  # affects only this file; store errors have other types
                         self._read_errors.log(f"cannot upload {file.name} to the store: {error}", key=file)
                         self._uploaded[file] = 0, 0, time.monotonic()
@@ -88,6 +75,17 @@ class LogUploader:
                 failing = True
             self._finished_flushes = requested
             self._worker.sleep(POLL_SECONDS)
+
+    def _upload(self, file: Path) -> None:
+        """Upload a file, or a consistent backup if it is a SQLite database."""
+        name = f"logs/{file.relative_to(self._directory)}"
+        if file.suffix != DATABASE_SUFFIX:
+            self._repository.put_file(name, file)
+            return
+        with tempfile.NamedTemporaryFile(dir=self._directory.parent) as copy:
+            with closing(sqlite3.connect(file)) as live, closing(sqlite3.connect(copy.name)) as backup:
+                live.backup(backup)
+            self._repository.put_file(name, Path(copy.name))
 
     def _list_due_files(self, *, flush: bool) -> list[Path]:
         now = time.monotonic()

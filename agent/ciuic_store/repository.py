@@ -38,9 +38,10 @@ import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pathlib import Path
 from typing import TypeVar
 
 import msgspec
@@ -60,7 +61,7 @@ from ciuic_store.backends.base import (
     WriteConflictError,
     call_with_retries,
 )
-from ciuic_store.backends.transfers import as_range_reader
+from ciuic_store.backends.transfers import FileReader, as_range_reader
 from ciuic_store.claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
 from ciuic_store.manifest import (
     DamagedCheckpointError,
@@ -81,6 +82,7 @@ from ciuic_store.retention import (
     find_unneeded_attempts,
 )
 from ciuic_store.shards import ChecksumReader, ShardReader, ShardStream
+from ciuic_store.volume_watch import watch_volume
 
 MAX_CONCURRENCY = 8
 """At most this many requests for per-rank or per-attempt objects run concurrently."""
@@ -201,7 +203,7 @@ class CheckpointRepository:
     def copy_code(self, target: "CheckpointRepository") -> None:
         """Copy the code snapshots and the recorded package versions to another run."""
         for key in self._store.list_files(self._key("code/")):
-            target._upload(target._key("code", _basename(key)), io.BytesIO(self._store.get(key)[0]))
+            target.put_file(f"code/{_basename(key)}", self._store.get(key)[0])
 
     def read_requirements(self, digest: str, image_hash: str) -> str | None:
         """Return the package versions that were resolved for a snapshot in an image, or None if there are none yet."""
@@ -356,28 +358,29 @@ class CheckpointRepository:
         record = msgspec.structs.replace(record, crc32s=reader.finish())
         call_with_retries(partial(self._store.put, f"{key}.json", msgspec.json.encode(record)))
 
-    def put_diagnostics(self, name: str, data: bytes) -> str:
-        """Upload one pod's diagnostics of a failure to the run's prefix and return their URI.
+    def put_file(self, name: str, content: Path | bytes, is_needed: Callable[[], bool] = lambda: True) -> str:
+        """Upload a file that is not part of a checkpoint, such as an output, a log or diagnostics, and return its URI.
 
-        The upload is retried, because all pods upload together after a hang and the data cannot be collected again.
+        `name` is relative to the run. A file that is growing is uploaded up to its current size. Raises OSError if it cannot be
+        read, StoreError after the store's retries, and TransferCanceledError once `is_needed` returns False.
         """
-        return self._upload(self._key("diagnostics", name), io.BytesIO(data))
+        with ExitStack() as stack:
+            if isinstance(content, Path):
+                with watch_volume(content):
+                    reader = FileReader(stack.enter_context(content.open("rb")))
+            else:
+                reader = FileReader(io.BytesIO(content))
+            reader.is_needed = is_needed
+            self._store.upload(self._key(name), reader)
+        return self._store.get_uri(self._key(name))
 
-    def put_profile(self, name: str, file: io.IOBase) -> str:
-        """Upload a profiler trace to the run's prefix and return its URI."""
-        return self._upload(self._key("diagnostics", "profiles", name), file)
-
-    def put_output(self, attempt: int, name: str, file: io.IOBase) -> str:
-        """Upload an output of a custom script and return its URI.
+    def name_output(self, attempt: int, name: str) -> str:
+        """Return the name of an output of a custom script for `put_file`.
 
         `name` is relative to the working directory, or else to the checkpoint directory. It starts with `pod-<n>/` for every
         pod but the first. An attempt that has failed or was stopped may have outputs too, and they may be incomplete.
         """
-        return self._upload(self._key("outputs", self._name(f"a{attempt}"), name), file)
-
-    def _upload(self, key: str, file: io.IOBase) -> str:
-        self._store.upload(key, file)
-        return self._store.get_uri(key)
+        return f"outputs/{self._name(f'a{attempt}')}/{name}"
 
     def put_announcement(self, attempt: int, data: bytes) -> None:
         self._store.put(self._key("directories", f"{self._name(attempt)}.json"), data)

@@ -26,7 +26,7 @@ from typing import Protocol
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending
 from ciuic_agent.threads import MAX_THREADS, run_concurrently
-from ciuic_store.backends.transfers import FileReader, TransferCanceledError
+from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import watch_volume
 
@@ -141,11 +141,8 @@ class OutputUploader:
         name, path = output
         try:
             name.encode()  # An object key must be valid UTF-8.
-            with suppress(FileNotFoundError), watch_volume(path), path.open("rb") as file:
-                reader = FileReader(file)
-                reader.is_needed = is_needed
-                with watch_volume(None):
-                    uri = self._repository.put_output(attempt.number, name, reader)
+            with suppress(FileNotFoundError):
+                uri = self._repository.put_file(self._repository.name_output(attempt.number, name), path, is_needed)
                 attempt.uploaded += 1
                 if attempt.uploaded <= MAX_LOGGED_FILES:
                     logger.info("uploaded %s to %s", path, uri)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,9 @@ from msgspec.structs import replace
 from ciuic_agent.diagnostics import collect
 from ciuic_agent.ranks.reporting import RankInfo
 from ciuic_agent.rdma.ports import describe_ports
+from ciuic_agent.threads import run_in_thread
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.messages import Diagnostics, Stack
-from ciuic_store.backends.base import StoreError
 from ciuic_store.redaction import redact_document
 from ciuic_store.repository import CheckpointRepository
 
@@ -49,7 +50,7 @@ class DiagnosticsRecorder:
     newest: Diagnostics | None = None
     _requests: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=MAX_REMEMBERED_REQUESTS))
     """The attempt and request number of the latest diagnostics requests, in order of arrival."""
-    _tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    _tasks: set[asyncio.Task[object]] = field(default_factory=set)
 
     def record_stall(self, attempt: int, number: int, slot: int, list_ranks: Callable[[], Sequence[RankInfo]]) -> None:
         """Start collecting the stacks of stalled ranks. A repeated request is ignored."""
@@ -79,20 +80,18 @@ class DiagnosticsRecorder:
 
     def upload_profile(self, file: Path) -> None:
         """Start uploading a rank's profiler trace, if the job has a checkpoint store."""
-        if self.store is not None:
-            self._start_task(self._upload_profile(self.store, file))
+        self._start_task(self._upload(f"profiles/{file.name}", file))
 
-    async def _upload_profile(self, store: CheckpointRepository, file: Path) -> None:
-        def upload() -> str:
-            with file.open("rb") as stream:
-                return store.put_profile(file.name, stream)
-
-        try:
-            uri = await asyncio.get_running_loop().run_in_executor(self.upload_threads, upload)
-        except (StoreError, OSError) as error:
-            logger.warning("%s could not be uploaded: %s", file.name, error)
-            return
-        logger.info("uploaded the profiler trace to %s", uri)
+    async def _upload(self, name: str, content: Path | bytes) -> str | None:
+        """Return the URI of the uploaded file, or None if there is no store or the upload has failed."""
+        if self.store is None:
+            return None
+        uri = await run_in_thread(self.upload_threads, partial(self.store.put_file, f"diagnostics/{name}", content))
+        if isinstance(uri, Exception):
+            logger.warning("diagnostics file %s could not be uploaded: %s", name, uri)
+            return None
+        logger.info("uploaded diagnostics to %s", uri)
+        return uri
 
     def _register_request(self, attempt: int, number: int) -> bool:
         is_new = (attempt, number) not in self._requests
@@ -100,7 +99,7 @@ class DiagnosticsRecorder:
             self._requests.append((attempt, number))
         return is_new
 
-    def _start_task(self, work: Coroutine[None, None, None]) -> None:
+    def _start_task(self, work: Coroutine[None, None, object]) -> None:
         task = spawn(work, name="diagnostics", critical=False)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -122,13 +121,8 @@ class DiagnosticsRecorder:
             header["rdma_ports"] = await asyncio.wait_for(reading, PORTS_TIMEOUT_SECONDS)
         data = json.dumps(redact_document(header | details), indent=1).encode()
         name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
-        store = self.store
-        try:
-            uri = await loop.run_in_executor(self.upload_threads, lambda: store.put_diagnostics(name, data))
-        except StoreError as error:
-            logger.warning("diagnostics file %s could not be uploaded: %s", name, error)
-            return
-        self._publish(replace(summary, stacks=stacks, uri=uri))
+        if uri := await self._upload(name, data):
+            self._publish(replace(summary, stacks=stacks, uri=uri))
 
     def _publish(self, diagnostics: Diagnostics) -> None:
         """Include the diagnostics in future reports, unless newer ones were collected during their upload."""

@@ -281,9 +281,9 @@ async def test_late_upload_does_not_replace_newer_diagnostics() -> None:
     unblocked = threading.Event()
 
     def put(name: str, _: bytes) -> str:
-        return name if name.startswith("a2/") or unblocked.wait(60) else ""
+        return name if name.startswith("diagnostics/a2/") or unblocked.wait(60) else ""
 
-    store = SimpleNamespace(put_diagnostics=put)
+    store = SimpleNamespace(put_file=put)
     with ThreadPoolExecutor(1) as threads:
         recorder = DiagnosticsRecorder(store, threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
@@ -300,7 +300,7 @@ def is_collected(recorder: DiagnosticsRecorder, attempt: int) -> bool:
 
 async def test_blocked_uploads_do_not_occupy_the_shared_threads() -> None:
     unblocked = threading.Event()
-    store = SimpleNamespace(put_diagnostics=lambda *_: unblocked.wait(60))
+    store = SimpleNamespace(put_file=lambda *_: unblocked.wait(60))
     with ThreadPoolExecutor(1) as threads:
         recorder = DiagnosticsRecorder(store, threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):

@@ -9,6 +9,7 @@ import pytest
 from ciuic_agent import log_upload
 from ciuic_agent.log_upload import LogUploader
 from ciuic_store.backends.s3 import S3Store
+from ciuic_store.repository import CheckpointRepository
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
@@ -17,6 +18,12 @@ from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually, until
 
 KEY = "runs/team/tiny/logs/attempt-1/rank-00000.jsonl"
+
+
+def create_uploader(s3: S3Server, file: Path) -> LogUploader:
+    return LogUploader(
+        CheckpointRepository(S3Store(s3.config()), "runs/team/tiny", compatibility_key=""), file.parent.parent
+    )
 
 
 def flush(uploader: LogUploader) -> None:
@@ -34,7 +41,7 @@ def file(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_flush_uploads_the_final_content(s3: S3Server, file: Path, caplog: pytest.LogCaptureFixture) -> None:
-    uploader = LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    uploader = create_uploader(s3, file)
     uploader.start()
     flush(uploader)
     uploaded = s3.bucket_path / KEY
@@ -65,7 +72,7 @@ def test_appended_line_is_uploaded_periodically(s3: S3Server, file: Path, monkey
     """A lost pod never gets to flush its logs."""
     monkeypatch.setattr(log_upload, "UPLOAD_INTERVAL_SECONDS", 0.0)
     file.write_text("a line\n" * 1000)
-    LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent).start()
+    create_uploader(s3, file).start()
     uploaded = s3.bucket_path / KEY
     until(uploaded.exists)
     with file.open("a") as stream:
@@ -82,7 +89,7 @@ def test_database_is_uploaded_without_its_open_transaction(s3: S3Server, file: P
     writer.execute("begin immediate")
     writer.execute("insert into steps values (2)")
     (file.parent / "mlflow.db-journal").touch()
-    uploader = LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    uploader = create_uploader(s3, file)
     uploader.start()
     flush(uploader)
     uploaded = s3.bucket_path / "runs/team/tiny/logs/attempt-1"
@@ -93,7 +100,7 @@ def test_database_is_uploaded_without_its_open_transaction(s3: S3Server, file: P
 
 def test_unreadable_file_does_not_block_others(s3: S3Server, file: Path, caplog: pytest.LogCaptureFixture) -> None:
     file.with_name("mlflow.db").write_text("no database")
-    uploader = LogUploader(S3Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    uploader = create_uploader(s3, file)
     uploader.start()
     flush(uploader)
     assert (s3.bucket_path / KEY).read_text() == "one\n"

@@ -56,7 +56,7 @@ def test_transfers_succeed_on_a_throttling_store(
     busy.upload(key, MemoryReader(memoryview(content(checkpoint, 0, size_bytes)), lambda: True))
     parts = [(key, range(start, start + PART_BYTES)) for start in range(0, size_bytes, PART_BYTES)]
     assert b"".join(busy.read_ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
-    run.put_diagnostics("a1/slot-00000.json", b"{}")
+    run.put_file("diagnostics/a1/slot-00000.json", b"{}")
     assert (s3.bucket_path / PREFIX / "diagnostics/a1/slot-00000.json").read_bytes() == b"{}"
     assert {*tried.values()} - {0} == {PART_ATTEMPTS}
 

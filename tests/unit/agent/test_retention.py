@@ -1,6 +1,5 @@
 """Tests the bounds of retention and its races with pins, on a store in a directory."""
 
-import io
 import itertools
 import random
 from collections.abc import Callable
@@ -191,15 +190,15 @@ def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monk
     path, now = tmp_path / "run", datetime.now(UTC)
     earlier, run = open_run(path, "earlier"), open_run(path)
     earlier.claim(owner(1, "earlier"), "")
-    result = Path(earlier.put_output(1, "model", io.BytesIO(b"result")))
-    profile = Path(run.put_profile("1.json", io.BytesIO(b"trace")))
+    result = Path(earlier.put_file(earlier.name_output(1, "model"), b"result"))
+    profile = Path(run.put_file("diagnostics/profiles/1.json", b"trace"))
     newest, counts = save(earlier, 1, FIRST), []
     for attempt in range(2, 12):
         assert run.claim(owner(attempt), "earlier") is None
         newest = save(run, attempt, attempt_link(attempt, newest.attempt, newest))
-        run.put_diagnostics(f"a{attempt}/slot-00000.json", b"{}")
+        run.put_file(f"diagnostics/a{attempt}/slot-00000.json", b"{}")
         run.put_announcement(attempt, b"{}")
-        run.put_output(attempt, "model", io.BytesIO(b"model"))
+        run.put_file(run.name_output(attempt, "model"), b"model")
         apply_retention(run, attempt, ())
         run.delete_old_records(run.take_inventory(attempt, (), now), now, lambda: True)
         counts.append(len(list(path.rglob("*"))))
