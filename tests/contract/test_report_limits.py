@@ -1,12 +1,13 @@
 """Every part of a report is limited, honest agents are never refused, and newer peers are tolerated."""
 
+import re
 from typing import Any
 
 import msgspec
 import pytest
 from msgspec import inspect, structs
 
-from ciuic.protocol.records import MAX_MESSAGE_CHARACTERS
+from ciuic.protocol.records import MAX_MESSAGE_CHARACTERS, MAX_SENTENCE_CHARACTERS, Finding
 from ciuic_api.wire import messages
 from ciuic_api.wire.limits import UnknownMessageError
 from ciuic_api.wire.messages import Directive, RankOutput, Report, Rollback
@@ -18,7 +19,9 @@ FIXED_TYPES = (
     *(inspect.StructType, inspect.DataclassType, inspect.EnumType, inspect.LiteralType),
     *(inspect.IntType, inspect.FloatType, inspect.BoolType, inspect.NoneType),
 )
-SELF_TRUNCATING = ["restore_failed.message", "rollback.message"]
+SELF_TRUNCATING = re.compile(
+    r"(restore_failed|rollback)\.message|.*(findings\W*|limitation|obstacle|problem)\.(cause|remedy)"
+)
 """These records cannot import msgspec, so they truncate their own messages."""
 REPORT = training_report(0)
 
@@ -33,7 +36,9 @@ def test_every_string_and_collection_has_a_limit() -> None:
         for path, kind in walk_type(REPORT_TYPE)
         if not isinstance(kind, FIXED_TYPES) and not (isinstance(kind, SIZED_TYPES) and kind.max_length)
     ]
-    assert unlimited == SELF_TRUNCATING, "use Name, Sentence, Text or limit() from ciuic_api.wire.limits"
+    assert all(map(SELF_TRUNCATING.fullmatch, unlimited)), (
+        "use Name, Sentence, Text or limit() from ciuic_api.wire.limits"
+    )
 
 
 def test_records_without_declared_limits_are_truncated() -> None:
@@ -42,6 +47,8 @@ def test_records_without_declared_limits_are_truncated() -> None:
     for truncated in (report.restore_failed, report.rollback):
         assert truncated is not None and 0 < len(truncated.message) <= MAX_MESSAGE_CHARACTERS
     assert "SECR" not in Rollback(message="x " * (MAX_MESSAGE_CHARACTERS // 2 - 2) + "SECRET").message
+    finding = msgspec.convert({"cause": record["message"], "remedy": record["message"]}, Finding)
+    assert 0 < len(finding.cause) == len(finding.remedy) <= MAX_SENTENCE_CHARACTERS
 
 
 def test_report_above_every_limit_is_truncated_instead_of_refused() -> None:

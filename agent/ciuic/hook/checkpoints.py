@@ -34,8 +34,9 @@ from typing import Any, Union
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, read_instruction
-from ciuic.ipc.checkpoint_directory import Briefing, Finding, Observations, Save, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import Briefing, Observations, Save, Scope, TrainingStage
 from ciuic.ipc.files import read_json, write_json
+from ciuic.protocol.records import Finding
 
 from .patching import after_fork, guarded, log
 

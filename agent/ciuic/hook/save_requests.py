@@ -36,10 +36,10 @@ from typing import Any, NamedTuple
 from ciuic.ipc import processes
 from ciuic.ipc import save_requests as records
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
-from ciuic.ipc.checkpoint_directory import Finding
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import ATTEMPT
 from ciuic.ipc.save_requests import Answer, AutomaticSave, Orders, SaverState, StopSave
+from ciuic.protocol.records import Finding
 
 from .checkpoints import checkpoints
 from .heartbeats import heartbeats

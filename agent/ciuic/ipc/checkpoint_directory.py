@@ -14,6 +14,8 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ciuic.protocol.records import Finding
+
 DIRECTORY_ENV = "CIUIC_CHECKPOINT_DIR"
 """Holds `checkpoint.directory`, or an empty string if the directory is discovered."""
 RESUME_ENV = "CIUIC_RESUME_FROM"
@@ -65,16 +67,6 @@ class Save:
     """Older checkpoints that a resume also needs, such as the best one."""
     observed_step: int | None = None
     """The last step that the hook had seen when the save began. It may be counted from the start of the attempt."""
-
-
-@dataclass(frozen=True)
-class Finding:
-    """A setting or a missing function that weakens the job's protection."""
-
-    cause: str
-    remedy: str
-    affects_resume: bool = False
-    """Whether a resume is inexact because of it. Otherwise it is about saves."""
 
 
 @dataclass(frozen=True)

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ciuic.protocol.records import Finding
 from ciuic.protocol.records import StopSave as StopSave
-
-from .checkpoint_directory import Finding
 
 MIN_INTERVAL_ENV = "CIUIC_MIN_SAVE_INTERVAL_SECONDS"
 """Overrides the shortest time between automatic saves. The overhead budget then no longer applies, so only tests set it."""

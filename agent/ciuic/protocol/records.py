@@ -12,6 +12,7 @@ from dataclasses import dataclass
 STOPPED_EXIT_CODE = 75
 """A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""
 MAX_MESSAGE_CHARACTERS = 4000
+MAX_SENTENCE_CHARACTERS = 500
 
 
 @dataclass(frozen=True, order=True)
@@ -64,7 +65,7 @@ class RestoreFailure:
     """True if only this pod's copy was corrupt. That copy has been discarded, and other copies may still be restored."""
 
     def __post_init__(self) -> None:
-        _truncate_message(self)
+        _truncate(self, "message", MAX_MESSAGE_CHARACTERS)
 
 
 @dataclass(frozen=True)
@@ -78,16 +79,31 @@ class Rollback:
 
     def __post_init__(self) -> None:
         _require_int64(self.to_step or 0)
-        _truncate_message(self)
+        _truncate(self, "message", MAX_MESSAGE_CHARACTERS)
 
 
-def _truncate_message(record: RestoreFailure | Rollback) -> None:
-    """Limit a record's message, which cannot declare a limit without msgspec.
+@dataclass(frozen=True)
+class Finding:
+    """A setting of a script, or a missing function of its framework, that weakens the job's protection."""
 
-    The cut is between words, because the message is not redacted yet and a part of a secret would not be recognized.
+    cause: str
+    remedy: str = ""
+    affects_resume: bool = False
+    """Whether a resume is inexact because of it. Otherwise it is about saves."""
+
+    def __post_init__(self) -> None:
+        _truncate(self, "cause", MAX_SENTENCE_CHARACTERS)
+        _truncate(self, "remedy", MAX_SENTENCE_CHARACTERS)
+
+
+def _truncate(record: object, field: str, max_characters: int) -> None:
+    """Limit a text of a record, which cannot declare a limit without msgspec.
+
+    The cut is between words, because the text is not redacted yet and a part of a secret would not be recognized.
     """
-    if len(record.message) > MAX_MESSAGE_CHARACTERS:
-        object.__setattr__(record, "message", record.message[:MAX_MESSAGE_CHARACTERS].rpartition(" ")[0])
+    text = getattr(record, field)
+    if len(text) > max_characters:
+        object.__setattr__(record, field, text[:max_characters].rpartition(" ")[0])
 
 
 def _require_int64(*values: int) -> None:

@@ -14,7 +14,6 @@ from ciuic.ipc.save_requests import Orders, SaverState, StopSave
 from ciuic.system import procfs
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.messages import Directive, Finding, SaveReport
-from ciuic_store.redaction import redact
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +97,7 @@ class SaveRequester:
         return SaveReport(
             stop=self.get_stop_save() or StopSave.IMPOSSIBLE,
             accepts_requests=latest.accepts_requests,
-            limitation=_clean(latest.limitation.cause, latest.limitation.remedy) if latest.limitation else None,
+            limitation=latest.limitation,
             answered_id=answer.request_id if answer is not None else "",
             answered_step=saved_step if saved_step is not None and saved_step >= 0 else None,
             has_automatic_saves=latest.has_automatic_saves,
@@ -111,20 +110,16 @@ class SaveRequester:
 
     def _describe_automatic_obstacle(self, state: SaverState) -> Finding | None:
         if state.automatic_obstacle is not None:
-            return _clean(state.automatic_obstacle.cause, state.automatic_obstacle.remedy)
+            return state.automatic_obstacle
         if not state.automatic_error:
             return self.automatic_obstacle
-        return _clean(f"The last automatic save failed: {state.automatic_error}.", "See the log of the ranks.")
+        return Finding(f"The last automatic save failed: {state.automatic_error}.", "See the log of the ranks.")
 
 
 def read_savers(attempt_dir: Path) -> list[ProcessRecord]:
     """Return the records of the processes that have run a training loop, the one with the most recent answer last."""
     savers = (record for record in read_records(attempt_dir) if record.saver.updated_at)
     return sorted(savers, key=lambda record: record.saver.updated_at)
-
-
-def _clean(cause: str, remedy: str) -> Finding:
-    return Finding(cause=redact(cause), remedy=redact(remedy))
 
 
 def _limit(seconds: float) -> float:

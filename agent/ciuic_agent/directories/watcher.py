@@ -472,15 +472,7 @@ class AttemptWatcher:
         return outputs
 
     def _describe_use(self, processes: ProcessObserver, slots: tuple[int, ...]) -> CheckpointUse:
-        findings = [
-            Finding(
-                cause=finding.cause,
-                remedy=finding.remedy,
-                affects_resume=finding.affects_resume,
-            )
-            for record in processes.observations
-            for finding in record.findings
-        ]
+        findings = [finding for record in processes.observations for finding in record.findings]
         newest = next(iter(self._inventory.complete), None)
         has_saved = newest is not None and newest.attempt == self.number
         if has_saved and self._config.store is None and len(slots) < self._config.nodes:

@@ -12,6 +12,7 @@ import msgspec
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
+from ciuic.protocol.records import Finding as Finding
 from ciuic.protocol.records import RestoreFailure as RestoreFailure
 from ciuic.protocol.records import Rollback as Rollback
 from ciuic.protocol.records import StopSave as StopSave
@@ -355,15 +356,6 @@ class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     def duration_seconds(self) -> float:
         """Return how long the last checkpoint took to upload, or 0 if there is none."""
         return self.size_bytes / self.bytes_per_second if self.bytes_per_second >= 1 else 0.0
-
-
-class Finding(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """A setting of a script, or a missing function of its framework, that weakens the job's protection."""
-
-    cause: Sentence
-    remedy: Sentence = ""
-    affects_resume: bool = False
-    """Whether a resume is inexact because of it. Otherwise it is about saves."""
 
 
 class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
