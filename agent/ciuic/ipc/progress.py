@@ -4,7 +4,8 @@ The rank writes the record, and the agent reads it once per second. The file is 
 rank holds the GIL, hangs in a collective or is killed. Writes alternate between two slots, each with a sequence number and a
 checksum. Readers use the newest valid slot, so they never see a partially written record.
 
-The script's named values follow in two more slots, which are written only when a value is reported.
+The script's named values follow in two more slots, which are written only when a value is reported. The activity counters
+precede all of them, and the phase durations come last.
 """
 
 from __future__ import annotations
@@ -19,32 +20,68 @@ import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase as Phase
 
 from . import phase_durations
 
-_SLOT_OFFSETS_BYTES = (0, 256)
-_BODY = struct.Struct("<QQQQQIddddQQdBQQddI6d")
-"""A binary progress record holds a sequence number followed by the `Progress` fields, in the order that the writer packs them."""
-_CRC = struct.Struct("<I")
-_ACTIVITY = struct.Struct("<QQ")
-_ACTIVITY_OFFSET_BYTES = 496
-
-
 _PHASES = tuple(Phase)
-_DURATIONS_OFFSET_BYTES = 512
-
-_VALUES_OFFSET_BYTES = _DURATIONS_OFFSET_BYTES + phase_durations.size_bytes(len(_PHASES))
-_VALUES_HEADER = struct.Struct("<QII")
-"""A slot of named values begins with a sequence number, and the size and checksum of its entries."""
+_INTEGERS = ("attempt", "step", "micro_step", "pid", "metrics_step", "skipped_steps", "first_step", "total_steps")
+_FLOATS = (
+    "updated_at_seconds",
+    "compute_seconds",
+    "loss",
+    "eval_loss",
+    "tokens_per_second",
+    "learning_rate",
+    "gradient_norm",
+)
+_get_integers, _get_floats = attrgetter(*_INTEGERS), attrgetter(*_FLOATS)
+_BODY = struct.Struct(f"<BB{len(_INTEGERS)}Q{len(_FLOATS)}dI6d")
+"""A progress record has the phase, the source, the fields of `Progress` that are named above, and the `StepTiming`."""
 _VALUE = struct.Struct(f"<dQ{4 * MAX_NAME_CHARACTERS}s")
-"""An entry has the value, its step and its name in UTF-8."""
-_VALUES_SLOT_BYTES = _VALUES_HEADER.size + MAX_VALUES * _VALUE.size
-FILE_BYTES = _VALUES_OFFSET_BYTES + 2 * _VALUES_SLOT_BYTES
+"""A named value has the value, its step and its name in UTF-8."""
+_ACTIVITY = struct.Struct("<QQ")
+_SLOT_HEADER = struct.Struct("<QII")
+"""A slot begins with its sequence number, and the size and checksum of its content."""
+
+
+class _DoubleBuffer:
+    """Two slots of the file that are written in turn, so that one of them is always complete."""
+
+    def __init__(self, offset_bytes: int, capacity_bytes: int) -> None:
+        self._slot_bytes = _SLOT_HEADER.size + capacity_bytes
+        self._offsets = offset_bytes, offset_bytes + self._slot_bytes
+        self.end_bytes = offset_bytes + 2 * self._slot_bytes
+
+    def write(self, mapping: mmap.mmap, sequence: int, content: bytes) -> None:
+        slot = _SLOT_HEADER.pack(sequence, len(content), zlib.crc32(content, sequence & 0xFFFF_FFFF)) + content
+        offset = self._offsets[sequence % 2]
+        mapping[offset : offset + len(slot)] = slot
+
+    def read(self, mapping: mmap.mmap) -> tuple[int, bytes]:
+        """Return the sequence number and the content of the newest valid slot. They are 0 and empty if there is none."""
+        valid: list[tuple[int, bytes]] = []
+        for _ in range(8):  # Both slots can be torn if the reader is descheduled between reading them.
+            for offset in self._offsets:
+                slot = mapping[offset : offset + self._slot_bytes]
+                sequence, size_bytes, checksum = _SLOT_HEADER.unpack_from(slot)
+                content = slot[_SLOT_HEADER.size : _SLOT_HEADER.size + size_bytes]
+                if zlib.crc32(content, sequence & 0xFFFF_FFFF) == checksum:
+                    valid.append((sequence, content))
+            if valid:
+                break
+        return max(valid, default=(0, b""))
+
+
+_RECORDS = _DoubleBuffer(_ACTIVITY.size, _BODY.size)
+_VALUES = _DoubleBuffer(_RECORDS.end_bytes, MAX_VALUES * _VALUE.size)
+_DURATIONS_OFFSET_BYTES = _VALUES.end_bytes
+FILE_BYTES = _DURATIONS_OFFSET_BYTES + phase_durations.size_bytes(len(_PHASES))
 
 
 class Source(enum.IntEnum):
@@ -73,8 +110,7 @@ class ActivityWriter:
         self._map = _map(path, writable=True)
 
     def write(self, activity: Activity) -> None:
-        packed = _ACTIVITY.pack(activity.collectives, activity.forward_passes)
-        self._map[_ACTIVITY_OFFSET_BYTES : _ACTIVITY_OFFSET_BYTES + _ACTIVITY.size] = packed
+        self._map[: _ACTIVITY.size] = _ACTIVITY.pack(activity.collectives, activity.forward_passes)
 
 
 class StepTiming(NamedTuple):
@@ -131,11 +167,11 @@ class ProgressWriter:
 
     def __init__(self, path: Path, attempt: int, *, phase: Phase = Phase.INIT) -> None:
         self._map = _map(path, writable=True)
-        self._sequence = max((s for s, _ in _read_slots(self._map)), default=0)
+        self._sequence, _ = _RECORDS.read(self._map)
         self._current = Progress(attempt=attempt, phase=phase, pid=os.getpid())
         self._interval_start_seconds = time.monotonic()
         self._longest_interval_seconds = 0.0
-        self._values_sequence = _read_values(self._map)[0]
+        self._values_sequence, _ = _VALUES.read(self._map)
         self._packed_values: dict[str, bytes] = {}
         self.has_explicit_steps = False
         self._write(self._current)
@@ -212,11 +248,7 @@ class ProgressWriter:
             else:
                 dropped.append(name)
         self._values_sequence += 1
-        entries = b"".join(self._packed_values.values())
-        slot = _VALUES_HEADER.pack(self._values_sequence, len(entries), zlib.crc32(entries)) + entries
-        offset = _VALUES_OFFSET_BYTES + self._values_sequence % 2 * _VALUES_SLOT_BYTES
-        if len(self._map) >= FILE_BYTES:  # An older agent creates a file without these slots.
-            self._map[offset : offset + len(slot)] = slot
+        _VALUES.write(self._map, self._values_sequence, b"".join(self._packed_values.values()))
         return dropped
 
     def set_compute_seconds(self, seconds: float | None, timing: StepTiming | None = None) -> None:
@@ -247,29 +279,7 @@ class ProgressWriter:
         if record_duration:
             self._record_duration(before, progress)
         self._sequence += 1
-        body = _BODY.pack(
-            self._sequence,
-            progress.attempt,
-            progress.step,
-            progress.micro_step,
-            progress.pid,
-            _PHASES.index(progress.phase),
-            progress.updated_at_seconds,
-            _pack_optional(progress.loss),
-            _pack_optional(progress.eval_loss),
-            _pack_optional(progress.tokens_per_second),
-            progress.metrics_step,
-            progress.skipped_steps,
-            progress.compute_seconds,
-            progress.source,
-            progress.first_step,
-            progress.total_steps,
-            _pack_optional(progress.learning_rate),
-            _pack_optional(progress.gradient_norm),
-            *(progress.timing or _NO_TIMING),
-        )
-        offset = _SLOT_OFFSETS_BYTES[self._sequence % 2]
-        self._map[offset : offset + _BODY.size + _CRC.size] = body + _CRC.pack(zlib.crc32(body))
+        _RECORDS.write(self._map, self._sequence, _pack_progress(progress))
 
 
 class ProgressReader:
@@ -280,21 +290,21 @@ class ProgressReader:
 
     def read(self) -> Progress | None:
         """Return the newest valid progress record, or None if the rank has not written one."""
-        for _ in range(8):  # Both slots can be torn if the reader is descheduled between reading them.
-            slots = _read_slots(self._map)
-            if slots:
-                return max(slots, key=lambda slot: slot[0])[1]
-            if not any(self._map[: _SLOT_OFFSETS_BYTES[1] + _BODY.size]):
-                return None
-        return None
+        try:
+            return _unpack_progress(_RECORDS.read(self._map)[1])
+        except (struct.error, IndexError, ValueError):
+            return None
 
     def read_values(self) -> dict[str, Measurement]:
         """Return the named metrics, in the order of their first report."""
-        entries = _VALUE.iter_unpack(_read_values(self._map)[1])
+        _, content = _VALUES.read(self._map)
+        if len(content) % _VALUE.size:
+            return {}
+        entries = _VALUE.iter_unpack(content)
         return {name.rstrip(b"\0").decode(errors="replace"): Measurement(value, step) for value, step, name in entries}
 
     def read_activity(self) -> Activity:
-        return Activity(*_ACTIVITY.unpack_from(self._map, _ACTIVITY_OFFSET_BYTES))
+        return Activity(*_ACTIVITY.unpack_from(self._map))
 
     def read_phase_durations(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
         """Return, for each phase, the total sample count and the most recent durations in seconds, oldest first."""
@@ -314,69 +324,30 @@ def create(path: Path) -> None:
 
 def _map(path: Path, *, writable: bool) -> mmap.mmap:
     with path.open("r+b" if writable else "rb") as file:
-        if writable:  # The size is that of the agent's version.
-            return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_WRITE)
-        return mmap.mmap(file.fileno(), FILE_BYTES, access=mmap.ACCESS_READ)
+        return mmap.mmap(file.fileno(), FILE_BYTES, access=mmap.ACCESS_WRITE if writable else mmap.ACCESS_READ)
 
 
-def _read_values(mapping: mmap.mmap) -> tuple[int, bytes]:
-    """Return the sequence number and the entries of the newest valid slot of named values."""
-    slots = [(0, b"")]
-    for offset in range(_VALUES_OFFSET_BYTES, min(len(mapping), FILE_BYTES), _VALUES_SLOT_BYTES):
-        slot = mapping[offset : offset + _VALUES_SLOT_BYTES]
-        sequence, size_bytes, checksum = _VALUES_HEADER.unpack_from(slot)
-        entries = slot[_VALUES_HEADER.size : _VALUES_HEADER.size + size_bytes]
-        if zlib.crc32(entries) == checksum and len(entries) % _VALUE.size == 0:
-            slots.append((sequence, entries))
-    return max(slots)
+def _pack_progress(progress: Progress) -> bytes:
+    floats, timing = map(_pack_optional, _get_floats(progress)), progress.timing or _NO_TIMING
+    return _BODY.pack(_PHASES.index(progress.phase), progress.source, *_get_integers(progress), *floats, *timing)
 
 
-def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
-    """Return the sequence number and progress record of each slot that has a valid checksum."""
-    records = []
-    for offset in _SLOT_OFFSETS_BYTES:
-        raw = mapping[offset : offset + _BODY.size + _CRC.size]
-        body = raw[: _BODY.size]
-        if not any(body) or _CRC.unpack(raw[_BODY.size :])[0] != zlib.crc32(body):
-            continue
-        values = _BODY.unpack(body)
-        timing, values = StepTiming(*values[-len(_NO_TIMING) :]), values[: -len(_NO_TIMING)]
-        sequence, attempt, step, micro_step, pid, phase, updated_at, *numbers, learning_rate, norm = values
-        loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds, source, first_step, total_steps = numbers
-        progress = Progress(
-            attempt=attempt,
-            phase=_PHASES[phase],
-            step=step,
-            micro_step=micro_step,
-            pid=pid,
-            updated_at_seconds=updated_at,
-            metrics_step=metrics_step,
-            loss=_unpack_optional(loss),
-            eval_loss=_unpack_optional(eval_loss),
-            tokens_per_second=_unpack_optional(rate),
-            skipped_steps=skipped_steps,
-            compute_seconds=compute_seconds,
-            source=Source(source),
-            first_step=first_step,
-            total_steps=total_steps,
-            learning_rate=_unpack_optional(learning_rate),
-            gradient_norm=_unpack_optional(norm),
-            timing=None if timing == _NO_TIMING else timing,
-        )
-        records.append((sequence, progress))
-    return records
+def _unpack_progress(body: bytes) -> Progress:
+    values = iter(_BODY.unpack(body))
+    fields: dict[str, Any] = {"phase": _PHASES[next(values)], "source": Source(next(values))}
+    fields.update(zip(_INTEGERS, values))
+    fields.update((name, value) for name, value in zip(_FLOATS, values) if struct.pack("<d", value) != _ABSENT_BYTES)
+    if (timing := StepTiming(*values)) != _NO_TIMING:
+        fields["timing"] = timing
+    return Progress(**fields)
 
 
 def _pack_optional(value: float | None) -> float:
     return _ABSENT if value is None else value
 
 
-def _unpack_optional(value: float) -> float | None:
-    """Decode an optional float. One reserved NaN bit pattern means None, so that a real NaN loss is still reported."""
-    return None if struct.pack("<d", value) == _ABSENT_BYTES else value
-
-
 _NO_TIMING = StepTiming()
 _ABSENT_BYTES = struct.pack("<Q", 0x7FF8_C1C1_C1C1_C1C1)
+"""This reserved NaN bit pattern means None, so that a real NaN loss is still reported."""
 _ABSENT = struct.unpack("<d", _ABSENT_BYTES)[0]
 assert math.isnan(_ABSENT)

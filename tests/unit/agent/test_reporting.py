@@ -1,10 +1,12 @@
 """Tests of the startup stage that the agent derives from the ranks' progress."""
 
+import dataclasses
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from ciuic.ipc import progress
-from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source, StepTiming, create
 from ciuic_agent.ranks.reporting import StartupStage, find_startup_stage
 
 
@@ -36,3 +38,12 @@ def test_script_without_progress_reports_counts_as_training(tmp_path: Path) -> N
     assert find_startup_stage([reader], 0) is StartupStage.TRAINING
     ProgressWriter(tmp_path / "rank", 1, phase=Phase.SCRIPT)
     assert find_startup_stage([reader], 0) is StartupStage.TRAINING
+
+
+def test_every_field_of_a_progress_record_is_stored(tmp_path: Path) -> None:
+    numbers: dict[str, Any] = {field.name: index + 1 for index, field in enumerate(dataclasses.fields(Progress))}
+    others = {"phase": Phase.EVAL, "source": Source.COUNTED, "timing": StepTiming(1, 2.0), "eval_loss": None}
+    create(tmp_path / "record")
+    writer = ProgressWriter(tmp_path / "record", 1)
+    writer._write(Progress(**numbers | others))
+    assert ProgressReader(tmp_path / "record").read() == writer.current
