@@ -1,7 +1,8 @@
 """Observation of the work that a custom script does between its steps: collectives, forward passes and I/O.
 
 TCP traffic is read per connection through sock_diag(7), which needs no privileges. /proc/PID/io omits `send` and `recv`,
-and the counters of a network interface include the agent's own uploads.
+and the counters of a network interface include the agent's own uploads. The few counters that are needed are decoded
+here, because pyroute2's `DiagSocket` decodes every field of every connection, which takes about 10 times as long.
 """
 
 import socket
