@@ -136,7 +136,6 @@ COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
 RUN python -m compileall -q /opt/ciuic/lib \
     && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.tokenize "$@"\n' > /opt/ciuic/venv/bin/ciuic-tokenize \
     && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.export "$@"\n' > /opt/ciuic/venv/bin/ciuic-export \
-    && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.import_checkpoint "$@"\n' > /opt/ciuic/venv/bin/ciuic-import \
     && chmod 755 /opt/ciuic/venv/bin/ciuic-* \
     && ciuic-tokenize /opt/ciuic/data/kjv.txt /opt/ciuic/data/kjv \
     && chmod -R a+rX /opt/ciuic/lib /opt/ciuic/data/kjv

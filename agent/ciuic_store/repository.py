@@ -24,7 +24,7 @@ The order of the requests therefore carries all guarantees:
   leaves only shards that no reader uses and that retention collects.
 - Whoever finds a manifest can also trace its lineage, because the attempt records are written before it.
 - A key always gets the same content, so every write can be repeated after a lost response.
-- No job can overwrite another's data, because `<uid>` is the UID of the writer. Imported checkpoints have none. Objects
+- No job can overwrite another's data, because `<uid>` is the UID of the writer. Objects
   are neither read nor deleted if the claims assign their attempt number to another job than their writer. This is what
   keeps a run safe in stores without conditional writes, where two jobs can briefly believe that they own it.
 - A deletion asks for permission before each step, because the attempt may have been superseded since it began.
@@ -310,7 +310,7 @@ class CheckpointRepository:
         return name
 
     def find_writer(self, checkpoint: CheckpointId) -> str:
-        """Return the UID of the job that wrote a committed checkpoint, which is empty if it was imported."""
+        """Return the UID of the job that wrote a committed checkpoint."""
         return self._locate(checkpoint).removeprefix(str(checkpoint)).lstrip(".")
 
     def _is_inherited(self, checkpoint: CheckpointId) -> bool:

@@ -79,9 +79,9 @@ def stage_export(options: argparse.Namespace) -> Iterator[Path]:
         staging.rename(directory)
 
 
-def open_run(options: argparse.Namespace, compatibility_key: str = "") -> CheckpointRepository:
+def open_run(options: argparse.Namespace) -> CheckpointRepository:
     config = locate_url(options, options.run)
-    return CheckpointRepository(open_store(config), config.prefix, compatibility_key=compatibility_key)
+    return CheckpointRepository(open_store(config), config.prefix, compatibility_key="")
 
 
 def locate_url(options: argparse.Namespace, url: str) -> StoreConfig:

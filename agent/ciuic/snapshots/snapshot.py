@@ -48,9 +48,6 @@ class Snapshot:
         """Return a tensor's bytes as a flat uint8 tensor on the same device."""
         return self.tensors[spec.name].detach().contiguous().reshape(-1).view(torch.uint8)
 
-    def data(self, spec: TensorSpec) -> memoryview:
-        return self.raw(spec).cpu().numpy().data
-
 
 def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any] | None, train: dict[str, Any]) -> Snapshot:
     """Collect this rank's state for a checkpoint. `run` and `train` are stored as given; `run` is None for a custom script."""
