@@ -1,8 +1,8 @@
-"""Everything that runs inside a user's process. It needs only Python 3.9 and, for checkpoints, PyTorch.
+"""Everything that runs inside a user's process. It needs only Python 3.9.
 
-Scripts can import three modules, and all do nothing outside a DeepSeekJob:
+Scripts can import two modules, and both do nothing outside a DeepSeekJob:
 
-    from ciuic import checkpoint, progress, saves
+    from ciuic import progress, saves
 
 The agent puts this package on the `PYTHONPATH` of every rank, so there is nothing to install. The other modules are
 internal. `hook` observes scripts that import nothing of ours and forks them for warm restarts, and `ipc` has the

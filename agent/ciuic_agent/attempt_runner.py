@@ -162,8 +162,6 @@ class AttemptRunner:
         match message:
             case messages.CheckpointWritten():
                 self._checkpoints.handle_checkpoint_written()
-            case messages.CheckpointLoaded():
-                self._checkpoints.handle_checkpoint_loaded(message.rank, message.attempt)
             case messages.ProfileWritten():
                 directory = self._pod.launcher.get_attempt_dir(self._pod.local.attempt)
                 self.diagnostics.upload_profile(directory / Path(message.name).name)

@@ -8,7 +8,7 @@ import asyncio
 import functools
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
@@ -36,8 +36,6 @@ from ciuic_api.wire.messages import (
     AgentState,
     CheckpointUse,
     Directive,
-    RankState,
-    ResumeEvidence,
     Tier,
     UploadState,
 )
@@ -74,9 +72,6 @@ class CheckpointCoordinator:
         self._uploader: Uploader | None = None
         self._has_woken_for_outputs = False
         self._ranks_started_at: float | None = None
-        self._loaded_ranks: set[int] = set()
-        self._evidence: ResumeEvidence | None = None
-        """The evidence that the script has resumed from a snapshot. A directory source collects its own."""
         self.outputs: OutputUploader | None = None
         if self.store is not None:
             self.outputs = OutputUploader(self._source, self.store)
@@ -161,7 +156,7 @@ class CheckpointCoordinator:
         self.requests.end_attempt()
         if self.outputs is not None:
             self.outputs.begin_attempt()
-        self._ranks_started_at, self._loaded_ranks, self._evidence = None, set(), None
+        self._ranks_started_at = None
         self.replicator.end_attempt()
         self.scanner.directive = directive = self._pod.directive
         if directive is not None and directive.nodes not in (0, self._pod.launcher.nodes):
@@ -253,49 +248,15 @@ class CheckpointCoordinator:
         self._has_woken_for_outputs = self.outputs.is_busy
         return has_saved_checkpoints and not self.outputs.is_busy
 
-    def assess_use(self, ranks: Sequence[RankState], now: float) -> CheckpointUse | None:
-        """Report whether a script saves and loads checkpoints, given the state of this pod's ranks."""
-        capabilities = self._pod.config.capabilities
-        is_managed = capabilities.has_store or capabilities.has_checkpoint_directory
-        if self._ranks_started_at is None or not is_managed or capabilities.resumes_exactly:
+    def assess_use(self, now: float) -> CheckpointUse | None:
+        """Report whether a script saves and loads checkpoints."""
+        if self._ranks_started_at is None or not self._pod.config.capabilities.has_checkpoint_directory:
             return None
-        if self.restorer.restored is not None and not capabilities.has_checkpoint_directory:
-            self._evidence = self._collect_snapshot_evidence(self.restorer.restored, ranks)
-        observed = self._source.describe_use()
         return replace(
-            observed,
+            self._source.describe_use(),
             running_seconds=now - self._ranks_started_at,
             unsaved_outputs=self.outputs.list_unsaved() if self.outputs is not None else (),
-            resume=observed.resume or self._evidence,
         )
-
-    def _collect_snapshot_evidence(self, restored: CheckpointId, ranks: Sequence[RankState]) -> ResumeEvidence:
-        first_steps = {}
-        for rank in ranks:
-            if rank.relative_step:
-                continue
-            if rank.first_step is not None:
-                first_steps[rank.rank] = rank.first_step
-            elif 0 < rank.step < restored.step:
-                first_steps[rank.rank] = 0  # The progress API shows only that the script has started again.
-        if self._evidence is not None:
-            first_steps |= self._evidence.first_steps
-        loaded = self._loaded_ranks
-        has_saved = any(checkpoint.attempt == self._pod.local.attempt for checkpoint in self.list_local())
-        return ResumeEvidence(
-            checkpoint=restored,
-            is_confirmed=True,
-            was_read=bool(loaded),
-            unloaded_ranks=tuple(rank.rank for rank in ranks if loaded and rank.rank not in loaded),
-            saved_step=restored.step,
-            first_steps=first_steps,
-            has_continued=has_saved or (bool(ranks) and all(rank.step > (rank.first_step or 0) for rank in ranks)),
-        )
-
-    def handle_checkpoint_loaded(self, rank: int, attempt: int) -> None:
-        """Record that a rank of a script has loaded the restored snapshot."""
-        if attempt == self._pod.local.attempt and 0 <= rank < self._pod.launcher.world_size:
-            self._loaded_ranks.add(rank)
 
     def handle_checkpoint_written(self) -> None:
         """Wake replication and upload after a rank has written a checkpoint."""

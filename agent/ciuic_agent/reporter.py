@@ -94,7 +94,7 @@ class Reporter:
             rollback=ranks.rollback,
             warnings=tuple(ranks.warnings.values()),
             upload=upload,
-            checkpoint_use=checkpoints.assess_use(states, now),
+            checkpoint_use=checkpoints.assess_use(now),
             saves=checkpoints.requests.describe(),
             terminating=pod.is_terminating,
             upload_idle_seconds=checkpoints.poll_upload_idle_seconds(now),

@@ -50,9 +50,8 @@ def read_capabilities(spec: Mapping[str, Any]) -> Capabilities:
     """Return the capabilities of a spec in JSON form, which does not have to be valid."""
     is_built_in = "command" not in spec
     checkpoint = spec.get("checkpoint")
-    has_snapshots = is_built_in or (checkpoint or {}).get("mode") == "Snapshots"
     return derive_capabilities(
         is_built_in=is_built_in,
         has_store="path" in (checkpoint or {}),
-        has_checkpoint_directory=checkpoint is not None and not has_snapshots,
+        has_checkpoint_directory=checkpoint is not None and not is_built_in,
     )

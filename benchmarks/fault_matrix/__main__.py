@@ -99,7 +99,7 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
         detected=round(decided_at - injected_at, 3),
         running=round(last_failed_at + sum(stages[:6]) - decided_at, 3),
         next_step=round(last_failed_at + sum(stages) - injected_at, 3),
-        lost_steps=sum(int(item.get("lostSteps", 0)) for item in entries),  # Not counted for custom scripts.
+        lost_steps=sum(int(item.get("lostSteps", 0)) for item in entries),
         tier=entries[-1].get("tier", ""),
         replaced=len(replaced),
         wrong=int(status["attempt"]) - last - 1 + len(replaced - ({slot} if case.replaces else set())),

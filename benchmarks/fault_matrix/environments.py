@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 from benchmarks.recovery import kubectl
-from ciuic.ipc.rank_env import ACCELERATOR
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
 from ciuic_operator.model.phase_timeouts import MIN_TIMEOUT_SECONDS
 from tests.support import ROOT, c_library
@@ -74,13 +73,12 @@ def two_ranks_with_removable_image() -> Iterator[SpecFields]:
 
 @contextmanager
 def fake_gpus() -> Iterator[SpecFields]:
-    """Give each of three nodes a fake GPU and run the counting script, which needs no real one, on two of them."""
+    """Give each of three nodes a fake GPU and run the fake trainer, which needs no real one, on two of them."""
     FAKES_DIR.mkdir(exist_ok=True)
     c_library.build(ROOT / "tests/support/fakes/nvml_recording.c", FAKES_DIR / "libnvidia-ml.so.1")
     reset_gpus()
     with training_nodes() as node_fields:
         spec = jobs.counting("target", "", steps=10_000_000, image=node_fields["image"])["spec"]
-        spec["command"] = ["env", f"{ACCELERATOR}=cpu", *spec["command"]]  # Keep the state on the CPU.
         pod, training_pod = spec["podTemplate"]["spec"], node_fields["podTemplate"]["spec"]
         (container,), (with_torch,) = pod["containers"], training_pod["containers"]
         pod["affinity"] = training_pod["affinity"]
@@ -94,11 +92,7 @@ def fake_gpus() -> Iterator[SpecFields]:
             {"name": "LD_LIBRARY_PATH", "value": "/fakes"},
         ]
         with advertised_gpus(NODES):
-            yield spec | {
-                "accelerator": "nvidia",
-                "training": None,
-                "checkpoint": {"mode": "Snapshots", "memory": {"sizeLimit": "16Mi"}},
-            }
+            yield spec | {"accelerator": "nvidia", "checkpoint": {"memory": {"sizeLimit": "16Mi"}}}
 
 
 def reset_gpus() -> None:

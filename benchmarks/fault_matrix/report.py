@@ -174,7 +174,7 @@ Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into thre
   takes about a minute.
 - For `memory`, times start when the rank exits.
 - For `gpu`, times start at the GPU fault, and the rank is killed as soon as the fault is reported. The job uses a fake
-  NVML library and a counting script, whose lost steps are not tracked.
+  NVML library and a fake trainer.
 - `gpu-access`, `fabric-manager` and `nccl-network` run real PyTorch with CUDA and NCCL calls on
   [simulated GPUs](design/tools-and-tests.md#simulated-gpus).
 

@@ -1,6 +1,6 @@
-# A custom script that uses Hugging Face Accelerate with DeepSpeed ZeRO-3. Three ciuic_trainer calls report progress, save
-# checkpoints and restore them after a failure. They do nothing outside a DeepSeekJob. This example targets the local
-# cluster. On other clusters, set spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
+# A custom script that uses Hugging Face Accelerate with DeepSpeed ZeRO-3. It saves with `save_state`, and after a failure
+# it loads the checkpoint that the job has restored. This example targets the local cluster. On other clusters, set
+# spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
 #
 #   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/accelerate.yaml
 #   kubectl deepseek logs accelerate --rank 0 --follow
@@ -11,6 +11,7 @@ metadata:
 data:
   train.py: |
     """Train a small DeepSeek-V3 model on the Python documentation."""
+    import os
     import pydoc_data.topics
     import sys
 
@@ -18,14 +19,14 @@ data:
     from accelerate import Accelerator, DeepSpeedPlugin, InitProcessGroupKwargs
     from transformers import AutoModelForCausalLM, DeepseekV3Config, get_cosine_schedule_with_warmup
 
-    from ciuic import checkpoint, progress
-
-    STEPS, SAMPLES, LENGTH = int(sys.argv[1]), 4, 128
+    STEPS, SAVE_STEPS, OUTPUT = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+    SAMPLES, LENGTH = 4, 128
     ZERO_3 = {
         "train_micro_batch_size_per_gpu": SAMPLES,
         "gradient_accumulation_steps": 1,
         "gradient_clipping": 1.0,
         "zero_optimization": {"stage": 3},
+        "checkpoint": {"use_node_local_storage": True},  # Each pod saves to its own disk.
     }
 
     # A model that is created before the Accelerator is fully initialized on each rank and then partitioned. If it does
@@ -53,7 +54,10 @@ data:
     print(f"ZeRO stage {engine.zero_optimization_stage()}: this rank holds {local} of {total} parameters", flush=True)
 
     text = torch.tensor(list("\n".join(pydoc_data.topics.topics.values()).encode()))
-    completed = checkpoint.load(engine, scheduler)
+    accelerator.register_for_checkpointing(scheduler)
+    if resume_from := os.environ.get("CIUIC_RESUME_FROM"):
+        accelerator.load_state(resume_from)
+    completed = scheduler.last_epoch
     for step in range(completed + 1, STEPS + 1):
         generator = torch.Generator().manual_seed(step * accelerator.num_processes + accelerator.process_index)
         starts = torch.randint(len(text) - LENGTH, (SAMPLES, 1), generator=generator)
@@ -63,8 +67,8 @@ data:
         scheduler.step()
         loss = accelerator.reduce(loss.detach(), "mean").item()
         accelerator.print(f"step {step} loss {loss:.6f}", flush=True)
-        progress.step(step, loss=loss)
-        checkpoint.save(step, engine, scheduler, final=step == STEPS)
+        if step % SAVE_STEPS == 0:
+            accelerator.save_state(f"{OUTPUT}/step-{step}")
 ---
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
@@ -75,9 +79,8 @@ metadata:
 spec:
   nodes: 2
   accelerator: cpu # nvidia for GPUs
-  command: [python, /scripts/train.py, "300"]
+  command: [python, /scripts/train.py, "300", "50", /tmp/output]
   checkpoint:
-    mode: Snapshots # the script calls ciuic.checkpoint
     path: s3://ckpt/demo
     secretName: tiny-s3
     s3:
@@ -85,10 +88,6 @@ spec:
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true
-    memory:
-      everySteps: 10
-      sizeLimit: 64Mi # 3 times the checkpoint size per pod
-    everySteps: 50
   env:
     - name: OMP_NUM_THREADS
       value: "1"

@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command, localcluster
-from tests.support.cluster.jobs import RANK, TrainingJob, counting, restarts, script, wait_until
+from tests.support.cluster.jobs import RANK, TrainingJob, fake_training, restarts, script, wait_until
 from tests.support.cluster.training_nodes import IMAGE, build_python_image
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
@@ -28,9 +28,8 @@ SPREAD = {
 SWAPPED_SLOTS = {"0-0": "1-1", "1-1": "0-0", "0-2": "1-2"}
 """Maps pods to those of the recorded trace, in which slot 1 ran on the second node."""
 ENDLESS = "import time\nwhile True: time.sleep(1)"
-IDLING_SCRIPT = f"expr 13 '*' $CIUIC_ATTEMPT > /tmp/until; exec python -u /scripts/{RANK.name} train /tmp/until"
-"""This workload needs no PyTorch. It idles between checkpoints: after step 13, then after 26 in attempt 2."""
-IDLING: dict[str, Any] = {"command": ["sh", "-c", IDLING_SCRIPT], "launchMode": "PerRank"}
+IDLING = f"{RANK.name} train-per-attempt 13 13"
+"""This program idles between checkpoints: after step 13, then after 26 in attempt 2."""
 
 
 @pytest.fixture(scope="module")
@@ -93,7 +92,7 @@ def test_a_lost_node_costs_one_restart(
     second_node: str, apply: Apply, kubectl: Command, namespace: str, run_name: str, pod_transitions: PodTransitions
 ) -> None:
     spread = {"spec": {"affinity": SPREAD}}
-    job = apply(counting("spread", run_name, image=IMAGE, **IDLING, podTemplate=spread))
+    job = apply(fake_training("spread", run_name, IDLING, image=IMAGE, podTemplate=spread))
     job.wait_committed(10)
     before, uids = nodes_of(job), job.uids()
     assert sorted(before.values()) == ["node1", second_node]
@@ -144,7 +143,7 @@ def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> 
 def test_terminating_node_is_drained_with_a_final_checkpoint(
     second_node: str, apply: Apply, kubectl: Command, run_name: str
 ) -> None:
-    job = apply(counting("notice", run_name, nodes=1, image=IMAGE, **IDLING))
+    job = apply(fake_training("notice", run_name, IDLING, nodes=1, image=IMAGE))
     job.wait_committed(10)
     job.wait_step(13)
     (leaves,) = nodes_of(job).values()

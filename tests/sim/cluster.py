@@ -649,8 +649,6 @@ class Cluster:
 
 class Workload(enum.Enum):
     TRAINER = enum.auto()
-    SNAPSHOT_SCRIPT = enum.auto()
-    """A custom script that saves to the memory tier."""
     DIRECTORY_SCRIPT = enum.auto()
 
 
@@ -660,6 +658,4 @@ def make_spec(nodes: int, steps: int, peers: int = 0, workload: Workload = Workl
     if workload is Workload.TRAINER:
         checkpoint["memory"] = {"peers": peers}
         return builders.spec(nodes, training={"steps": steps}, checkpoint=checkpoint, **fields)
-    if workload is Workload.SNAPSHOT_SCRIPT:
-        checkpoint |= {"mode": "Snapshots", "memory": {"peers": peers, "sizeLimit": "64Mi"}}
     return builders.spec(nodes, command=["python", "train.py"], checkpoint=checkpoint, **fields)

@@ -138,8 +138,7 @@ def _draw_common_scenario(seed: int) -> Scenario:
 
 def add_script(scenario: Scenario, rng: Random) -> Scenario:
     """Run a custom script, and drain one of its pods."""
-    workload = rng.choice((Workload.SNAPSHOT_SCRIPT, Workload.DIRECTORY_SCRIPT, Workload.DIRECTORY_SCRIPT))
-    scenario = replace(scenario, workload=workload, saves_on_sigterm=rng.random() < 0.7)
+    scenario = replace(scenario, workload=Workload.DIRECTORY_SCRIPT, saves_on_sigterm=rng.random() < 0.7)
     return scenario.add_faults(rng, rng.choice((delete_pod, suspend)))
 
 

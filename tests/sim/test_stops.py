@@ -55,11 +55,13 @@ def test_stop_loses_no_steps_although_the_operator_crashes(interruption: str, wo
 
 
 @pytest.mark.parametrize("resumes", [True, False])
-@pytest.mark.parametrize("workload", [Workload.SNAPSHOT_SCRIPT, Workload.DIRECTORY_SCRIPT], ids=lambda item: item.name)
 @pytest.mark.parametrize("interruption", ["eviction", "suspension"])
-def test_resume_is_judged_although_the_operator_crashes(interruption: str, workload: Workload, resumes: bool) -> None:
+def test_resume_is_judged_although_the_operator_crashes(interruption: str, resumes: bool) -> None:
     cluster = Cluster(
-        seed=1, spec=make_spec(nodes=2, steps=NEVER, workload=workload), script_steps=NEVER, resumes=resumes
+        seed=1,
+        spec=make_spec(nodes=2, steps=NEVER, workload=Workload.DIRECTORY_SCRIPT),
+        script_steps=NEVER,
+        resumes=resumes,
     )
     wait_until(cluster, lambda: cluster.status.last_committed is not None)
     INTERRUPTIONS[interruption][1](cluster)

@@ -7,3 +7,4 @@ ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "charts/deepseekjob"
 FAKES = ROOT / "tests/support/fakes"
 WORKLOADS = ROOT / "tests/support/workloads"
+FAKE_TRAINER = WORKLOADS / "fake_trainer/ciuic_trainer.py"

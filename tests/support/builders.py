@@ -35,10 +35,6 @@ PATH = "s3://ckpt/runs"
 KINDS: dict[str, dict[str, Any]] = {
     "built-in trainer": {},
     "script with a directory": {"command": ["python", "x.py"], "checkpoint": {"path": PATH, "run": "team/tiny"}},
-    "script with snapshots": {
-        "command": ["python", "x.py"],
-        "checkpoint": {"path": PATH, "run": "team/tiny", "mode": "Snapshots", "memory": {"sizeLimit": "1Gi"}},
-    },
     "script without a store": {"command": ["python", "x.py"]},
 }
 """The spec fields of every kind of job."""
@@ -156,7 +152,7 @@ def as_kind(base: World, kind: str) -> World:
         return base
     checkpoint = base.job.spec.checkpoint
     if checkpoint is not None and other.checkpoint is not None:
-        checkpoint = checkpoint.model_copy(update={"mode": other.checkpoint.mode, "memory": other.checkpoint.memory})
+        checkpoint = checkpoint.model_copy(update={"memory": other.checkpoint.memory})
     else:
         checkpoint = None
     changes = {"training": None, "elastic": None, "command": other.command, "checkpoint": checkpoint}

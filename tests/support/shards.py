@@ -48,7 +48,7 @@ def shard(
         "train": {"step": checkpoint.step},
     }
     layout = build_layout(ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=world_size), specs, state)
-    return b"".join(layout.chunks(lambda spec: memoryview(tensors[spec.name].tobytes())))
+    return layout.header + b"".join(tensors[spec.name].tobytes() for spec in layout.specs)
 
 
 def _part(parameter: Array, rank: int, world_size: int) -> Array:

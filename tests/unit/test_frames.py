@@ -15,7 +15,7 @@ OWN = (
 
 
 def test_own_callers_are_hidden() -> None:
-    others = ("ciuic_trainer/data/dataset.py:158 read", "packages/ciuic/checkpoint.py:3 save", "my/hook/loop.py:1 run")
+    others = ("ciuic_trainer/data/dataset.py:158 read", "packages/ciuic/saves.py:3 save", "my/hook/loop.py:1 run")
     assert hide_own_frames((SCRIPT, *OWN, *others, *OWN)) == (SCRIPT, *others)
 
 

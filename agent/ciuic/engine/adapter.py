@@ -1,7 +1,6 @@
 """The typed boundary to DeepSpeed ZeRO-3. No other package touches DeepSpeed's private attributes or methods.
 
-Review this module when upgrading DeepSpeed. It imports DeepSpeed lazily, because custom scripts that save plain PyTorch objects
-import it too.
+Review this module when upgrading DeepSpeed. It imports DeepSpeed lazily, because DeepSpeed selects its accelerator on import.
 
 ZeRO-3 partitions each parameter: rank r of n holds the r-th of n equal parts, with or without expert parallelism.
 """
@@ -79,10 +78,6 @@ class Engine:
         return self.wrapped.module.config
 
     @property
-    def zero_stage(self) -> int:
-        return int(self.wrapped.zero_optimization_stage())
-
-    @property
     def base_optimizer(self) -> torch.optim.Optimizer:
         """The PyTorch optimizer inside the ZeRO optimizer."""
         return cast(torch.optim.Optimizer, self._zero.optimizer)
@@ -90,10 +85,6 @@ class Engine:
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         return self.base_optimizer.param_groups
-
-    @property
-    def lr_scheduler(self) -> torch.optim.lr_scheduler.LRScheduler | None:
-        return cast("torch.optim.lr_scheduler.LRScheduler | None", self.wrapped.lr_scheduler)
 
     @property
     def loss_scale(self) -> float:
@@ -235,13 +226,6 @@ class Engine:
             self._zero._reassign_or_swap_out_partitioned_parameters(index)
         self._zero.invalidate_secondary_tensor()
 
-    @contextmanager
-    def release_persistent_parameters(self) -> Iterator[None]:
-        """Partition the small parameters that every rank keeps whole, and gather them again on exit."""
-        self._zero.checkpoint_event_prologue()
-        yield
-        self._zero.checkpoint_event_epilogue()
-
     def relocate_weights(self, move: TensorFunction) -> None:
         """Replace the storage of the CPU-offloaded model weights with the copies that `move` returns."""
         for index, flat in enumerate(self._zero.fp16_partitioned_groups_flat):
@@ -251,11 +235,6 @@ class Engine:
         for parameter in self.module.parameters():
             if not parameter.requires_grad:
                 local_partition(parameter).data = move(local_partition(parameter))
-
-
-def is_engine(candidate: object) -> bool:
-    """Return whether `candidate` is a DeepSpeed engine, without importing DeepSpeed."""
-    return hasattr(candidate, "zero_optimization_stage")
 
 
 def get_scaler_state(scaler: LossScalerBase) -> dict[str, float]:

@@ -29,14 +29,6 @@ class CheckpointWritten:
 
 
 @dataclass(frozen=True)
-class CheckpointLoaded:
-    """Notifies the agent that a script has loaded the restored snapshot."""
-
-    rank: int
-    attempt: int
-
-
-@dataclass(frozen=True)
 class RankWarning:
     """A warning for the user, for example about a skipped step or a setting that could not be applied."""
 
@@ -69,7 +61,7 @@ class ProfileWritten:
     name: str
 
 
-RankMessage = Union[CheckpointWritten, CheckpointLoaded, RankWarning, RollbackRequested, RestoreFailed, ProfileWritten]
+RankMessage = Union[CheckpointWritten, RankWarning, RollbackRequested, RestoreFailed, ProfileWritten]
 
 
 class Sender:

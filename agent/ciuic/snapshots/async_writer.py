@@ -1,4 +1,4 @@
-"""Writes each rank's snapshot to the memory tier, for both the built-in trainer and custom scripts.
+"""Writes each rank's snapshot to the memory tier.
 
 Training blocks only while tensors are copied to the buffer. A background thread then computes the checksum and commits the
 snapshot, and the agent uploads it. The next snapshot waits for that thread, so thread timing never changes which steps are saved.
@@ -17,7 +17,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -27,6 +27,7 @@ import torch.distributed
 from ciuic import progress
 from ciuic.errors import DamagedError, RestoreError
 from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
+from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId, RestoreFailure
 from ciuic.snapshots.memory_tier import BUFFERS, HEADER_BYTES, MemoryTier, Reservation, ShardCorrupt
@@ -178,29 +179,26 @@ class SnapshotWriter:
         device: torch.device,
         sender: Sender,
         on_skipped: Callable[[int, str, str], None],
-        phase: Callable[[], AbstractContextManager[None]],
         buffers: int = BUFFERS,
     ) -> None:
         """Create a snapshot writer for this rank.
 
         `on_skipped` receives the step, reason and message when a snapshot or its upload is skipped.
-        `phase` returns a context manager that reports the checkpoint phase to the agent.
         """
         self._env = env
         self._device = device
         self._sender = sender
         self._on_skipped = on_skipped
-        self._phase = phase
         self._tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size, buffers)
         self._mapped = MappedBuffers(self._tier, device)
         self._commit_task = BackgroundTask("commit")
 
-    def prepare(self, state: Snapshot, growth_bytes: int = 0) -> None:
-        """Allocate snapshot buffers for the size of `state` plus `growth_bytes`. Raises MemoryTierFull.
+    def prepare(self, state: Snapshot) -> None:
+        """Allocate snapshot buffers for the size of `state`. Raises MemoryTierFull.
 
         An attempt that restores a checkpoint calls `read` instead.
         """
-        self._prepare_buffers(self._layout(state, 0).total_bytes + growth_bytes)
+        self._prepare_buffers(self._layout(state, 0).total_bytes)
 
     def _prepare_buffers(self, payload_bytes: int) -> None:
         if self._env.checkpoint_every_steps or self._env.memory_every_steps:
@@ -244,7 +242,7 @@ class SnapshotWriter:
     def wait_for_upload(self, should_wait: Callable[[], bool]) -> None:
         """Wait until no rank has a snapshot that awaits upload, or until `should_wait` is false on any rank."""
         while self.is_upload_pending() and self.all_ranks_agree(should_wait()):
-            with self._phase():
+            with progress.phase(Phase.CHECKPOINT):
                 time.sleep(_POLL_SECONDS)
 
     def reserve(self, step: int, *, final: bool, stopping: bool, upload: bool = False) -> PendingSnapshot | None:
@@ -270,7 +268,9 @@ class SnapshotWriter:
             and final
             and self.all_ranks_agree(not stopping or time.monotonic() < started + self._env.grace_seconds)
         ):
-            with self._phase():  # Re-entering the phase counts as progress, so a slow upload is not seen as a hang.
+            with progress.phase(
+                Phase.CHECKPOINT
+            ):  # Re-entering the phase counts as progress, so a slow upload is not seen as a hang.
                 time.sleep(_POLL_SECONDS)
             reservation = self._reserve_on_all(persist=persist)
         if reservation is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -59,17 +59,6 @@ class ShardLayout:
     @property
     def total_bytes(self) -> int:
         return len(self.header) + sum(spec.size_bytes for spec in self.specs)
-
-    def chunks(self, data: Callable[[TensorSpec], memoryview]) -> Iterator[memoryview]:
-        """Yield the header and then each tensor. `data` is called for one tensor at a time to avoid copying the whole shard."""
-        yield memoryview(self.header)
-        for spec in self.specs:
-            if not spec.size_bytes:
-                continue  # memoryview.cast refuses empty arrays
-            view = data(spec).cast("B")
-            if view.nbytes != spec.size_bytes:
-                raise ShardFormatError(f"tensor {spec.name} has {view.nbytes} bytes, expected {spec.size_bytes}")
-            yield view
 
 
 def build_layout(identity: ShardIdentity, specs: Sequence[TensorSpec], state: Mapping[str, Any]) -> ShardLayout:

@@ -10,7 +10,6 @@ restore, because it depends on the learning rate schedule.
 
 from __future__ import annotations
 
-import importlib
 import math
 import random
 import warnings
@@ -18,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 
 from ciuic.engine.adapter import Engine, full_shape, partition_range, partition_size
@@ -49,8 +49,8 @@ class Snapshot:
         return self.tensors[spec.name].detach().contiguous().reshape(-1).view(torch.uint8)
 
 
-def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any] | None, train: dict[str, Any]) -> Snapshot:
-    """Collect this rank's state for a checkpoint. `run` and `train` are stored as given; `run` is None for a custom script."""
+def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any], train: dict[str, Any]) -> Snapshot:
+    """Collect this rank's state for a checkpoint. `run` and `train` are stored as given."""
     rng_tensors, rng_state = capture_rng_state(device)
     state = {
         "run": run,
@@ -163,15 +163,13 @@ def compute_state_digests(engine: Engine, kinds: Sequence[str] = PARTITIONED) ->
 
 def capture_rng_state(device: Device) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
     version, python_state, gauss = random.getstate()
+    _, keys, *numpy_state = np.random.get_state()
     tensors = {
         "rng.torch": torch.get_rng_state(),
         "rng.python": torch.tensor(python_state, dtype=torch.int64),
+        "rng.numpy": torch.from_numpy(np.array(keys, dtype=np.int64)),
     }
-    state = {"python": [version, gauss]}
-    if numpy_random := _import_numpy_random():
-        _, keys, position, has_gauss, cached = numpy_random.get_state(legacy=True)
-        tensors["rng.numpy"] = torch.tensor(keys.tolist(), dtype=torch.int64)
-        state["numpy"] = [int(position), int(has_gauss), float(cached)]
+    state = {"python": [version, gauss], "numpy": numpy_state}
     if not device.is_cpu:
         tensors["rng.device"] = device.module.get_rng_state()
     return tensors, state
@@ -180,20 +178,11 @@ def capture_rng_state(device: Device) -> tuple[dict[str, torch.Tensor], dict[str
 def restore_rng_state(shard: Shard, device: Device) -> None:
     version, gauss = shard.state["rng"]["python"]
     random.setstate((version, tuple(_from_bytes(shard.data("rng.python"), torch.int64).tolist()), gauss))
-    if "rng.numpy" in shard.specs and (numpy_random := _import_numpy_random()):
-        keys = _from_bytes(shard.data("rng.numpy"), torch.int64).tolist()
-        numpy_random.set_state(("MT19937", keys, *shard.state["rng"]["numpy"]))
+    keys = _from_bytes(shard.data("rng.numpy"), torch.int64).tolist()
+    np.random.set_state(("MT19937", keys, *shard.state["rng"]["numpy"]))
     torch.set_rng_state(_from_bytes(shard.data("rng.torch"), torch.uint8))
     if not device.is_cpu:
         device.module.set_rng_state(_from_bytes(shard.data("rng.device"), torch.uint8))
-
-
-def _import_numpy_random() -> Any:
-    """Return `numpy.random`, or None if the image has no NumPy."""
-    try:
-        return importlib.import_module("numpy.random")
-    except ImportError:
-        return None
 
 
 def _view_floats(data: memoryview) -> torch.Tensor:

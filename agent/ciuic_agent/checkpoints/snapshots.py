@@ -23,7 +23,7 @@ from ciuic_agent.checkpoints.source import (
 )
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import CheckpointUse, Directive
+from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
@@ -118,10 +118,6 @@ class SnapshotSource(CheckpointSource):
 
         with self._verification:
             run_concurrently(verify, self._get_tiers().values())
-
-    def describe_use(self) -> CheckpointUse:
-        # `checkpoint.load` allocates the snapshot buffers.
-        return CheckpointUse(detected=any(tier.has_buffers() for tier in self._get_tiers().values()))
 
     # --- Uploads ---
 

@@ -161,9 +161,9 @@ class CheckpointSource(ABC):
         """Note that nothing more is written in this attempt. This is called repeatedly."""
         return
 
-    @abstractmethod
     def describe_use(self) -> CheckpointUse:
         """Return what the source has observed about whether the script saves and loads its checkpoints."""
+        return CheckpointUse()
 
     # --- Attempts: blocking methods ---
 

@@ -271,10 +271,8 @@ class CommandParents:
         return None
 
     def _can_verify_resume(self, seen: Observations) -> bool:
-        config = self._config
-        if not config.capabilities.has_checkpoint_directory:  # With snapshots, `checkpoint.load` asks the agent.
-            return bool(config.checkpoint_every_steps or config.memory_every_steps)
-        return bool(seen.stages and seen.reports_saves and seen.first_steps)
+        has_evidence = bool(seen.stages and seen.reports_saves and seen.first_steps)
+        return has_evidence and self._config.capabilities.has_checkpoint_directory
 
     def begin_attempt(self) -> None:
         """Note which processes were kept, before the agent starts its own checks."""

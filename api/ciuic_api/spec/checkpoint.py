@@ -13,11 +13,6 @@ PVC_SCHEME = "pvc://"
 CHECKPOINT_URI_PATTERN = f"({S3_URI_PATTERN}|{PVC_SCHEME}[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)"
 
 
-class CheckpointMode(enum.StrEnum):
-    DIRECTORY = "Directory"
-    SNAPSHOTS = "Snapshots"
-
-
 class Resume(enum.StrEnum):
     AUTO = "Auto"
     NEVER = "Never"
@@ -61,8 +56,7 @@ class MemoryTier(Schema):
     crash."""
     size_limit: Quantity | None = None
     """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. With less, the built-in trainer keeps 2 snapshots or uses the pod's disk. A `command` in the mode
-    `Snapshots` must set it."""
+    with `peers`. With less, the built-in trainer keeps 2 snapshots or uses the pod's disk."""
 
 
 class AutomaticSaves(Schema):
@@ -90,7 +84,7 @@ class RetentionPolicy(Schema):
 
 class Checkpoint(Schema):
     """Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies to the
-    checkpoints that the script saves in `directory` or with `ciuic.checkpoint`."""
+    checkpoints that the script saves in `directory`."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -103,10 +97,6 @@ class Checkpoint(Schema):
         )
     )
 
-    mode: CheckpointMode | None = None
-    """How checkpoints are saved. With `Directory`, the default for a `command`, the script writes its own files. With
-    `Snapshots`, the ranks copy their state to the memory tier; choose it if the script calls `ciuic.checkpoint`. The
-    built-in trainer always uses `Snapshots`."""
     path: Annotated[
         str | None,
         Field(

@@ -27,7 +27,7 @@ from ciuic_api.spec.pod.template import ENV_SCHEMA, POD_TEMPLATE_SCHEMA, RESOURC
 from ciuic_api.training.spec import Training
 
 from .alerts import AlertRoute
-from .checkpoint import Checkpoint, CheckpointMode
+from .checkpoint import Checkpoint
 from .elastic import ELASTIC_RULES, Elastic
 from .project import Code, PackageIndex
 from .scheduling import DEFAULT_RELEASE_AFTER_SECONDS, Scheduling
@@ -122,9 +122,6 @@ class RunPolicy(Schema):
     in which only a sidecar is running is stopped but not deleted, so that its logs are kept."""
 
 
-_SAVES_SNAPSHOTS = "(has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode == 'Snapshots')"
-
-
 class JobSpec(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -138,31 +135,25 @@ class JobSpec(Schema):
                 "args and launchMode: PerNode or Ray require command; set it (the image's ENTRYPOINT is not used), or remove them",
             ),
             cel(
-                "!has(self.training) || !has(self.checkpoint) || !has(self.checkpoint.mode)"
-                " || self.checkpoint.mode == 'Snapshots'",
-                "checkpoint.mode Directory requires command, because the built-in trainer saves snapshots; remove it",
-            ),
-            cel(
-                f"!has(self.checkpoint) || {_SAVES_SNAPSHOTS}"
+                "!has(self.checkpoint) || has(self.training)"
                 " || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100)"
                 " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
                 " && self.checkpoint.memory.peers == 0 && !has(self.checkpoint.memory.sizeLimit))",
-                "checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove"
-                " them, or set checkpoint.mode to Snapshots if the script calls ciuic.checkpoint",
+                "checkpoint.everySteps and checkpoint.memory apply only to training, because a command decides when it"
+                " saves; remove them",
             ),
             cel(
-                f"!has(self.checkpoint) || !has(self.checkpoint.directory) || !{_SAVES_SNAPSHOTS}",
-                "checkpoint.directory cannot be combined with training or checkpoint.mode Snapshots, which save"
-                " checkpoints to memory; remove one of the two",
+                "!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)",
+                "checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it",
             ),
             cel(
                 "!has(self.checkpoint) || !has(self.checkpoint.completionMarker) && !has(self.checkpoint.resumeArgs)"
-                f" || !{_SAVES_SNAPSHOTS}",
+                " || !has(self.training)",
                 "checkpoint.completionMarker and checkpoint.resumeArgs apply only to a command that saves to a directory;"
                 " remove them",
             ),
             cel(
-                f"!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !{_SAVES_SNAPSHOTS}",
+                "!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)",
                 "checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set"
                 " checkpoint.memory.everySteps instead",
             ),
@@ -170,12 +161,6 @@ class JobSpec(Schema):
                 "!has(self.training) || !has(self.checkpoint) || self.checkpoint.onFailedResume == 'Fail'",
                 "checkpoint.onFailedResume has no effect with training, because the built-in trainer always resumes;"
                 " remove it",
-            ),
-            cel(
-                f"!has(self.checkpoint) || has(self.training) || !{_SAVES_SNAPSHOTS}"
-                " || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)",
-                "checkpoint.mode Snapshots requires checkpoint.memory.sizeLimit with command; set it to 3 times the"
-                " checkpoint size of one pod",
             ),
             cel(
                 "!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values)"
@@ -303,11 +288,10 @@ class JobSpec(Schema):
     @property
     def capabilities(self) -> Capabilities:
         checkpoint, is_built_in = self.checkpoint, self.training is not None
-        has_snapshots = is_built_in or (checkpoint is not None and checkpoint.mode is CheckpointMode.SNAPSHOTS)
         return derive_capabilities(
             is_built_in=is_built_in,
             has_store=checkpoint is not None and checkpoint.path is not None,
-            has_checkpoint_directory=checkpoint is not None and not has_snapshots,
+            has_checkpoint_directory=checkpoint is not None and not is_built_in,
         )
 
     @property

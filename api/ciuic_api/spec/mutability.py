@@ -95,7 +95,7 @@ COMPATIBILITY_FIELDS = (
 IMMUTABLE = (
     *("nodes", "ranksPerNode", "accelerator", "customAccelerator"),
     *(DATA_PATH_FIELD, *COMPATIBILITY_FIELDS),
-    *(f"checkpoint.{name}" for name in ("mode", "path", "run", "directory", "resume", "s3")),
+    *(f"checkpoint.{name}" for name in ("path", "run", "directory", "resume", "s3")),
 )
 """The fields that cannot change after a job is created."""
 

@@ -183,7 +183,7 @@ def find_missing_store_error(spec: JobSpec) -> str | None:
         return None
     if spec.code is not None:
         need = "spec.code is read from the store"
-    elif (spec.training or checkpoint) and not spec.capabilities.has_checkpoint_directory:
+    elif spec.training is not None:
         need = "training needs it to survive a restart"
     else:
         return None

@@ -389,7 +389,7 @@ class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
 
     running_seconds: Seconds = 0.0
     detected: bool = False
-    """Whether the script has started a Hugging Face Trainer, called `checkpoint.load` or saved a checkpoint."""
+    """Whether the script has started a Hugging Face Trainer or saved a checkpoint."""
     problem: Sentence = ""
     """Explains why checkpoints are not saved, if the cause is known."""
     findings: Annotated[tuple[Finding, ...], limit(8)] = ()

@@ -249,8 +249,7 @@ def build_common_pod(job: Job) -> PodBody:
     }
     tier = memory_tier_bytes(job) or MARKER_BYTES
     volume = {"emptyDir": {"medium": "Memory", "sizeLimit": str(tier)}}
-    has_snapshots = job.spec.checkpoint is not None and not job.capabilities.has_checkpoint_directory
-    if (has_snapshots or job.makes_automatic_saves) and not memory_tier_bytes(job):
+    if (job.spec.training is not None or job.makes_automatic_saves) and not memory_tier_bytes(job):
         del volume["emptyDir"]["sizeLimit"]  # The model's size is unknown. The pod's memory limit applies instead.
     _mount(pod, "memory-tier", agent_config.MEMORY_TIER_PATH, volume)
     # The store may have an automatic save even if they are turned off now. The trainer may move its snapshots to the disk.

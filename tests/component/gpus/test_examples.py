@@ -16,7 +16,7 @@ from tests.support.simulated_gpus.attempts import PROBLEMS
 pytestmark = pytest.mark.suite("frameworks")
 ARGUMENTS = {
     "custom-script": (),
-    "accelerate": ("2",),
+    "accelerate": ("2", "2", "output"),
     "hf-trainer": ("2", "50", "output"),
     "frameworks/accelerate-loop": ("--steps=2", "--use-cpu=false"),
 }

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier
-from tests.support.processes.agents import rank_command
+from tests.support.processes.agents import build_fake_trainer_environ
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import OperatorProcess
@@ -32,21 +32,19 @@ async def train_and_stop_store(
 ) -> AsyncIterator[tuple[Pods, S3Server]]:
     s3 = S3Server(directory / "s3")
     s3.start()
-    pods = Pods(job, directory, s3.environment(), None)
-    (directory / "until").write_text(str(FINAL["step"]))
+    pods = Pods(job, directory, s3.environment() | build_fake_trainer_environ("train-per-attempt", FINAL["step"]), None)
     interval = {"everySteps": memory_every_steps} if memory_every_steps else {}
     tasks = [asyncio.create_task(pods.run())]
     try:
         await operator.start()
         tasks.append(asyncio.create_task(operator.supervise()))
         job.apply(
-            command=rank_command("train", directory / "until"),
+            training={"steps": 100},
             prefork="Never",
             checkpoint={
                 "path": f"s3://{s3.bucket}/run",
                 "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},
                 "everySteps": 10,
-                "mode": "Snapshots",
                 "memory": {"sizeLimit": "16Mi", "peers": peers, **interval},
             },
         )

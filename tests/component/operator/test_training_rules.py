@@ -263,14 +263,11 @@ def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Js
     [
         ({}, ""),
         ({"directory": "/output"}, ""),
-        ({"everySteps": 50, "mode": "Snapshots", "memory": {"sizeLimit": "1Gi"}}, ""),
-        ({"mode": "Snapshots"}, "requires checkpoint.memory.sizeLimit"),
-        ({"memory": {"sizeLimit": "1Gi"}}, "set checkpoint.mode to Snapshots"),
+        ({"memory": {"sizeLimit": "1Gi"}}, "apply only to training"),
         ({"directory": "output"}, "must be an absolute path"),
-        ({"memory": {"peers": 1}}, "have no effect on a script that saves to a directory"),
-        ({"directory": "/output", "mode": "Snapshots", "memory": {"sizeLimit": "1Gi"}}, "cannot be combined"),
+        ({"memory": {"peers": 1}}, "apply only to training"),
     ],
 )
-def test_script_uses_either_a_directory_or_the_memory_tier(api: ApiServer, checkpoint: Json, message: str) -> None:
+def test_script_cannot_use_the_memory_tier(api: ApiServer, checkpoint: Json, message: str) -> None:
     result = applied(api, None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/x", **checkpoint})
     assert bool(result.error) == bool(message) and message in result.error, result.error

@@ -15,7 +15,7 @@ from ciuic_api.schedulers.kueue import LABEL_PRIORITY_CLASS, LABEL_QUEUE
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support import WORKLOADS
 from tests.support.processes import api_server
-from tests.support.processes.agents import rank_command
+from tests.support.processes.agents import build_fake_trainer_environ
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
@@ -75,20 +75,20 @@ class Team:
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
     def submit(self, name: str, priority_class: str = "", gpus: int = 1, **spec: Any) -> LiveJob:
-        """Apply a job. Without `training`, its ranks idle after the step in the file `<name>.until`."""
+        """Apply a job. Without `training`, its ranks idle after step 13, and one step later in each further attempt."""
         job = LiveJob(self.api, self.namespace, name)
         job.labels |= {LABEL_QUEUE: "default"} | ({LABEL_PRIORITY_CLASS: priority_class} if priority_class else {})
         store = {"endpoint": self.s3.endpoint, "region": "us-east-1", "pathStyle": True}
         checkpoint: dict[str, Any] = {"path": f"s3://{self.s3.bucket}/runs", "s3": store, "everySteps": 1000}
-        if "training" not in spec:
-            (self.directory / f"{name}.until").write_text("13")
-            spec |= {"command": rank_command("train", self.directory / f"{name}.until"), "prefork": "Never"}
-            checkpoint |= {"mode": "Snapshots", "memory": {"sizeLimit": "16Mi"}}
+        environment, script = {"OMP_NUM_THREADS": "1"}, None
+        if "training" in spec:
+            script = WORKLOADS / "poisoned_rank.py"
+        else:
+            environment |= build_fake_trainer_environ("train-per-attempt", 13)
+            spec["training"] = {"steps": 100}
         containers = [{"name": "trainer", "resources": {"limits": {GPU: gpus}}}]
         job.apply(checkpoint=checkpoint, podTemplate={"spec": {"containers": containers}}, **spec)
         if name not in self.kubelets:
-            environment = {"OMP_NUM_THREADS": "1"}
-            script = WORKLOADS / "poisoned_rank.py" if "training" in spec else None
             self.kubelets[name] = Pods(job, self.directory, self.s3.environment() | environment, script)
             self.kubelets[name].has_scheduler = True
             self.tasks.append(asyncio.create_task(self.kubelets[name].run()))
@@ -199,14 +199,14 @@ async def test_queueing_placement_and_replacement(team: Team, operator: Operator
 async def test_unreadable_spec_does_not_prevent_preemption(team: Team) -> None:
     low = team.submit("low")
     await low.wait_for_status("it runs", state="Running", highestStep=13)
-    patch = {"spec": {"args": ["x" * 50_000] * 2}}
+    patch = {"spec": {"env": [{"name": name, "value": "x" * 50_000} for name in "AB"]}}
     low.kubectl("patch", "dsj", "low", "--type=merge", "-p", json.dumps(patch))
     await eventually("it cannot be parsed", lambda: "SpecIgnored" in dict(low.events()), pause=0.2)
     high = team.submit("high", priority_class="urgent")
     await high.wait_for_status("it preempts the other job", state="Running")
     assert not low.pods()
 
-    low.kubectl("patch", "dsj", "low", "--type=merge", "-p", '{"spec": {"args": null}}')
+    low.kubectl("patch", "dsj", "low", "--type=merge", "-p", '{"spec": {"env": null}}')
     high.kubectl("patch", "dsj", "high", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
     status = await low.wait_for_status("it resumes", state="Running", attempt=2)
     assert (status["checkpoints"]["restored"]["step"], status["restarts"]["total"]) == (13, 0)

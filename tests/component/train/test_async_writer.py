@@ -7,7 +7,6 @@ import signal
 import threading
 import zlib
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import replace
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
@@ -40,7 +39,7 @@ class Rank:
         env = single_rank_env(directory)
         self.weights = torch.zeros(ELEMENTS)
         self.state = Snapshot({"weights": self.weights}, {})
-        self.writer = SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext)
+        self.writer = SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print)
         self.writer.prepare(self.state)
 
     def step(self, number: int, *, final: bool = False) -> None:
@@ -132,7 +131,7 @@ def restart_and_count_checksums(directory: Path) -> int:
     assert not checksums, "the start of the ranks waits for a checksum"
     agent = threading.Thread(target=source.verify_restored, args=(checkpoint, 2))
     agent.start()
-    with SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext).read():
+    with SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print).read():
         assert checksums, "the rank reads an unverified shard"
     agent.join()
     return len(checksums)

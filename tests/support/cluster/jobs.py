@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from tests.support import WORKLOADS
+from tests.support import FAKE_TRAINER, WORKLOADS
 from tests.support.cluster.ranks import Ranks
 from tests.support.processes.api_client import ApiReader, reader
 from tests.support.waiting import GUARD_SECONDS, compute_pause_seconds
@@ -51,7 +51,7 @@ SCRIPTS = {
     "apiVersion": "v1",
     "kind": "ConfigMap",
     "metadata": {"name": "scripts"},
-    "data": {script.name: script.read_text() for script in (COUNTING, RANK)},
+    "data": {script.name: script.read_text() for script in (COUNTING, FAKE_TRAINER, RANK)},
 }
 
 
@@ -322,19 +322,26 @@ def checkpoint(run: str) -> dict[str, Any]:
     }
 
 
-def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (), **changes: Any) -> dict[str, Any]:
-    """Build a job that runs the lightweight `counting.py`. Rank 0 stops itself after each step in `holds`."""
-    container = {"name": "trainer", "volumeMounts": [{"name": "scripts", "mountPath": "/scripts"}]}
+def fake_training(name: str, run: str, program: str, steps: int = STEPS, **changes: Any) -> dict[str, Any]:
+    """Build a job in which a `program` from the ConfigMap, with its arguments, takes the place of the built-in trainer."""
+    mounts = [{"name": "scripts", "mountPath": "/scripts"}]
+    container = {"name": "trainer", "volumeMounts": mounts, "workingDir": "/scripts"}
     volume = {"name": "scripts", "configMap": {"name": "scripts"}}
     spec: dict[str, Any] = {
         "nodes": 2,
         "accelerator": "cpu",
-        "command": ["python", "-u", f"/scripts/{COUNTING.name}", *map(str, (steps, *holds))],
-        "checkpoint": merge(checkpoint(run), {"mode": "Snapshots", "memory": {"sizeLimit": "16Mi"}}),
+        "training": {"steps": steps},
+        "env": [{"name": "FAKE_TRAINER", "value": program}],
+        "checkpoint": merge(checkpoint(run), {"memory": {"sizeLimit": "16Mi"}}),
         "memory": {"shm": "64Mi"},
         "podTemplate": {"spec": {"volumes": [volume], "containers": [container]}},
     }
     return job(name, merge(spec, changes))
+
+
+def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (), **changes: Any) -> dict[str, Any]:
+    """Build a job that runs the lightweight `counting.py`. Rank 0 stops itself after each step in `holds`."""
+    return fake_training(name, run, " ".join([COUNTING.name, *map(str, holds)]), steps, **changes)
 
 
 def counting_forever(name: str, run: str) -> dict[str, Any]:

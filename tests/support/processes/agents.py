@@ -1,6 +1,7 @@
 """A real agent process whose memory tier survives restarts."""
 
 import os
+import shlex
 import signal
 import sys
 import tempfile
@@ -17,7 +18,7 @@ from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Restore
-from tests.support import WORKLOADS
+from tests.support import FAKE_TRAINER, WORKLOADS
 from tests.support.plugins.time_scale import add_time_scale
 from tests.support.processes import launcher
 from tests.support.waiting import eventually
@@ -34,6 +35,12 @@ NO_HEARTBEAT_PROGRAM = (
 
 def rank_command(*arguments: object) -> tuple[str, ...]:
     return (sys.executable, "-u", str(RANK_SCRIPT), *(str(argument) for argument in arguments))
+
+
+def build_fake_trainer_environ(*arguments: object) -> dict[str, str]:
+    """Return the variables with which an agent runs `rank.py` with these arguments in place of the built-in trainer."""
+    command = shlex.join(map(str, (RANK_SCRIPT, *arguments)))
+    return {"PYTHONPATH": str(FAKE_TRAINER.parent), "FAKE_TRAINER": command}
 
 
 @dataclass

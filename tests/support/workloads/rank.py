@@ -184,6 +184,13 @@ def train(control: str, size_bytes: str = "65536") -> None:
             save(step, persist)
 
 
+def train_per_attempt(first_steps: str, more_steps: str = "1") -> None:
+    """Train up to a step that rises with each attempt, because a restart is only complete when training has advanced."""
+    control = Path(os.environ["CIUIC_PROGRESS_FILE"]).with_suffix(".until")
+    control.write_text(str(int(first_steps) + int(more_steps) * (int(os.environ["CIUIC_ATTEMPT"]) - 1)))
+    train(str(control))
+
+
 def diverge() -> None:
     """Request a rollback that skips the next 16 samples, then exit."""
     from ciuic.ipc.messages import RankWarning, RollbackRequested, Sender
@@ -323,6 +330,7 @@ MODES: dict[str, Callable[..., None]] = {
     "diverge": diverge,
     "report-corruption": report_corruption,
     "train": train,
+    "train-per-attempt": train_per_attempt,
     "log": log,
     "log-and-wait": log_and_wait,
     "load": load,

@@ -8,18 +8,15 @@ import hashlib
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 
 import msgspec
 import torch
 import torch.distributed
 
-from ciuic import progress
 from ciuic.engine.adapter import Engine
 from ciuic.engine.device import Device
 from ciuic.errors import DivergedError, RankMismatchError, RestoreError
 from ciuic.ipc.messages import RankWarning, Sender
-from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.snapshots.async_writer import SnapshotWriter
 from ciuic.snapshots.snapshot import get_persistent_buffers, is_state_finite
@@ -89,9 +86,7 @@ class CheckpointManager:
         self._log = log
         self._was_last_upload_unscheduled = False
         self._is_upload_postponed = False
-        self._writer = SnapshotWriter(
-            env, device.torch, sender, self._report_skipped, partial(progress.phase, Phase.CHECKPOINT), buffers
-        )
+        self._writer = SnapshotWriter(env, device.torch, sender, self._report_skipped, buffers)
         if env.restore is None:
             self._writer.prepare(take_snapshot(engine, TrainState(), device, run))
 

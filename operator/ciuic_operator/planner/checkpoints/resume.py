@@ -132,8 +132,6 @@ def _get_saved_step(evidence: Sequence[ResumeEvidence]) -> int | None:
 
 
 def _describe_remedy(job: Job) -> str:
-    if not job.capabilities.has_checkpoint_directory:
-        return "Call checkpoint.load, and continue from the step that it returns."
     if job.spec.checkpoint is not None and job.spec.checkpoint.resume_args:
         return "Check that checkpoint.resumeArgs make the script load the path in CIUIC_RESUME_FROM."
     return (

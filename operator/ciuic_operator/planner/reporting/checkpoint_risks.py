@@ -124,12 +124,7 @@ def _trains_unprotected(world: World, leader: Report) -> bool:
 
 def _describe_remedy(world: World) -> str:
     checkpoint = world.job.spec.checkpoint
-    if checkpoint is None or not world.job.capabilities.has_checkpoint_directory:
-        return (
-            "Unless the script calls ciuic.checkpoint, replace checkpoint.memory and checkpoint.everySteps with"
-            " checkpoint.directory."
-        )
-    if checkpoint.directory is None:
+    if checkpoint is None or checkpoint.directory is None:
         setting = "checkpoint.directory" if world.job.spec.code is None else "`run --checkpoint-directory`"
         return f"Unless the script uses a supported framework, set {setting} to the directory in which it saves."
     remedy = f"Check that the script saves below {checkpoint.directory}"

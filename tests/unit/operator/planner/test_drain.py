@@ -225,7 +225,8 @@ def test_terminating_nodes_beyond_the_exclusion_list_limit_are_drained() -> None
 
 
 def test_default_grace_period_grows_with_the_checkpoint() -> None:
-    large = job(command=["train"], checkpoint={"path": PATH, "mode": "Snapshots", "memory": {"sizeLimit": "75G"}})
+    unknown_size = {"steps": 100, "model": {"pretrained": "/model"}}
+    large = job(training=unknown_size, checkpoint={"path": PATH, "memory": {"sizeLimit": "75G"}})
     assert [(termination_grace_seconds(item), grace_seconds(item)) for item in (job(), large)] == [
         (300, 30),
         (800, 280),

@@ -110,8 +110,7 @@ def needs_built_in_trainer(case: Case) -> bool:
     )
 
 
-@pytest.mark.parametrize("kind", ["script with a directory", "script with snapshots"])
-def test_scripts_with_a_store_get_the_same_decisions_and_alerts(kind: str) -> None:
+def test_scripts_with_a_store_get_the_same_decisions_and_alerts() -> None:
     def decide(observed: World) -> tuple[Reason, list[str]]:
         plan = planner.plan(observed)
         alerts = detect_alerts(replace(observed.job, status=plan.status), observed.job.status, observed.now)
@@ -119,7 +118,7 @@ def test_scripts_with_a_store_get_the_same_decisions_and_alerts(kind: str) -> No
 
     cases = [case for case in CASES if not needs_built_in_trainer(case)]
     assert len(cases) > len(CASES) / 2
-    assert {case.name: decide(as_kind(case.world, kind)) for case in cases} == {
+    assert {case.name: decide(as_kind(case.world, "script with a directory")) for case in cases} == {
         case.name: decide(case.world) for case in cases
     }
 

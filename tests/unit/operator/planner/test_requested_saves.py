@@ -94,11 +94,7 @@ def test_a_request_that_cannot_be_served_says_why(saves: SaveReport | None, caus
 
 
 def test_a_request_uploads_the_next_snapshot() -> None:
-    run = Run(
-        {"command": ["python", "train.py"], "checkpoint": {"mode": "Snapshots", "path": "s3://bucket/runs"}},
-        request="now",
-    )
-    run.spec["checkpoint"]["memory"] = {"sizeLimit": "1Gi"}
+    run = Run({}, request="now")
     old, new, newer = (CheckpointId(step, 1) for step in (10, 20, 30))
     assert run.reconcile(local_checkpoints=(old,)).save is None
     assert run.reconcile(local_checkpoints=(new, old)).save == new
