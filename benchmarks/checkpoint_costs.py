@@ -24,7 +24,6 @@ import boto3
 from rich.progress import Progress
 
 from benchmarks.ranks import WORLD, training, wait
-from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import snapshots
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
@@ -38,6 +37,7 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support import benchmark_report, corpus
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.builders import agent_config

@@ -12,7 +12,6 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
@@ -23,6 +22,7 @@ from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
+from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support.builders import agent_config
 from tests.support.processes.runs import FIRST, new_run
 from tests.support.processes.s3_server import S3Server

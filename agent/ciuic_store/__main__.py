@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ciuic.snapshots.shard_format import ShardFormatError
 from ciuic_api.wire.lineage import Attempt
 from ciuic_store.archive import list_saved_files
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
@@ -34,6 +33,7 @@ from ciuic_store.selection import (
     select_checkpoint,
 )
 from ciuic_store.shards import ShardReader
+from ciuic_store.snapshots.shard_format import ShardFormatError
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -5,8 +5,8 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-from ciuic.snapshots.shard_format import ShardFormatError, parse_header
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_store.snapshots.shard_format import ShardFormatError, parse_header
 
 MANIFEST_VERSION = 1
 BLOCK_BYTES = 8 * 1024**2

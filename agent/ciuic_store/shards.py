@@ -10,12 +10,12 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from ciuic.snapshots.checksum import combine_crc32s
-from ciuic.snapshots.memory_tier import ShardCorrupt
-from ciuic.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
-from ciuic.snapshots.shard_format import ShardFormatError, ShardHeader, parse_header
 from ciuic_store.backends.transfers import MemoryReader, RangeReader
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
+from ciuic_store.snapshots.checksum import combine_crc32s
+from ciuic_store.snapshots.memory_tier import ShardCorrupt
+from ciuic_store.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
+from ciuic_store.snapshots.shard_format import ShardFormatError, ShardHeader, parse_header
 
 logger = logging.getLogger(__name__)
 

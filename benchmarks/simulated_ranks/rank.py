@@ -12,11 +12,11 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from ciuic.engine import collectives
-from ciuic.engine.adapter import Engine
-from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
 from ciuic_trainer import engine_builder
+from ciuic_trainer.engine import collectives
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.device import Device
 from ciuic_trainer.kernels import chunked_loss, varlen_attention
 from ciuic_trainer.kernels.selection import enable_kernels
 from ciuic_trainer.model.document_mask import isolate_documents

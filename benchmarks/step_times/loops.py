@@ -18,7 +18,6 @@ import torch
 from accelerate import Accelerator, DeepSpeedPlugin, InitProcessGroupKwargs, PartialState
 from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
-from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
 from ciuic_trainer.__main__ import main as train
 from ciuic_trainer.data.batch import compute_position_ids
@@ -26,6 +25,7 @@ from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import LocalFiles
+from ciuic_trainer.engine.device import Device
 from ciuic_trainer.engine_builder import build_deepspeed_config as engine_settings
 from ciuic_trainer.model.build import build_transformers_config
 from tests.support import corpus

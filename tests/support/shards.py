@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ciuic.snapshots.resharding import PARTITIONED
-from ciuic.snapshots.shard_format import ShardIdentity, TensorSpec, build_layout
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.resharding import PARTITIONED
+from ciuic_store.snapshots.shard_format import ShardIdentity, TensorSpec, build_layout
 
 Array = npt.NDArray[np.float32]
 

@@ -26,7 +26,6 @@ from typing import NoReturn
 
 import pydantic
 
-from ciuic.errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
 from ciuic.hook import forking
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, rank_env
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
@@ -39,6 +38,7 @@ from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_api.training.spec import LENGTH_REQUIRED, Training
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
+from ciuic_trainer.errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
 
 FAILED_EXIT_CODE = 1
 

@@ -6,12 +6,12 @@ All ranks see the same loss, gradient norm and verdict, so they all run the same
 import torch
 import torch.distributed
 
-from ciuic.errors import DivergedError, TrainerError
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic_api.wire.messages import Rollback, WarningReason
 from ciuic_trainer.checkpoints.state import TrainState
 from ciuic_trainer.data.batch import read_micro_batch
 from ciuic_trainer.data.sampler import SampleOrder
+from ciuic_trainer.errors import DivergedError, TrainerError
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import (
     BAD_MICRO_BATCHES,

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.snapshots.memory_tier import REPLICAS, MemoryTier
 from ciuic_api.training.memory_estimate import MemoryBudget, find_memory_error, resolve_auto_sizes
 from ciuic_api.training.snapshot_layout import REPLICA_BUFFERS, SnapshotLayout
 from ciuic_api.training.spec import Training
+from ciuic_store.snapshots.memory_tier import REPLICAS, MemoryTier
 from ciuic_trainer.checkpoints.state import read_run_metadata
 from ciuic_trainer.data.dataset import Split, TokenFiles, max_sequence_length
+from ciuic_trainer.errors import ConfigurationError
 
 
 def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEnv, available: MemoryBudget) -> Training:

@@ -10,10 +10,10 @@ import statistics
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import Engine
-from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.device import Device
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.model.build import compute_loss_sum
 

@@ -19,7 +19,11 @@ from typing import Any
 import deepspeed
 import torch
 
-from ciuic.engine.adapter import (
+from ciuic.protocol.units import format_bytes
+from ciuic_api.training.deepspeed_config import ZERO, OffloadDevice
+from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS, ActivationCheckpointing
+from ciuic_api.training.spec import Training
+from ciuic_trainer.engine.adapter import (
     Engine,
     TensorFunction,
     gathered_shape,
@@ -28,12 +32,8 @@ from ciuic.engine.adapter import (
     relocate_optimizer_tensors,
     skip_matrix_initialization,
 )
-from ciuic.engine.device import Device
-from ciuic.errors import ConfigurationError
-from ciuic.protocol.units import format_bytes
-from ciuic_api.training.deepspeed_config import ZERO, OffloadDevice
-from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS, ActivationCheckpointing
-from ciuic_api.training.spec import Training
+from ciuic_trainer.engine.device import Device
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.kernels.selection import find_optimizer_problem
 from ciuic_trainer.model.build import (
     build_model,

@@ -17,13 +17,13 @@ import torch
 import torch.distributed
 import torch.utils.deterministic
 
-from ciuic.engine.device import Device, find_vendor
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.training.memory_estimate import MemoryBudget
 from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES, SnapshotSpace
+from ciuic_trainer.engine.device import Device, find_vendor
+from ciuic_trainer.errors import ConfigurationError
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90 minutes."""

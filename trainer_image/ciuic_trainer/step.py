@@ -12,8 +12,6 @@ from dataclasses import dataclass
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import Engine
-from ciuic.engine.device import Device
 from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Training
@@ -21,6 +19,8 @@ from ciuic_trainer.data.batch import Batch, read_micro_batch
 from ciuic_trainer.data.batch_split import BatchSplit
 from ciuic_trainer.data.dataset import TokenSplit
 from ciuic_trainer.data.sampler import SampleOrder
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.device import Device
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.model.build import compute_loss_sum
 from ciuic_trainer.model.moe_balance import ExpertBalance, ExpertLoad

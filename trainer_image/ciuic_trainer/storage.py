@@ -17,7 +17,6 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import (
@@ -32,6 +31,7 @@ from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import FEW_THREADS
 from ciuic_store.redaction import redact
+from ciuic_trainer.errors import ConfigurationError
 
 S3_SCHEME = "s3://"
 RUN_SCHEME = "run://"

@@ -30,14 +30,10 @@ import torch
 import torch.distributed
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.units import format_bytes
-from ciuic.snapshots.async_writer import verify_restored_shard
-from ciuic.snapshots.digest import reduce_digests
-from ciuic.snapshots.snapshot import compute_state_digests
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.memory_estimate import Estimate
@@ -46,7 +42,10 @@ from ciuic_api.training.spec import RankWeightsMode, Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_store.manifest import RunMetadata
+from ciuic_trainer.checkpoints.async_writer import verify_restored_shard
+from ciuic_trainer.checkpoints.digest import reduce_digests
 from ciuic_trainer.checkpoints.manager import CheckpointManager, require_consistent_ranks, update_best_checkpoint
+from ciuic_trainer.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.data.dataset import Split, TokenSplit
@@ -54,6 +53,7 @@ from ciuic_trainer.data.epochs import count_total_steps, crosses_interval, descr
 from ciuic_trainer.data.packing import describe_overlong_records, describe_packing
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.metrics.evaluate import Evaluation, is_better

@@ -4,7 +4,7 @@ import sys
 
 sys.modules["torchao"] = None  # type: ignore[assignment] # This hides it from transformers, which would import it needlessly.
 try:
-    from ciuic.engine import adapter
+    from ciuic_trainer.engine import adapter
 
     from . import trainer
 

@@ -13,7 +13,6 @@ from contextlib import closing
 from functools import cache, partial
 from pathlib import Path
 
-from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierFull, SnapshotNotFoundError
 from ciuic_agent.checkpoints.snapshots import Tiers, list_snapshots
 from ciuic_agent.directories.restore import Downloader
 from ciuic_agent.peers import transfer
@@ -26,6 +25,7 @@ from ciuic_store.backends.transfers import TransferCanceledError, TransferPool
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest, ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ShardReader
+from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierFull, SnapshotNotFoundError
 
 CONCURRENT_BLOCKS = 4
 BUSY_PEER_SECONDS = 20.0

@@ -33,7 +33,6 @@ from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.save_requests import AutomaticSave
 from ciuic.protocol.units import format_bytes
-from ciuic.snapshots.memory_tier import MemoryTierError
 from ciuic_agent.automatic_saves import archives
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, Tiers, list_snapshots
@@ -54,6 +53,7 @@ from ciuic_store.archive import FileChangedError, Part
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.memory_tier import MemoryTierError
 
 logger = logging.getLogger(__name__)
 

@@ -19,11 +19,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from ciuic.protocol.units import format_bytes
-from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierFull
 from ciuic_agent.automatic_saves.space import BUFFERS, Gauge, Medium, count_needed_bytes, explain_obstacle
 from ciuic_agent.checkpoints.snapshots import Tiers
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
+from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierFull
 
 logger = logging.getLogger(__name__)
 

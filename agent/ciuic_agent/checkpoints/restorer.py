@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 
-from ciuic.snapshots.memory_tier import MemoryTierError, ShardCorrupt
 from ciuic_agent.checkpoints.source import InsufficientMemoryError, RestoreDelayedError, RestoreRefusedError
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.runtime.tasks import spawn
@@ -16,6 +15,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.snapshots.memory_tier import MemoryTierError, ShardCorrupt
 
 logger = logging.getLogger(__name__)
 

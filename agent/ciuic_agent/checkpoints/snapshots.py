@@ -1,7 +1,7 @@
 """The checkpoint source for snapshots, which each rank writes to its own buffers in the memory tier.
 
 A rank's snapshot is one shard. Its header says whether it is meant for the store and whether it has been uploaded, so the
-source needs no state or thread of its own. `ciuic.snapshots.memory_tier` explains how ranks and readers share the buffers.
+source needs no state or thread of its own. `ciuic_store.snapshots.memory_tier` explains how ranks and readers share the buffers.
 """
 
 import errno
@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple, Protocol
 
-from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierFull, ShardCorrupt, SnapshotHeader, SnapshotNotFoundError
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
     InsufficientMemoryError,
@@ -29,6 +28,13 @@ from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ShardStream
+from ciuic_store.snapshots.memory_tier import (
+    MemoryTier,
+    MemoryTierFull,
+    ShardCorrupt,
+    SnapshotHeader,
+    SnapshotNotFoundError,
+)
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,6 @@ from contextlib import closing
 
 import msgspec
 
-from ciuic.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
 from ciuic_agent.checkpoints import snapshots
 from ciuic_agent.peers.transfer import AUTH_SCHEME, read_shard
 from ciuic_agent.threads import run_concurrently, run_in_thread
@@ -29,6 +28,7 @@ from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
 
 logger = logging.getLogger(__name__)
 

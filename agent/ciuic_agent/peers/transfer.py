@@ -15,7 +15,6 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any, Protocol
 
-from ciuic.snapshots.memory_tier import MemoryTier, SnapshotNotFoundError
 from ciuic_agent.checkpoints.snapshots import PeerShard
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
@@ -23,6 +22,7 @@ from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.shards import ShardStream
+from ciuic_store.snapshots.memory_tier import MemoryTier, SnapshotNotFoundError
 
 PATH = "/v1/peer"
 AUTH_SCHEME = "Bearer"

@@ -23,7 +23,6 @@ from ciuic.ipc.checkpoint_directory import RESUME_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
-from ciuic.snapshots.memory_tier import BUFFERS, REPLICAS, MemoryTier, delete_tiers
 from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
@@ -34,6 +33,7 @@ from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
+from ciuic_store.snapshots.memory_tier import BUFFERS, REPLICAS, MemoryTier, delete_tiers
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 
 import pytest
 
-from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
@@ -30,6 +29,7 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord, merge_attempts
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support.builders import agent_config
 from tests.support.processes.agents import attempt_link, quiesce_directive
 from tests.support.processes.runs import owner

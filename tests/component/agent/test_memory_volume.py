@@ -12,9 +12,15 @@ from typing import Any
 import psutil
 import pytest
 
-from ciuic.snapshots.memory_tier import GROWTH_BYTES, HEADER_BYTES, MemoryTier, MemoryTierFull, SnapshotNotFoundError
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.memory_tier import (
+    GROWTH_BYTES,
+    HEADER_BYTES,
+    MemoryTier,
+    MemoryTierFull,
+    SnapshotNotFoundError,
+)
 from tests.support.processes.volumes import small_volume
 
 SHARD_BYTES = 1024**2

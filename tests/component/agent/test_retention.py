@@ -5,12 +5,12 @@ import itertools
 import msgspec
 import pytest
 
-from ciuic.snapshots.shard_format import ShardIdentity, build_layout
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import BEST, select_checkpoint
+from ciuic_store.snapshots.shard_format import ShardIdentity, build_layout
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import (
     FIRST,

@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 import pytest
 
-from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import PART_BYTES, ObjectNotFoundError
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, file, new_run, put, put_data, read, save
 from tests.support.processes.s3_server import S3Server
 from tests.support.shards import GATE_UP, SHAPES, shard

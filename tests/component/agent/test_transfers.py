@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from ciuic.snapshots.memory_tier import MemoryTier, ShardCorrupt
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
@@ -19,6 +18,7 @@ from ciuic_store.backends.transfers import MemoryReader, RangeReader, TransferCa
 from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
+from ciuic_store.snapshots.memory_tier import MemoryTier, ShardCorrupt
 from tests.component.agent.test_uploader import (
     CHECKPOINT,
     DATA,

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import CheckpointSource, UploadContext
@@ -32,6 +31,7 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import save

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support import corpus, simulated_gpus
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.ranks import single_rank_env
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.suite("frameworks")
 
 TRAINER = """
 import runpy
-from ciuic.snapshots.async_writer import MappedBuffers
+from ciuic_trainer.checkpoints.async_writer import MappedBuffers
 
 def payload(self, reservation, original=MappedBuffers.payload):
     area = original(self, reservation)

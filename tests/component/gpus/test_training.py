@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support import corpus, simulated_gpus
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.ranks import single_rank_env

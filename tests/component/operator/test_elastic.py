@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.operator.test_handoff import get_committed_step
 from tests.component.operator.test_training_rules import applied

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier
+from ciuic_store.snapshots.memory_tier import HEADER_BYTES, MemoryTier
 from tests.support.processes.agents import build_fake_trainer_environ
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob

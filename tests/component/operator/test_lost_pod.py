@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ciuic.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.component.operator.test_long_training import RANK, newest

@@ -5,8 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import messages
-from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic.snapshots.shard_format import parse_shard
 from ciuic_agent.ranks.reporting import decode_rank_message
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.lineage import Attempt, CheckpointId
@@ -14,6 +12,8 @@ from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.ranks import Job
 
 FULL_STEPS = 40

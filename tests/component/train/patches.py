@@ -17,7 +17,7 @@ def with_fp16(*patches: Any) -> None:
 
 def with_fp8(*patches: Any) -> None:
     """Report FP8 support on a CPU, remove the minimum layer size and apply further patches."""
-    device: Any = importlib.import_module("ciuic.engine.device")
+    device: Any = importlib.import_module("ciuic_trainer.engine.device")
     device.Device.has_fp8 = property(lambda _: True)
     layers: Any = importlib.import_module("ciuic_trainer.model.precision")
     layers.SMALL_INPUT = layers.SMALL_OUTPUT = 0
@@ -61,7 +61,7 @@ def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> Non
 
     kernels: Any = importlib.import_module("torch.nn.attention.varlen")
     kernels.varlen_attn = varlen_attn
-    device: Any = importlib.import_module("ciuic.engine.device")
+    device: Any = importlib.import_module("ciuic_trainer.engine.device")
     device.Device.has_varlen_attention = property(lambda _: True)
     for patch in patches:
         patch()

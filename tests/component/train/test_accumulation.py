@@ -173,7 +173,7 @@ def use_fake_gpus(driver: Path, environment: dict[str, str]) -> None:
     os.environ.update(environment)
     pynvml: Any = importlib.import_module("pynvml")
     pynvml.nvmlLib = ctypes.CDLL(str(driver / "libnvidia-ml.so.1"))
-    device: Any = importlib.import_module("ciuic.engine.device")
+    device: Any = importlib.import_module("ciuic_trainer.engine.device")
     device.Device.get_nvml_uuid = lambda _self: f"GPU-{os.environ['RANK']}"
     trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     trainer.LoadMonitor = partial(trainer.LoadMonitor, poll_seconds=0.005)

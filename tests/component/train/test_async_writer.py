@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from ciuic.ipc.messages import Sender
-from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier
-from ciuic.snapshots.shard_format import parse_shard
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.memory_tier import HEADER_BYTES, MemoryTier
+from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.agents import start_directive
 from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
 
@@ -32,8 +32,8 @@ class Rank:
         import torch
         import torch.distributed
 
-        from ciuic.snapshots.async_writer import SnapshotWriter
-        from ciuic.snapshots.snapshot import Snapshot
+        from ciuic_trainer.checkpoints.async_writer import SnapshotWriter
+        from ciuic_trainer.checkpoints.snapshot import Snapshot
 
         torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
         env = single_rank_env(directory)
@@ -93,7 +93,7 @@ def test_training_continues_during_the_checksum(context: ForkServerContext, tmp_
 
 
 def train_while_buffers_are_mapped(directory: Path) -> None:
-    from ciuic.snapshots.async_writer import MappedBuffers
+    from ciuic_trainer.checkpoints.async_writer import MappedBuffers
 
     trained = threading.Event()
     MappedBuffers._populate = lambda *_: trained.wait(STALL_TIMEOUT_SECONDS)  # type: ignore[method-assign, assignment]
@@ -118,7 +118,7 @@ def restart_and_count_checksums(directory: Path) -> int:
     """Do everything that the agent and the rank do to restore a local snapshot, and return the number of checksums."""
     import torch
 
-    from ciuic.snapshots.async_writer import SnapshotWriter
+    from ciuic_trainer.checkpoints.async_writer import SnapshotWriter
 
     Rank(directory).step(1, final=True)
     checkpoint, checksums = CheckpointId(1, 1), []

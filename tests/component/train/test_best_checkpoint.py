@@ -34,7 +34,7 @@ def test_best_checkpoint_must_be_evaluated_at_its_own_step(context: ForkServerCo
 def imitate_run(best_steps: set[int], busy_steps: set[int]) -> None:
     """Let the evaluation loss improve only at `best_steps`, and an earlier upload be in progress only at `busy_steps`."""
     from ciuic import progress
-    from ciuic.snapshots.memory_tier import MemoryTier
+    from ciuic_store.snapshots.memory_tier import MemoryTier
     from ciuic_trainer.checkpoints import manager
     from ciuic_trainer.metrics.evaluate import Evaluation
 
@@ -125,6 +125,6 @@ def test_full_evaluation_of_a_validation_file_and_intervals_in_epochs(
 
 
 def _finish_uploads_at_once() -> None:
-    from ciuic.snapshots.memory_tier import MemoryTier
+    from ciuic_store.snapshots.memory_tier import MemoryTier
 
     pytest.MonkeyPatch().setattr(MemoryTier, "upload_pending", lambda _: False)

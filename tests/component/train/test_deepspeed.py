@@ -269,7 +269,7 @@ def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
     from deepspeed.runtime.precision_config import DeepSpeedFP16Config
 
-    from ciuic.engine.device import Device
+    from ciuic_trainer.engine.device import Device
     from ciuic_trainer.engine_builder import build_deepspeed_config
 
     fields = Training.model_validate(
@@ -303,7 +303,7 @@ def scales_after_a_change() -> list[float]:
     import torch
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
 
-    from ciuic.engine.adapter import get_scaler_state, set_scaler_state
+    from ciuic_trainer.engine.adapter import get_scaler_state, set_scaler_state
 
     def scalers(power: int) -> list[Any]:
         config = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}

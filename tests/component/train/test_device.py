@@ -67,7 +67,7 @@ def choose_for_device(kind: str, capability: tuple[int, int], precision: str) ->
     """Return the precision and warnings for a fake device."""
     import torch
 
-    from ciuic.engine.device import Device
+    from ciuic_trainer.engine.device import Device
     from ciuic_trainer.model.precision import choose_precision
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
@@ -123,7 +123,7 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     """Request fp16 on a CPU without it. Return the precision, whether loss scaling is enabled, and the warnings."""
     import torch
 
-    from ciuic.engine.device import Device
+    from ciuic_trainer.engine.device import Device
     from ciuic_trainer.engine_builder import build_deepspeed_config
     from ciuic_trainer.model.precision import choose_precision
 

@@ -20,7 +20,7 @@ def get_epoch_rng_state(epoch: int, rank: int) -> bytes:
     """Return PyTorch's RNG state at the start of an epoch."""
     import torch
 
-    from ciuic.engine.device import Device
+    from ciuic_trainer.engine.device import Device
     from ciuic_trainer.rank_setup import seed_everything
 
     seed_everything(Device(torch.device("cpu"), torch.cpu, "gloo"), SEED, epoch, rank)

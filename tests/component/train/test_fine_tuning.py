@@ -184,7 +184,7 @@ def open_data(
 
     import torch.distributed
 
-    from ciuic.errors import ConfigurationError
+    from ciuic_trainer.errors import ConfigurationError
     from ciuic_trainer.preparation.job_data import JobData
 
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]

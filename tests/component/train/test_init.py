@@ -31,7 +31,7 @@ def inject_init_faults() -> None:
     def initialize_and_corrupt(model: Any, seed: int, *, fresh: bool) -> None:
         import torch.distributed
 
-        from ciuic.errors import TrainerError
+        from ciuic_trainer.errors import TrainerError
 
         for name, corrupt, _ in FAULTS:
             initialize(model, seed, fresh=fresh)

@@ -241,7 +241,7 @@ def plan(cases: list[dict[str, Any]]) -> list[int | str]:
     """Return the number of trained parameters in the Tiny model, or the error, for each set of training fields."""
     from transformers import AutoModelForCausalLM
 
-    from ciuic.errors import ConfigurationError
+    from ciuic_trainer.errors import ConfigurationError
     from ciuic_trainer.model.build import build_transformers_config
     from ciuic_trainer.model.trainable import plan_trainable_parameters
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
+from ciuic_trainer.engine.device import Device
 from ciuic_trainer.metrics.mfu import UsageMeter, tokens_per_second_at_peak
 from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.processes.ranks import job
@@ -34,7 +34,7 @@ def test_mfu_is_omitted_if_flops_are_unknown() -> None:
 
 def print_cache_releases() -> None:
     """Print a line whenever the cache is emptied, using a fake CUDA module because a CPU has no cache."""
-    device: Any = importlib.import_module("ciuic.engine.device")
+    device: Any = importlib.import_module("ciuic_trainer.engine.device")
     original = device.Device.empty_cache
 
     def empty_cache(_: Any) -> None:

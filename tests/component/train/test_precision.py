@@ -131,7 +131,7 @@ def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path
 def compiled_fp8() -> None:
     """Enable FP8 compilation, and print a FRAMES line with torch.compile's counters after training."""
     with_fp8()
-    device: Any = importlib.import_module("ciuic.engine.device")
+    device: Any = importlib.import_module("ciuic_trainer.engine.device")
     device.Device.benefits_from_compile = property(lambda _: True)
     trainer: Any = importlib.import_module("ciuic_trainer.trainer")
     train = trainer.train

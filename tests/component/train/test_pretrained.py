@@ -14,11 +14,11 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands import export
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export import writer
 from ciuic_trainer.export.source_tensors import quantize_fp4
 from ciuic_trainer.model.build import build_transformers_config

@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 from botocore.stub import Stubber
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV
 from ciuic_store.backends.base import StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.s3 import S3Store
@@ -26,6 +25,7 @@ from ciuic_trainer.data import cache
 from ciuic_trainer.data.cache import CacheFullError, CorruptShardError, RemoteShard, ShardCache
 from ciuic_trainer.data.dataset import DTYPE, FORMAT, Manifest, Shard, Split
 from ciuic_trainer.data.sources import RemoteFiles
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
 from tests.support.processes.s3_server import SECRET_KEY, S3Server
 from tests.support.processes.volumes import small_volume

@@ -54,7 +54,7 @@ def require_same_weights(file: Path) -> None:
     def compare(engine: Any) -> None:
         import torch
 
-        from ciuic.engine.adapter import local_partition, partition_range
+        from ciuic_trainer.engine.adapter import local_partition, partition_range
 
         expected = torch.load(file)
         for name, parameter in engine.module.named_parameters():

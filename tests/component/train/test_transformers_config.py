@@ -12,8 +12,8 @@ from transformers.models.auto.configuration_auto import model_type_to_module_nam
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model, Preset
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.build import build_transformers_config
 from tests.component.train.jobs import LIKE_V2_LITE
 

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import fork_points
-from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from ciuic.system.procfs import list_ancestors, list_descendants
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Restore
+from ciuic_store.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from tests.support import FAKE_TRAINER, WORKLOADS
 from tests.support.plugins.time_scale import add_time_scale
 from tests.support.processes import launcher

@@ -21,10 +21,10 @@ from typing import Any
 from ciuic.ipc import progress
 from ciuic.ipc.progress import Progress, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.s3_server import S3Server

@@ -14,8 +14,8 @@ from ciuic.ipc.messages import CheckpointWritten, Sender
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import STOPPED_EXIT_CODE, CheckpointId
-from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic.snapshots.shard_format import ShardIdentity, build_layout, parse_shard
+from ciuic_store.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.shard_format import ShardIdentity, build_layout, parse_shard
 
 STEP_SECONDS = 0.05
 SHARD_BYTES = 4096

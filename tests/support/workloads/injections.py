@@ -106,7 +106,7 @@ def poison_before_saving() -> None:
 def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
     """Kill one rank just before it writes the snapshot of `step`. Scaling the gradients gives each attempt a distinct state."""
     writer, stepper = (
-        importlib.import_module("ciuic.snapshots.async_writer").SnapshotWriter,
+        importlib.import_module("ciuic_trainer.checkpoints.async_writer").SnapshotWriter,
         importlib.import_module("ciuic_trainer.step").Stepper,
     )
     write, run_step = writer.write, stepper.run_step

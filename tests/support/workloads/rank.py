@@ -129,7 +129,7 @@ def train(control: str, size_bytes: str = "65536") -> None:
     from ciuic.ipc.progress import Phase, ProgressWriter
     from ciuic.ipc.rank_env import RankEnv
     from ciuic.protocol.records import CheckpointId, RestoreFailure
-    from ciuic.snapshots.memory_tier import MemoryTier, ShardCorrupt
+    from ciuic_store.snapshots.memory_tier import MemoryTier, ShardCorrupt
 
     stop_signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stop_signals.append(number))
@@ -232,8 +232,8 @@ def log(text: str) -> None:
 def log_and_wait(trigger: str) -> None:
     """Write a checkpoint that cannot be committed, then log a last line and fail when the trigger appears."""
     from ciuic.ipc.rank_env import RankEnv
-    from ciuic.snapshots.memory_tier import MemoryTier
     from ciuic_api.wire.lineage import CheckpointId
+    from ciuic_store.snapshots.memory_tier import MemoryTier
 
     env = RankEnv.from_environ(os.environ)
     env.log_dir.mkdir(parents=True)

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
-from ciuic.snapshots.memory_tier import MemoryTierFull
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import archives, space
@@ -16,6 +15,7 @@ from ciuic_api.wire.messages import Directive, Finding, Holder, Restore, Retenti
 from ciuic_store.archive import Part
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.retention import find_expired
+from ciuic_store.snapshots.memory_tier import MemoryTierFull
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import write_file
 

@@ -11,11 +11,11 @@ from ciuic.ipc import rank_env
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId
-from ciuic.snapshots.memory_tier import MemoryTier
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.agent_config import STORE_KEYS, STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.messages import Directive
+from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support.builders import agent_config
 
 SHARD = b"shard" * 2**16
@@ -141,7 +141,7 @@ def test_resize_frees_old_snapshots_and_survives_a_container_restart(tmp_path: P
         tier.prepare(8, 2)
     launcher.resize(2)
     assert not any(
-        tier.has_buffers() for tier in (*launcher.get_tiers(2).values(), *launcher.get_replica_tiers(1).values())
+        tier.list_buffer_files() for tier in (*launcher.get_tiers(2).values(), *launcher.get_replica_tiers(1).values())
     )
     assert list(tmp_path.rglob("buffer-*")), "freeing them would block the event loop"
     launcher.free_dropped_tiers()

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.snapshots import checksum, memory_tier
-from ciuic.snapshots.memory_tier import HEADER_BYTES, MemoryTier, ShardCorrupt
-from ciuic.snapshots.resharding import Copy, plan_copies
 from ciuic_agent.checkpoints.snapshots import PeerShard, SnapshotSource
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Restore, Tier
 from ciuic_store.shards import ShardStream
+from ciuic_store.snapshots import checksum, memory_tier
+from ciuic_store.snapshots.memory_tier import HEADER_BYTES, MemoryTier, ShardCorrupt
+from ciuic_store.snapshots.resharding import Copy, plan_copies
 
 DATA = memoryview(random.Random(0).randbytes(1000))
 OLDER, NEWER = CheckpointId(1, 1), CheckpointId(2, 1)

@@ -6,12 +6,12 @@ import zlib
 import msgspec
 import pytest
 
-from ciuic.snapshots.shard_format import parse_shard
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Owner
 from ciuic_store.manifest import DamagedCheckpointError, RunMetadata, convert_strictly, read_manifest
+from ciuic_store.snapshots.shard_format import parse_shard
 from ciuic_trainer.data.dataset import read_manifest as read_data_manifest
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from tokenizers import Tokenizer
 
-from ciuic.errors import ConfigurationError
 from ciuic.ipc import progress
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.commands.tokenize import Options, tokenize
@@ -30,6 +29,7 @@ from ciuic_trainer.data.dataset import (
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import WINDOW_SHARDS, build_sample_order
 from ciuic_trainer.data.sources import LocalFiles
+from ciuic_trainer.errors import ConfigurationError
 
 LENGTH = 16
 WINDOW = WINDOW_SHARDS

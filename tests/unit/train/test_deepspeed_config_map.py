@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.deepspeed_config import Precision
 from ciuic_api.training.spec import Training
 from ciuic_trainer.__main__ import read_training
+from ciuic_trainer.errors import ConfigurationError
 from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 
 ENV: Any = SimpleNamespace(world_size=2, full_world_size=2, elastic_world_sizes=None)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import Source
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.preparation.hub_datasets import download_dataset
 from ciuic_trainer.pretrained import hub
 from tests.support.fakes.hub import Mirror, serve_mirror

@@ -5,9 +5,9 @@ import itertools
 import numpy as np
 import pytest
 
-from ciuic.snapshots.resharding import PARTITIONED, build_header, plan_reshard
-from ciuic.snapshots.shard_format import Shard, ShardHeader, ShardIdentity, parse_header, parse_shard
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.resharding import PARTITIONED, build_header, plan_reshard
+from ciuic_store.snapshots.shard_format import Shard, ShardHeader, ShardIdentity, parse_header, parse_shard
 from tests.support.shards import BIAS, PADDING, shard
 
 CHECKPOINT = CheckpointId(60, 1)

@@ -13,7 +13,6 @@ import pytest
 from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer, models, processors
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import Columns
 from ciuic_trainer.commands.tokenize import Options, main, tokenize
 from ciuic_trainer.data.dataset import (
@@ -26,6 +25,7 @@ from ciuic_trainer.data.dataset import (
     Split,
     read_manifest,
 )
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.preparation import builder, readers
 from ciuic_trainer.preparation.builder import read_examples
 from ciuic_trainer.preparation.conversation import Conversation

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from tensorboardX.crc32c import crc32c
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import TrackerKind
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.metrics import rotating_file
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.metrics.rotating_file import RotatingFile

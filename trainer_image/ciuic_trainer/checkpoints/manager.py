@@ -13,18 +13,18 @@ import msgspec
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import Engine
-from ciuic.engine.device import Device
-from ciuic.errors import DivergedError, RankMismatchError, RestoreError
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.snapshots.async_writer import SnapshotWriter
-from ciuic.snapshots.snapshot import get_persistent_buffers, is_state_finite
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import RunMetadata
+from ciuic_trainer.checkpoints.async_writer import SnapshotWriter
+from ciuic_trainer.checkpoints.snapshot import get_persistent_buffers, is_state_finite
 from ciuic_trainer.checkpoints.state import TrainState, restore_snapshot, take_snapshot
 from ciuic_trainer.checkpoints.stored import open_best_shard
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.device import Device
+from ciuic_trainer.errors import DivergedError, RankMismatchError, RestoreError
 from ciuic_trainer.metrics.evaluate import is_better
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import build_rollback

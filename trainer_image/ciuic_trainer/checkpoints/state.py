@@ -4,18 +4,18 @@ from typing import Literal
 
 import msgspec
 
-from ciuic.engine.adapter import Engine
-from ciuic.engine.device import Device
-from ciuic.errors import RestoreError
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.snapshots.memory_tier import MemoryTier
-from ciuic.snapshots.shard_format import Shard, parse_shard
-from ciuic.snapshots.snapshot import Snapshot, capture_engine, restore_engine
 from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import RunMetadata, Stored, convert_strictly
+from ciuic_store.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.shard_format import Shard, parse_shard
+from ciuic_trainer.checkpoints.snapshot import Snapshot, capture_engine, restore_engine
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import ORDER_VERSION
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.device import Device
+from ciuic_trainer.errors import RestoreError
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState
 from ciuic_trainer.optim.guards import GuardState
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState

@@ -10,14 +10,14 @@ from typing import IO
 import torch.distributed
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.snapshots.shard_format import Shard, parse_shard
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import BEST, select_checkpoint
+from ciuic_store.snapshots.shard_format import Shard, parse_shard
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import RUN_SCHEME, open_remote_folder
 
 FIELD = "training.export.checkpoint"

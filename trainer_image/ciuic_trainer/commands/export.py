@@ -20,9 +20,6 @@ import msgspec
 import torch
 from tqdm import tqdm
 
-from ciuic.errors import ConfigurationError
-from ciuic.snapshots.resharding import BUFFER_PREFIX, iter_partitions
-from ciuic.snapshots.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.training.spec import Lora
@@ -38,8 +35,11 @@ from ciuic_store.run_options import (
     stage_export,
 )
 from ciuic_store.selection import hold_checkpoint
+from ciuic_store.snapshots.resharding import BUFFER_PREFIX, iter_partitions
+from ciuic_store.snapshots.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.adapters import merge_adapters, write_adapters
 from ciuic_trainer.export.description import Description, describe_model
 from ciuic_trainer.export.source_tensors import STORED_DTYPES, Weight

@@ -19,10 +19,10 @@ from pathlib import Path
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from tqdm import tqdm
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
 from ciuic_trainer.data.sources import LocalFiles
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.preparation.builder import BuildOptions, Invalid, build_dataset, read_examples, write_manifest
 from ciuic_trainer.preparation.encoder import END_TOKEN, Encoder
 from ciuic_trainer.preparation.examples import Text

@@ -7,9 +7,9 @@ a step uses or their order.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.memory_estimate import split_samples
 from ciuic_api.training.spec import Training
+from ciuic_trainer.errors import ConfigurationError
 
 
 def compute_rank_batch_sizes(training: Training, world_size: int, speeds: Sequence[int] | None) -> tuple[int, ...]:

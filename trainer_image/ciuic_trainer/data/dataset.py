@@ -18,9 +18,9 @@ import numpy as np
 import numpy.typing as npt
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import Phase
 from ciuic_api.training.spec import OverlongRecords
+from ciuic_trainer.errors import ConfigurationError
 
 from .packing import RECORD_DTYPE, PackedShard, pack_shard
 from .sampler import SampleOrder

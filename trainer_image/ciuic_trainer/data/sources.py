@@ -11,11 +11,11 @@ from typing import BinaryIO
 
 import numpy as np
 
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import Model
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_store.backends.base import PART_BYTES, StoreError
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import S3_SCHEME, RemoteFolder, open_remote_folder
 
 from .cache import RESERVATION_SECONDS, RemoteShard, ShardCache

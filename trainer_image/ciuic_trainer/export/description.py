@@ -15,10 +15,10 @@ from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import ExportDtype
 from ciuic_trainer.data.dataset import TOKENIZER, TOKENIZER_CONFIG, TOKENIZER_FILES
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.build import build_transformers_config, model_class
 from ciuic_trainer.model.hf_names import FileTensor, Shape, map_file_tensors, map_source_tensors
 from ciuic_trainer.model.pretrained_config import (

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.pretrained import FP4_BLOCK, FP4_MAGNITUDES, list_scale_names, unpack_fp4
 from ciuic_trainer.model.weight_files import FIELD, WeightFiles, read_headers

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn.functional import nll_loss
 
-from ciuic.engine.adapter import Engine, TensorFunction
+from ciuic_trainer.engine.adapter import Engine, TensorFunction
 
 from .checks import UnavailableError, require_close
 

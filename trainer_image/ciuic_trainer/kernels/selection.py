@@ -5,12 +5,12 @@ from typing import NamedTuple
 
 import torch
 
-from ciuic.engine.adapter import Engine
-from ciuic.engine.device import Device
 from ciuic.protocol.units import format_bytes
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.deepspeed_config import OffloadDevice
 from ciuic_api.training.spec import Training
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.device import Device
 from ciuic_trainer.kernels.checks import UnavailableError, describe_failure, require_close
 from ciuic_trainer.kernels.chunked_loss import enable_chunked_loss
 from ciuic_trainer.kernels.varlen_attention import enable_varlen_attention

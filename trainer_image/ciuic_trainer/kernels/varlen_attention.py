@@ -11,8 +11,8 @@ import torch
 from torch.nn.functional import pad, scaled_dot_product_attention
 from transformers import AttentionInterface
 
-from ciuic.engine.adapter import Engine
 from ciuic_trainer.data.batch import Documents
+from ciuic_trainer.engine.adapter import Engine
 
 from .checks import UnavailableError, describe_failure, require_close
 

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ciuic.engine.adapter import EXPERT_SLICES_ATTRIBUTE, Engine
-from ciuic.engine.device import Device
+from ciuic_trainer.engine.adapter import EXPERT_SLICES_ATTRIBUTE, Engine
+from ciuic_trainer.engine.device import Device
 
 WINDOW_STEPS = 16
 """The reported compute time is the median over this many steps, which filters out outliers."""

@@ -7,14 +7,14 @@ import torch
 import torch.distributed
 
 from ciuic import progress
-from ciuic.engine.adapter import Engine
-from ciuic.engine.device import Device
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_trainer.data.batch import read_micro_batch
 from ciuic_trainer.data.batch_split import BatchSplit
 from ciuic_trainer.data.dataset import TokenSplit
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import build_sample_order
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.device import Device
 from ciuic_trainer.model.build import compute_loss_sum
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import torch
 
-from ciuic.engine.device import Device
 from ciuic_api.training.spec import Training
+from ciuic_trainer.engine.device import Device
 
 STATM_PATH = Path("/proc/self/statm")
 PEAK_FLOPS = {

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 from torch.profiler import profile
 
 from ciuic import progress
-from ciuic.engine.device import Device
 from ciuic.ipc.messages import ProfileWritten, Sender
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Profile
+from ciuic_trainer.engine.device import Device
 
 from .log import Log
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
-from ciuic.errors import ConfigurationError
 from ciuic.hook import trackers as stable_runs
 from ciuic_api.training.spec import TrackerKind
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.metrics.rotating_file import RotatingFile
 
 VERSION = "brain.Event:2"

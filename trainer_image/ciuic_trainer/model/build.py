@@ -15,10 +15,10 @@ from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Preset, ScoringFunc
 from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy
 from ciuic_trainer.kernels.varlen_attention import uses_varlen_attention
 

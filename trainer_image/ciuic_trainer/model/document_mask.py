@@ -14,10 +14,10 @@ import torch.distributed
 from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
-from ciuic.engine.adapter import Engine
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import Model
 from ciuic_trainer.data.batch import compute_position_ids
+from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.errors import ConfigurationError
 
 from .parts import find_compressed_attention
 

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import EXPERT_SLICES_ATTRIBUTE, ExpertGroups, gathered_shape
-from ciuic.errors import ConfigurationError
+from ciuic_trainer.engine.adapter import EXPERT_SLICES_ATTRIBUTE, ExpertGroups, gathered_shape
+from ciuic_trainer.errors import ConfigurationError
 
 from .parts import find_experts
 

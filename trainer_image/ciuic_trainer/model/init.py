@@ -12,8 +12,8 @@ from typing import Any
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import full_shape, gathered_shape, local_partition, partition_range
-from ciuic.errors import TrainerError
+from ciuic_trainer.engine.adapter import full_shape, gathered_shape, local_partition, partition_range
+from ciuic_trainer.errors import TrainerError
 
 STANDARD_DEVIATION = 0.02
 """The standard deviation of initial weight matrices if the model's configuration has no initializer_range."""

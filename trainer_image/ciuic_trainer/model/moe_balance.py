@@ -14,9 +14,9 @@ import torch
 import torch.distributed
 from torch.nn.functional import normalize
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import DEFAULT_BIAS_UPDATE_RATE, MODEL_TYPES, Model
 from ciuic_api.training.spec import Training
+from ciuic_trainer.errors import ConfigurationError
 
 from .parts import find_moe_layers, has_bias, list_parameters_without_gradient
 

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.functional import linear as multiply
 
-from ciuic.engine.device import Device
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.deepspeed_config import Precision
 from ciuic_api.training.spec import LinearPrecision, Training
+from ciuic_trainer.engine.device import Device
+from ciuic_trainer.errors import ConfigurationError
 
 from .parts import PLAIN_LINEAR_CLASSES, find_decoder_linear_layers
 

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ciuic.engine.adapter import full_shape, local_partition, partition_range
-from ciuic.errors import ConfigurationError
+from ciuic_trainer.engine.adapter import full_shape, local_partition, partition_range
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import ObjectRange
 
 from .hf_names import FileTensor, Shape, map_source_tensors

@@ -17,9 +17,9 @@ from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, Model
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.weight_files import CONFIG, FIELD
 
 ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")

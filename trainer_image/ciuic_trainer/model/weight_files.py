@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from ciuic.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
 
 FIELD = "training.model.pretrained"

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed
 
-from ciuic.engine.adapter import Engine, local_partition
+from ciuic_trainer.engine.adapter import Engine, local_partition
 
 _NONE = 2**31 - 1
 

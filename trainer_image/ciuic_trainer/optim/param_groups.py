@@ -8,9 +8,9 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from ciuic.engine.adapter import Engine, gathered_shape
 from ciuic_api.training.learning_rate import LayerGroup, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
+from ciuic_trainer.engine.adapter import Engine, gathered_shape
 
 _LAYER = re.compile(r"\.(\d+)\.")
 """The first number in a parameter's name is its layer index."""

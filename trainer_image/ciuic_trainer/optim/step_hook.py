@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import torch
 
-from ciuic.engine.adapter import Engine
+from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.optim.nonfinite import find_nonfinite_gradient
 
 from .guards import StepHealth

@@ -13,7 +13,6 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from ciuic.errors import ConfigurationError
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import (
@@ -29,6 +28,7 @@ from ciuic_trainer.data.dataset import (
     Tokens,
 )
 from ciuic_trainer.data.packing import RECORD_DTYPE
+from ciuic_trainer.errors import ConfigurationError
 
 from .conversation import InvalidRecordError
 from .encoder import Encoder

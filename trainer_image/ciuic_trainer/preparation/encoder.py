@@ -9,7 +9,6 @@ from typing import Any, Self
 import numpy as np
 from tokenizers import Tokenizer
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.data.dataset import (
     CHAT_TEMPLATE,
@@ -20,6 +19,7 @@ from ciuic_trainer.data.dataset import (
     TOKENIZER_FILES,
     Tokens,
 )
+from ciuic_trainer.errors import ConfigurationError
 
 from .chat_template import ChatTemplate, Mask, count_common_prefix, require_unicode
 from .conversation import Conversation, InvalidRecordError, parse_conversation

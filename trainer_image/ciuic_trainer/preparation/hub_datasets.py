@@ -10,8 +10,8 @@ import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.spec import Source
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.pretrained import hub
 
 from .raw_files import DATA_SUFFIXES, RawFile, find_local_files, split_suffixes

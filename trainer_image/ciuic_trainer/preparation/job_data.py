@@ -21,12 +21,12 @@ import torch.distributed
 from tokenizers import Tokenizer
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import RAW_DATA_FIELDS, OnInvalid, Source, Training
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
 from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.pretrained.source import open_tokenizer
 from ciuic_trainer.storage import RUN_SCHEME, S3_SCHEME, RemoteFolder, open_folder, open_remote_folder
 

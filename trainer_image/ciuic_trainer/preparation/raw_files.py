@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple
 
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import S3_SCHEME, ObjectRange, RemoteFolder, open_remote_folder
 
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}

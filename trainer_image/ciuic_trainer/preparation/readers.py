@@ -17,8 +17,8 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 import pyarrow
 
-from ciuic.errors import ConfigurationError
 from ciuic_trainer.data.dataset import Tokens
+from ciuic_trainer.errors import ConfigurationError
 
 from .conversation import InvalidRecordError
 from .raw_files import JSON_SUFFIXES, TABLE_SUFFIXES, TEXT_SUFFIX, RawFile, split_suffixes

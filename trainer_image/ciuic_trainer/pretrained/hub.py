@@ -15,9 +15,9 @@ from huggingface_hub import HfApi, constants, snapshot_download
 from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError, RevisionNotFoundError
 from tqdm import tqdm
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.weight_files import FIELD
 
 from . import modelscope

@@ -4,7 +4,7 @@ import hashlib
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from ciuic.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.weight_files import CONFIG, FIELD
 from ciuic_trainer.storage import Folder
 

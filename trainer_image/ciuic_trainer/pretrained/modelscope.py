@@ -12,9 +12,9 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from ciuic.errors import ConfigurationError
 from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
+from ciuic_trainer.errors import ConfigurationError
 
 DEFAULT_BRANCH = "master"
 _COMMIT = re.compile(r"[0-9a-f]{40}")

@@ -12,8 +12,8 @@ import torch
 import torch.distributed
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.weight_files import (
     BATCH_BYTES,
     FIELD,

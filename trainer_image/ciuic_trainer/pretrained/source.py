@@ -14,10 +14,10 @@ import torch.distributed
 from transformers import AutoModelForCausalLM
 
 from ciuic import progress
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.parts import find_experts
 from ciuic_trainer.model.pretrained import BlockSize
 from ciuic_trainer.model.pretrained_config import load_pretrained_config, read_stored_config

@@ -24,7 +24,7 @@ def compute_crc32(data: memoryview) -> int:
     if len(chunks) < 2:
         return zlib.crc32(data)
     with ThreadPoolExecutor(min(MAX_THREADS, count_usable_cpus()), "checksum") as threads:
-        return combine_crc32s(zip(threads.map(zlib.crc32, chunks), map(len, chunks)))
+        return combine_crc32s(zip(threads.map(zlib.crc32, chunks), map(len, chunks), strict=True))
 
 
 def combine_crc32s(blocks: Iterable[tuple[int, int]]) -> int:

@@ -19,7 +19,7 @@ import torch.distributed
 from torch.distributed import ProcessGroup
 from torch.nn import Parameter
 
-from ciuic.engine import collectives
+from ciuic_trainer.engine import collectives
 
 IMPORTED_ON_FIRST_USE = (
     "deepspeed.comm.mori",
@@ -201,7 +201,7 @@ class Engine:
         names = {_internals(parameter).ds_id: name for name, parameter in self.module.named_parameters()}
         return [
             SubGroup({names[parameter.ds_id]: parameter for parameter in group}, flat, self.base_optimizer.state[flat])
-            for group, flat in zip(self._zero.fp16_groups, self._zero.fp32_partitioned_groups_flat)
+            for group, flat in zip(self._zero.fp16_groups, self._zero.fp32_partitioned_groups_flat, strict=True)
         ]
 
     def counters(self) -> dict[str, int]:

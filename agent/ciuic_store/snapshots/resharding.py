@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from ciuic.snapshots.shard_format import ShardHeader, ShardIdentity, ShardLayout, TensorSpec, build_layout
+from ciuic_store.snapshots.shard_format import ShardHeader, ShardIdentity, ShardLayout, TensorSpec, build_layout
 
 Layout = list[list[Any]]
 """A layout lists `[name, shape]` pairs for each sub-group, for example `[[["model.norm.weight", [64]], ...], ...]`."""
@@ -121,7 +121,7 @@ def plan_reshard(saved: ShardHeader, rank: int, world_size: int, kinds: Sequence
         elif kind in kinds:
             group = int(number)
             specs.append(TensorSpec(name, spec.dtype, (sum(partition.size for partition in new_groups[group]),)))
-            for new_partition, saved_partition in zip(new_groups[group], saved_groups[group]):
+            for new_partition, saved_partition in zip(new_groups[group], saved_groups[group], strict=True):
                 pieces += _iter_source_ranges(new_partition, saved_partition, rank, start)
     first, end = (-(-bound * saved_world // world_size) for bound in (rank, rank + 1))
     return ReshardPlan(tuple(specs), tuple(pieces), range(first, end))

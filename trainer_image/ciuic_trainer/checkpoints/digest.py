@@ -47,7 +47,7 @@ def compute_digest(flat: torch.Tensor, segments: Sequence[Segment]) -> int:
             sums += [chunk.sum(), chunk.mul_(indices[:size]).sum()]  # torch.dot has no integer GPU kernel.
             factors += [name_factor * (segment.start + low + 1), name_factor]
     totals: list[int] = torch.stack(sums).tolist() if sums else []
-    return sum(total * factor for total, factor in zip(totals, factors)) & _MASK64
+    return sum(total * factor for total, factor in zip(totals, factors, strict=True)) & _MASK64
 
 
 def reduce_digests(local_digests: Mapping[str, int], device: torch.device) -> dict[str, int]:
@@ -56,4 +56,4 @@ def reduce_digests(local_digests: Mapping[str, int], device: torch.device) -> di
         [part - (part >> 63 << 64) for part in local_digests.values()], dtype=torch.int64, device=device
     )
     torch.distributed.all_reduce(totals)  # Overflow is intended: the digest is modulo 2^64.
-    return {name: int(total) & _MASK64 for name, total in zip(local_digests, totals)}
+    return {name: int(total) & _MASK64 for name, total in zip(local_digests, totals, strict=True)}

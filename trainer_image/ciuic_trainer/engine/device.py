@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from ciuic.errors import ConfigurationError
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import VENDORS, Vendor, parse_vendor
+from ciuic_trainer.errors import ConfigurationError
 
 
 @dataclass(frozen=True)

@@ -25,14 +25,14 @@ import torch
 import torch.distributed
 
 from ciuic import progress
-from ciuic.errors import DamagedError, RestoreError
 from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId, RestoreFailure
-from ciuic.snapshots.memory_tier import BUFFERS, HEADER_BYTES, MemoryTier, Reservation, ShardCorrupt
-from ciuic.snapshots.shard_format import Shard, ShardIdentity, ShardLayout, build_layout, parse_shard
-from ciuic.snapshots.snapshot import Snapshot
+from ciuic_store.snapshots.memory_tier import BUFFERS, HEADER_BYTES, MemoryTier, Reservation, ShardCorrupt
+from ciuic_store.snapshots.shard_format import Shard, ShardIdentity, ShardLayout, build_layout, parse_shard
+from ciuic_trainer.checkpoints.snapshot import Snapshot
+from ciuic_trainer.errors import DamagedError, RestoreError
 
 _POLL_SECONDS = 0.05
 _POPULATE_BYTES = 16 * 1024**2

@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from ciuic.engine.adapter import Engine, full_shape, partition_range, partition_size
-from ciuic.engine.device import Device
-from ciuic.errors import DamagedError, PeerDamagedError, RestoreError
-from ciuic.snapshots.resharding import PARTITIONED, Layout, plan_copies
-from ciuic.snapshots.shard_format import Shard, TensorSpec
+from ciuic_store.snapshots.resharding import PARTITIONED, Layout, plan_copies
+from ciuic_store.snapshots.shard_format import Shard, TensorSpec
+from ciuic_trainer.engine.adapter import Engine, full_shape, partition_range, partition_size
+from ciuic_trainer.engine.device import Device
+from ciuic_trainer.errors import DamagedError, PeerDamagedError, RestoreError
 
 from .digest import Segment, compute_digest, reduce_digests
 

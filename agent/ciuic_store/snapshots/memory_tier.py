@@ -32,7 +32,7 @@ from pathlib import Path
 from types import TracebackType
 
 from ciuic.protocol.records import CheckpointId
-from ciuic.snapshots.checksum import compute_crc32
+from ciuic_store.snapshots.checksum import compute_crc32
 
 BUFFERS = 3
 HEADER_BYTES = 4096
@@ -202,9 +202,6 @@ class MemoryTier:
         self._max_buffers = max_buffers
         self._paths = tuple(directory / f"buffer-{number}" for number in range(BUFFERS))
         """The buffer paths are built once, because building them at every step makes CPython's interned string table grow."""
-
-    def has_buffers(self) -> bool:
-        return self._paths[0].exists()
 
     def list_buffer_files(self) -> list[Path]:
         return [path for path in self._paths if path.exists()]
