@@ -31,10 +31,7 @@ from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, r
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
 from ciuic.ipc.rank_env import RankEnv, RankEnvError
 from ciuic.system import ptrace
-from ciuic_api.schema import describe_invalid_field
 from ciuic_api.spec.elastic import find_partition_error
-from ciuic_api.training import deepspeed_config
-from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_api.training.spec import LENGTH_REQUIRED, Training
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
@@ -103,10 +100,8 @@ def build_standalone_env(environ: Mapping[str, str], scratch: Path) -> RankEnv:
     return RankEnv.from_environ({**defaults, **environ})
 
 
-def read_training(
-    env: RankEnv, arguments: Sequence[str], deepspeed: Path = Path(deepspeed_config.DEEPSPEED_CONFIG_PATH)
-) -> Training:
-    """Load `spec.training` and merge in the mounted DeepSpeed ConfigMap, if it names one. Raises ConfigurationError."""
+def read_training(env: RankEnv, arguments: Sequence[str]) -> Training:
+    """Load `spec.training`, and apply its DeepSpeed configuration. Raises ConfigurationError."""
     path = Path(arguments[0]) if arguments else env.training_file
     if path is None:
         raise ConfigurationError("no configuration was given; pass the path of a JSON file that contains spec.training")
@@ -116,20 +111,8 @@ def read_training(
         raise ConfigurationError(f"{path}: {error}") from error
     if (training.steps is None) == (training.epochs is None):
         raise ConfigurationError(f"{path}: {LENGTH_REQUIRED}")
-    if (config_map := training.deepspeed_config_map) is not None:
-        try:
-            config = DeepSpeed.model_validate_json(deepspeed.read_bytes())
-        except (OSError, pydantic.ValidationError) as error:
-            detail = str(error)
-            if isinstance(error, pydantic.ValidationError):
-                detail = "; ".join(map(describe_invalid_field, error.errors()))
-            raise ConfigurationError(
-                f"{config_map.key} of ConfigMap {config_map.name} is not a valid DeepSpeed configuration: {detail}"
-            ) from error
-        training = training.model_copy(update={"deepspeed": config})
     if problems := find_deepspeed_error(training, env.full_world_size):
-        source = f"{config_map.key} of ConfigMap {config_map.name}" if config_map else "training.deepspeed"
-        raise ConfigurationError(f"{source}: {problems}")
+        raise ConfigurationError(f"training.deepspeed: {problems}")
     if env.elastic_world_sizes is not None and (problem := find_partition_error(training, env.local_world_size)):
         raise ConfigurationError(problem)
     return training.with_deepspeed_overrides(env.full_world_size)

@@ -375,7 +375,7 @@ class Trainer:
         if self.pretrained is not None and find_biased_routers(self.engine.module):
             rate = balance.bias_update_rate
             effect = f"move by {rate:g} in each step" if rate else "stay fixed"
-            self.log.info(f"model: the published router biases {effect}; see training.model.updateRouterBias")
+            self.log.info(f"model: the published router biases {effect}; see training.model.biasUpdateRate")
         compute_timer = ComputeTimer(self.engine, self.device)
         speeds = None
         if self.training.rank_weights is not None and self.training.rank_weights.mode is RankWeightsMode.AUTO:

@@ -15,14 +15,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field, ValidationError, field_validator
 
-from ciuic_api.schema import Name, Schema
+from ciuic_api.schema import Schema
 
 from .deepspeed_keys import AUTO_KEYS, IGNORED_KEYS, MODELED_KEYS, REPLACED_FIELDS, UNSUPPORTED_KEYS
 from .deepspeed_schema import SPELLINGS
 
 ZERO = "training.deepspeed.zero_optimization"
-DEEPSPEED_CONFIG_PATH = "/etc/ciuic/deepspeed/ds_config.json"
-"""The path at which `training.deepspeedConfigMap` is mounted in the pod."""
 MAX_KEYS_PER_BLOCK = 64
 """Real configurations have far fewer keys. The limit bounds the operator's work for a hostile one."""
 _MAX_QUOTED_CHARACTERS = 60
@@ -194,16 +192,6 @@ class ParsedConfig:
         }
         resolved = {key: float(size) for key, size in sizes.items() if f"zero_optimization.{key}" in self.auto_keys}
         return self.settings.zero_optimization.model_copy(update=resolved)
-
-
-class ConfigMapKey(Schema):
-    """Refers to a DeepSpeed JSON configuration in a ConfigMap in the job's namespace. The ranks validate it at startup
-    with the same rules as `deepspeed`, and exit with an error if it is invalid."""
-
-    name: Name
-    """The name of the ConfigMap. Prefer an immutable one, because the attempt fails if ranks read different versions."""
-    key: Annotated[str, Field(min_length=1, max_length=253)] = "ds_config.json"
-    """The ConfigMap key that contains the DeepSpeed configuration."""
 
 
 class DeepSpeed(Schema):

@@ -302,11 +302,6 @@ _RULES = (
         "training.model.revision applies only if pretrained is a Hugging Face or ModelScope model ID; remove it",
     ),
     cel(
-        "!has(self.updateRouterBias) || (self.updateRouterBias ? self.biasUpdateRate > 0.0"
-        f" : self.biasUpdateRate in [0.0, {DEFAULT_BIAS_UPDATE_RATE}])",
-        "training.model.updateRouterBias contradicts biasUpdateRate; remove one of them",
-    ),
-    cel(
         "!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)",
         "training.model.trustRemoteCode has no effect without pretrained; remove it",
     ),
@@ -429,14 +424,10 @@ class Model(Schema):
         float | None, bounded("training.model.routedScalingFactor", 0.01, 1000, "omit it to use the preset's value")
     ] = None
     """The factor by which the output of the routed experts is scaled."""
-    bias_update_rate: Annotated[float, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = (
-        DEFAULT_BIAS_UPDATE_RATE
-    )
+    bias_update_rate: Annotated[float | None, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = None
     """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing). It
-    applies to routers that have such a bias, as in DeepSeek-V3 and later; see updateRouterBias."""
-    update_router_bias: bool | None = None
-    """Whether the router bias is adjusted by biasUpdateRate. By default, it is when training from scratch. A pretrained model
-    keeps its published bias unless biasUpdateRate differs from its default."""
+    applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults to 0.001 when training from scratch. A
+    pretrained model keeps its published bias by default."""
     config: TransformersConfig | None = None
     parameters: Annotated[
         int | None, bounded("training.model.parameters", 1, 10**13, "the trainer's first log line has the exact number")
@@ -478,6 +469,11 @@ class Model(Schema):
     trust_remote_code: bool = False
     """If true, Python files that come with the pretrained model may run in the training pods. They are needed only if
     transformers does not implement the model or its tokenizer. Review the code and set `revision` first."""
+
+    def get_bias_update_rate(self) -> float:
+        if self.bias_update_rate is not None:
+            return self.bias_update_rate
+        return DEFAULT_BIAS_UPDATE_RATE if self.pretrained is None else 0.0
 
     def has_preset_fields(self) -> bool:
         """Return whether the preset or any of its sizes is set."""

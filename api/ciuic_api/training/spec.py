@@ -11,13 +11,12 @@ from pydantic import BeforeValidator, ConfigDict, Field
 from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
 
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
-from .deepspeed_config import ConfigMapKey, DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
+from .deepspeed_config import DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
 from .deepspeed_overrides import compute_overrides
 from .learning_rate import LearningRate, compute_learning_rate
 from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH, ActivationCheckpointing
 from .model import (
     AUX_LOSS_COEFFICIENTS,
-    DEFAULT_BIAS_UPDATE_RATE,
     HUB_ID_PATTERN,
     MODELSCOPE_SCHEME,
     Model,
@@ -147,7 +146,6 @@ class OnInvalid(enum.StrEnum):
 RAW_DATA_FIELDS = (
     "tokenizer",
     "chat_template",
-    "text_field",
     "columns",
     "on_invalid",
     "prompt_format",
@@ -178,10 +176,6 @@ class Data(Schema):
                 "self.heldOutEvery != 1",
                 "training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more",
             ),
-            cel(
-                "!has(self.columns) || self.textField == 'text'",
-                "training.data.textField and columns must not both be set; use columns.text or columns.messages instead",
-            ),
             _build_hub_rule("training.data"),
         )
     )
@@ -206,9 +200,6 @@ class Data(Schema):
     `training.model.pretrained`, which is the default."""
     chat_template: Annotated[str | None, Field(min_length=1, max_length=32768)] = None
     """A Jinja chat template for raw data. It replaces the template of the tokenizer."""
-    text_field: Annotated[str, Field(min_length=1, max_length=253)] = "text"
-    """The field that holds the text or the list of messages in raw records. Records with `messages`, `conversations`,
-    `prompt` and `completion`, or `instruction` and `output` are recognized without it."""
     columns: Columns | None = None
     on_invalid: OnInvalid | None = None
     """The policy for a raw record that cannot be used. `Fail`, the default, stops the job at the first one. `Skip` leaves
@@ -469,10 +460,9 @@ class Training(Schema):
                 "training.export.format Adapter would lose the changes of model.config; set it to Merged",
             ),
             cel(
-                f"!{_EXPORTS_ADAPTER} || self.model.biasUpdateRate in [0.0, {DEFAULT_BIAS_UPDATE_RATE}]"
-                " && !(has(self.model.updateRouterBias) && self.model.updateRouterBias)",
+                f"!{_EXPORTS_ADAPTER} || !has(self.model.biasUpdateRate) || self.model.biasUpdateRate == 0.0",
                 "training.export.format Adapter would lose the updated router biases; set it to Merged, or remove"
-                " model.updateRouterBias and model.biasUpdateRate",
+                " model.biasUpdateRate",
             ),
             cel(
                 "has(self.lora) || !has(self.export) || !has(self.export.format)",
@@ -484,7 +474,7 @@ class Training(Schema):
             ),
             cel(
                 "!has(self.rankWeights) || (type(self.microBatchSize) == int"
-                " && self.microBatchSize > 1) || has(self.deepspeedConfigMap) || has(self.deepspeed)",
+                " && self.microBatchSize > 1) || has(self.deepspeed)",
                 "training.rankWeights requires a microBatchSize above 1, because each rank gets at least"
                 " one sample; raise microBatchSize, or remove rankWeights",
             ),
@@ -495,7 +485,7 @@ class Training(Schema):
             ),
             cel(
                 "type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
-                " || has(self.deepspeedConfigMap) || has(self.deepspeed)",
+                " || has(self.deepspeed)",
                 "training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples per rank"
                 " and optimizer step, for example 16",
             ),
@@ -519,8 +509,7 @@ class Training(Schema):
                 "training.profile.fromStep must not exceed steps; lower it",
             ),
             cel(
-                "size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap)"
-                " || has(self.deepspeed)",
+                "size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeed)",
                 "training.linearPrecision.bf16 requires precision fp8; set that, or remove the list",
             ),
             cel(
@@ -534,10 +523,6 @@ class Training(Schema):
                 f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
                 "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;"
                 " lower it",
-            ),
-            cel(
-                "!has(self.deepspeed) || !has(self.deepspeedConfigMap)",
-                "training.deepspeed and deepspeedConfigMap must not both be given; remove one",
             ),
         )
     )
@@ -631,7 +616,6 @@ class Training(Schema):
     The others record the metrics of rank 0, by default offline. `WandB` and `MLflow` require the wandb or mlflow Python
     package in the image."""
     deepspeed: DeepSpeed | None = None
-    deepspeed_config_map: ConfigMapKey | None = None
 
     def get_steps(self) -> int:
         """Return the total number of optimizer steps. Raises ValueError if `epochs` has not been converted to steps yet."""

@@ -7,7 +7,7 @@ import typer
 from rich.text import Text
 
 from ciuic_api.training.spec import Training
-from ciuic_cli.common.console import out, print_warning
+from ciuic_cli.common.console import out
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.views import lr_plot, lr_series
 
@@ -34,9 +34,6 @@ def plot_learning_rate(
     }
     if not charts:
         raise CliError(f"{file} contains no job with spec.training; a custom script sets its own learning rate")
-    for name, training in trainings.items():
-        if training and training.deepspeed_config_map:
-            print_warning(f"The plot for {name} omits any optimizer or scheduler in training.deepspeedConfigMap.")
     for name, chart in charts.items():
         out.print(Text(f"{name}: {chart.title}", style="bold"))
         out.print(lr_plot.render_terminal(chart, PLOT_COLUMNS, PLOT_ROWS), crop=False, no_wrap=True)

@@ -27,7 +27,7 @@ from ciuic_api.spec.pod.settings import CacheMedium, HugePages, NumaBinding, Rdm
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.project import PackageIndex
 from ciuic_api.spec.resume_args import build_resume_args
-from ciuic_api.training import deepspeed_config, snapshot_layout
+from ciuic_api.training import snapshot_layout
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire import agent_config
@@ -259,7 +259,6 @@ def build_common_pod(job: Job) -> PodBody:
         _mount(pod, "ciuic-workspace", names.WORKSPACE_PATH, {"emptyDir": {}})
         container["workingDir"] = names.WORKSPACE_PATH
     _add_store_keys(job, pod)
-    _add_deepspeed(job, pod)
     _add_cache(job, pod)
     _add_rdma(job, pod)
     if _needs_root(job):
@@ -407,15 +406,6 @@ def _mark_secret_env(container: dict[str, Any]) -> None:
             for index, source in enumerate(sources)
             if isinstance(source, dict) and "secretRef" in source
         ]
-
-
-def _add_deepspeed(job: Job, pod: PodBody) -> None:
-    """Mount the user's DeepSpeed ConfigMap into the pod, because the operator has no permission to read it."""
-    configured = job.spec.training.deepspeed_config_map if job.spec.training is not None else None
-    if configured is not None:
-        directory, _, file = deepspeed_config.DEEPSPEED_CONFIG_PATH.rpartition("/")
-        source = {"configMap": {"name": configured.name, "items": [{"key": configured.key, "path": file}]}}
-        _mount(pod, "deepspeed", directory, source)
 
 
 def _add_cache(job: Job, pod: PodBody) -> None:

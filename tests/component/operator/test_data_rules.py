@@ -37,7 +37,6 @@ def job(training: Json, **spec: Any) -> Json:
         ({"data": {"sources": [{**CODE, "subset": "a"}]}}, "apply only if the path next to them is a dataset ID"),
         ({"data": {"columns": {"text": "a", "response": "b"}}}, "columns.text is for plain text"),
         ({"data": {"columns": {"messages": "a", "prompt": "b"}}}, "columns.messages is the whole conversation"),
-        ({"data": {"columns": {"text": "a"}, "textField": "b"}}, "textField and columns must not both be set"),
         ({"epochs": 2}, "training needs exactly one of steps and epochs"),
         ({"steps": None, "epochs": 2, "accumulation": {"mode": "Dynamic"}}, "training.epochs needs a known number"),
         ({"rankWeights": {"values": [1, 2, 3]}}, "training.rankWeights.values must have a number for each rank"),

@@ -115,10 +115,6 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
             "training.accumulation.prometheus has no effect without mode Dynamic",
         ),
         (
-            {"deepspeed": {}, "deepspeedConfigMap": {"name": "x"}},
-            "training.deepspeed and deepspeedConfigMap must not both be given; remove one",
-        ),
-        (
             {"accumulation": {"stages": [{"fromStep": 1000, "factor": 2}]}},
             "training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages",
         ),
@@ -142,7 +138,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
         ({"lora": {}}, "training.lora and training.freeze need a model to start from"),
         ({"export": {"path": "/x", "format": "Adapter"}}, "training.export.format has no effect without training.lora"),
         (
-            {"model": {"updateRouterBias": True}, "lora": {}, "export": {"path": "/x", "format": "Adapter"}},
+            {"model": {"biasUpdateRate": 0.001}, "lora": {}, "export": {"path": "/x", "format": "Adapter"}},
             "training.export.format Adapter would lose the updated router biases",
         ),
         ({"profile": {"fromStep": 101}}, "training.profile.fromStep must not exceed steps; lower it"),
@@ -237,7 +233,6 @@ def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: 
         {"learningRate": {"schedule": "MultiStep", "multiStep": {}}},
         {"microBatchSize": "auto", "accumulation": {"steps": 16}, "sequenceLength": "auto"},
         {"deepspeed": {"zero_optimization": {"stage": 1}}},
-        {"deepspeedConfigMap": {"name": "mine"}},
         {
             "accumulation": {
                 "mode": "Dynamic",

@@ -31,7 +31,7 @@ RECORDS: list[dict[str, Any]] = [
 def show(directory: Path, record: dict[str, Any], **options: Any) -> str:
     """Return a record's samples, separated by " | ", with brackets around the tokens that count toward the loss."""
     tokenizer, samples = AutoTokenizer.from_pretrained(directory), []
-    for tokens in Encoder.load(directory, **options).encode(parse_example(record, "text")):
+    for tokens in Encoder.load(directory, **options).encode(parse_example(record)):
         runs = np.split(tokens, np.flatnonzero(np.diff(tokens & NO_LOSS)) + 1)
         parts = (("{}" if run[0] & NO_LOSS else "[{}]").format(tokenizer.decode(run & TOKEN_MASK)) for run in runs)
         samples.append("".join(parts))
@@ -52,7 +52,7 @@ def test_tokens_and_masks_equal_those_of_transformers(tmp_path: Path, style: str
         expected = reference.apply_chat_template(
             record["messages"], tools=record.get("tools"), return_dict=True, return_assistant_tokens_mask=True
         )
-        (tokens,) = encoder.encode(parse_example(record, "text"))
+        (tokens,) = encoder.encode(parse_example(record))
         assert (tokens & TOKEN_MASK).tolist() == expected["input_ids"]
         assert (tokens & NO_LOSS == 0).tolist() == expected["assistant_masks"]
 
@@ -109,7 +109,7 @@ def test_published_templates_lose_nothing_and_train_after_the_serving_prompt(
         CALL | {"reasoning": "THOUGHT3"},
     ]
     messages = [system | {"role": "developer"}, *(message for answer in answers for message in (ASK, answer))]
-    samples = encoder.encode(parse_example({"messages": messages}, "text"))
+    samples = encoder.encode(parse_example({"messages": messages}))
     assert len(samples) == 3
     for number, (tokens, ending) in enumerate(zip(samples, ("REPLY", "REPLY", "add"), strict=True)):
         prompt, answer = (

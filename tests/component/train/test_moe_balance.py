@@ -15,7 +15,7 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.data.dataset import DOCUMENT_START, NO_LOSS
 from ciuic_trainer.model.build import build_model, build_transformers_config, compute_loss_sum
-from ciuic_trainer.model.moe_balance import ExpertBalance, choose_bias_update_rate, compute_balance_loss
+from ciuic_trainer.model.moe_balance import ExpertBalance, compute_balance_loss
 from ciuic_trainer.model.parts import find_biased_routers
 
 SAMPLES, TOKENS, EXPERTS, TOP_K = 3, 16, 8, 2
@@ -164,25 +164,20 @@ def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
         moved = gate.e_score_correction_bias - before
         overload_sign = torch.sign(chosen - chosen.float().mean())
         assert len(set(overload_sign.tolist())) > 1
-        torch.testing.assert_close(moved, -training.model.bias_update_rate * applied * overload_sign)
+        torch.testing.assert_close(moved, -training.model.get_bias_update_rate() * applied * overload_sign)
 
 
 @pytest.mark.parametrize(
-    ("fields", "model_type", "legacy", "rate"),
+    ("fields", "rate"),
     [
-        ({}, "deepseek_v3", False, 0.001),
-        ({"pretrained": "a/b"}, "deepseek_v3", False, 0),
-        ({"pretrained": "a/b", "updateRouterBias": True}, "deepseek_v32", False, 0.001),
-        ({"pretrained": "a/b", "biasUpdateRate": 0.01}, "deepseek_v3", False, 0.01),
-        ({"pretrained": "a/b"}, "deepseek_v3", True, 0.001),
-        ({"pretrained": "a/b"}, "deepseek_v32", True, 0),
-        ({"updateRouterBias": False}, "deepseek_v3", True, 0),
+        ({}, 0.001),
+        ({"biasUpdateRate": 0}, 0),
+        ({"pretrained": "a/b"}, 0),
+        ({"pretrained": "a/b", "biasUpdateRate": 0.001}, 0.001),
     ],
 )
-def test_published_biases_move_only_on_request_or_in_older_runs(
-    fields: dict[str, Any], model_type: str, legacy: bool, rate: float
-) -> None:
-    assert choose_bias_update_rate(Model.model_validate(fields), model_type, legacy=legacy) == rate
+def test_published_biases_move_only_on_request(fields: dict[str, Any], rate: float) -> None:
+    assert Model.model_validate(fields).get_bias_update_rate() == rate
 
 
 @pytest.mark.usefixtures("process_group")

@@ -341,16 +341,6 @@ def test_only_the_chart_allows_chaos() -> None:
     assert allowed(replace(PLATFORM, chaos=True)) == ("allowed", True)
 
 
-def test_deepspeed_config_map_is_mounted() -> None:
-    pod = build_rank_pod(
-        job(training={"steps": 5, "deepspeedConfigMap": {"name": "mine", "key": "a.json"}}), 0, 0, PLATFORM
-    )
-    source = {"configMap": {"name": "mine", "items": [{"key": "a.json", "path": "ds_config.json"}]}}
-    assert {"name": "deepspeed", **source} in pod["spec"]["volumes"]
-    mount = {"name": "deepspeed", "mountPath": "/etc/ciuic/deepspeed"}
-    assert mount in pod["spec"]["containers"][0]["volumeMounts"]
-
-
 NOT_READY, UNREACHABLE = "node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"
 
 

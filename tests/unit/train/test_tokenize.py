@@ -54,7 +54,7 @@ def decoded(directory: Path, manifest: Manifest, split: Split) -> list[str]:
 def test_each_line_of_json_is_a_document(tmp_path: Path, name: str, mark: str) -> None:
     file = lines_file(tmp_path / name, "body")
     file.write_text(mark + file.read_text())
-    manifest = tokenize([file], tmp_path / "out", replace(OPTIONS, field="body"))
+    manifest = tokenize([file], tmp_path / "out", replace(OPTIONS, columns=Columns(text="body")))
     assert decoded(tmp_path / "out", manifest, Split.HELD_OUT) == TEXTS[3::4]
     assert decoded(tmp_path / "out", manifest, Split.TRAIN) == [t for n, t in enumerate(TEXTS) if n % 4 != 3]
 
@@ -127,12 +127,12 @@ def test_tables_that_the_datasets_library_wrote_keep_their_values(tmp_path: Path
     table.save_to_disk(tmp_path / "saved")
     for pattern in ("a.parquet", "saved/*.arrow"):
         (file,) = find_local_files(str(tmp_path / pattern))
-        assert [record.value for record in readers.read_records(file, "text", 1, lambda _: None)] == rows
+        assert [record.value for record in readers.read_records(file, 1, lambda _: None)] == rows
 
 
 def test_invalid_records_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = lines_file(tmp_path / "a.jsonl", "body")
-    tokenize([file], tmp_path / "expected", replace(OPTIONS, field="body"))
+    tokenize([file], tmp_path / "expected", replace(OPTIONS, columns=Columns(text="body")))
     file.write_text('{\n{"body": 7}\n' + file.read_text() + '{"body": "\\ud800"}')
     arguments = [str(file), str(tmp_path / "out"), "--columns=text=body", "--held-out-every=4"]
     arguments.append(f"--tokenizer={tmp_path / 'expected'}")

@@ -187,7 +187,6 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--document-lines", type=int, default=default.document_lines, help="lines per plain text document (%(default)s)"
     )
-    parser.add_argument("--field", default=default.field, help="field that holds the text or messages (%(default)s)")
     parser.add_argument(
         "--columns", type=_parse_columns, metavar="PURPOSE=COLUMN,...", help="such as prompt=problem,response=solution"
     )

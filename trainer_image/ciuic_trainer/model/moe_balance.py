@@ -14,7 +14,7 @@ import torch
 import torch.distributed
 from torch.nn.functional import normalize
 
-from ciuic_api.training.model import DEFAULT_BIAS_UPDATE_RATE, MODEL_TYPES, Model
+from ciuic_api.training.model import MODEL_TYPES, Model
 from ciuic_api.training.spec import Training
 from ciuic_trainer.errors import ConfigurationError
 
@@ -44,26 +44,12 @@ def choose_moe_version(model: Any, spec: Model, *, flagged: bool) -> Literal[1, 
     return 2 if has_frozen_indexers or find_moe_layers(model) else 1
 
 
-def choose_bias_update_rate(model: Model, model_type: str, *, legacy: bool) -> float:
-    """Return the amount by which router biases move in each step. Published biases stay fixed unless the job asks otherwise.
-
-    A `legacy` run started before that default existed, and keeps updating the biases of DeepSeek-V3.
-    """
-    if model.update_router_bias is not None:
-        updates = model.update_router_bias
-    elif legacy:
-        updates = model_type == "deepseek_v3"
-    else:
-        updates = model.pretrained is None or model.bias_update_rate != DEFAULT_BIAS_UPDATE_RATE
-    return model.bias_update_rate if updates else 0.0
-
-
 class ExpertBalance:
     def __init__(self, model: Any, training: Training, device: torch.device, *, legacy: bool = False) -> None:
         """Install the hooks. A `legacy` run keeps the rules that it started with, and counts padding as load."""
         layers = find_moe_layers(model)
         self._names, self._routers = list(layers), [layer.router for layer in layers.values()]
-        self.bias_update_rate = choose_bias_update_rate(training.model, model.config.model_type, legacy=legacy)
+        self.bias_update_rate = training.model.get_bias_update_rate()
         self._counts_padding = legacy
         self._padding: torch.Tensor | None = None
         """The padding of the latest forward pass. It is kept for the recomputation in the backward pass."""

@@ -59,7 +59,6 @@ Encoded = list[Tokens] | Invalid
 
 @dataclass(frozen=True, kw_only=True)
 class BuildOptions:
-    field: str = "text"
     columns: Columns | None = None
     prompt_format: PromptFormat = PromptFormat.CHAT
     on_invalid: OnInvalid = OnInvalid.FAIL
@@ -142,13 +141,11 @@ def read_examples(
     first_locations: dict[bool, str] = {}
     unseen_columns: dict[str, str] = options.columns.to_json() if options.columns else {}
     for file in files:
-        for location, value in read_records(file, options.field, options.document_lines, on_read):
+        for location, value in read_records(file, options.document_lines, on_read):
             try:
                 if isinstance(value, InvalidRecordError):
                     raise value
-                example = parse_example(
-                    value, options.field, options.columns, options.prompt_format, omissions.add_unused_columns
-                )
+                example = parse_example(value, options.columns, options.prompt_format, omissions.add_unused_columns)
             except InvalidRecordError as error:
                 yield location, Invalid(f"{location} {error}")
                 continue

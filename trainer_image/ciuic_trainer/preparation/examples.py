@@ -43,7 +43,6 @@ Example = Text | Completion | Conversation
 
 def parse_example(
     record: object,
-    text_field: str = "text",
     columns: Columns | None = None,
     prompt_format: PromptFormat = PromptFormat.CHAT,
     on_unused: Callable[[list[str]], object] = lambda names: None,
@@ -57,8 +56,6 @@ def parse_example(
     row = _Row(record, columns.to_json() if columns else {})
     if media := [name for name in MEDIA_COLUMNS if isinstance(record.get(name), list | dict) and record[name]]:
         raise InvalidRecordError(f"has {media[0]!r}, but only text is supported; remove the record")
-    if text_field != "text":
-        row.names["messages" if isinstance(record.get(text_field), list) else "text"] = text_field
     if not row.names.keys() & {"text", "messages", "response"}:
         _refuse_preference_pair(row)
         _recognize_columns(row)

@@ -233,7 +233,6 @@ class JobData:
             trust_remote_code=self._training.model.trust_remote_code,
         )
         options = BuildOptions(
-            field=data.text_field,
             columns=source.columns or data.columns,
             prompt_format=data.prompt_format,
             on_invalid=data.on_invalid or OnInvalid.FAIL,

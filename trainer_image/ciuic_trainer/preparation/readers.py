@@ -43,14 +43,14 @@ class Record(NamedTuple):
     """The decoded record, or an InvalidRecordError if only this record cannot be decoded."""
 
 
-def read_records(file: RawFile, text_field: str, document_lines: int, on_read: OnRead) -> Iterator[Record]:
+def read_records(file: RawFile, document_lines: int, on_read: OnRead) -> Iterator[Record]:
     """Yield a file's records. Plain text becomes a record for every `document_lines` lines. Raises ConfigurationError."""
     suffix, _ = split_suffixes(file.name)
     if suffix in TABLE_SUFFIXES:
         yield from _read_table(file, on_read)
         return
     with _open(file, on_read) as (stream, report):
-        records = _read_text(stream, file.name, text_field, document_lines)
+        records = _read_text(stream, file.name, document_lines)
         for number, record in enumerate(records):
             yield record
             if number % 64 == 0:
@@ -180,7 +180,7 @@ def _drop_nulls(value: Any) -> Any:
     return [_drop_nulls(item) for item in value] if isinstance(value, list) else value
 
 
-def _read_text(stream: IO[bytes], name: str, text_field: str, document_lines: int) -> Iterator[Record]:
+def _read_text(stream: IO[bytes], name: str, document_lines: int) -> Iterator[Record]:
     suffix, _ = split_suffixes(name)
     lines = _read_lines(stream, name)
     head = list(itertools.islice(lines, document_lines))
@@ -194,7 +194,7 @@ def _read_text(stream: IO[bytes], name: str, text_field: str, document_lines: in
         for number in itertools.count(1, document_lines):
             if not (document := "".join(itertools.islice(lines, document_lines))):
                 return
-            yield Record(f"{name} line {number}", {text_field: document})
+            yield Record(f"{name} line {number}", {"text": document})
 
 
 def _read_lines(stream: IO[bytes], name: str) -> Iterator[str]:
