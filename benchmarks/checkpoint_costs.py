@@ -148,7 +148,7 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
     s3 = S3Server(directory)
     s3.start()
     os.environ |= s3.environment()
-    run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="")
+    run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="", job_uid="job")
     raw = boto3.client("s3", endpoint_url=s3.endpoint, region_name="us-east-1")
     pinned, payload = job.tier(0).open_verified(checkpoint)
     with pinned:

@@ -88,33 +88,23 @@ spec:
             - message: 'args and launchMode: PerNode or Ray require command; set it (the image''s ENTRYPOINT is not used),
                 or remove them'
               rule: has(self.command) || !has(self.args) && !(self.launchMode in ['PerNode', 'Ray'])
-            - message: checkpoint.mode Directory requires command, because the built-in trainer saves snapshots; remove it
-              rule: '!has(self.training) || !has(self.checkpoint) || !has(self.checkpoint.mode) || self.checkpoint.mode ==
-                ''Snapshots'''
-            - message: checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory; remove
-                them, or set checkpoint.mode to Snapshots if the script calls ciuic.checkpoint
-              rule: '!has(self.checkpoint) || (has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode ==
-                ''Snapshots'') || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100) && (!has(self.checkpoint.memory)
-                || self.checkpoint.memory.everySteps == 10 && self.checkpoint.memory.peers == 0 && !has(self.checkpoint.memory.sizeLimit))'
-            - message: checkpoint.directory cannot be combined with training or checkpoint.mode Snapshots, which save checkpoints
-                to memory; remove one of the two
-              rule: '!has(self.checkpoint) || !has(self.checkpoint.directory) || !(has(self.training) || has(self.checkpoint.mode)
-                && self.checkpoint.mode == ''Snapshots'')'
+            - message: checkpoint.everySteps and checkpoint.memory apply only to training, because a command decides when
+                it saves; remove them
+              rule: '!has(self.checkpoint) || has(self.training) || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps
+                == 100) && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10 && self.checkpoint.memory.peers
+                == 0 && !has(self.checkpoint.memory.sizeLimit))'
+            - message: checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)'
             - message: checkpoint.completionMarker and checkpoint.resumeArgs apply only to a command that saves to a directory;
                 remove them
               rule: '!has(self.checkpoint) || !has(self.checkpoint.completionMarker) && !has(self.checkpoint.resumeArgs) ||
-                !(has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode == ''Snapshots'')'
+                !has(self.training)'
             - message: checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set checkpoint.memory.everySteps
                 instead
-              rule: '!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !(has(self.training) || has(self.checkpoint.mode)
-                && self.checkpoint.mode == ''Snapshots'')'
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)'
             - message: checkpoint.onFailedResume has no effect with training, because the built-in trainer always resumes;
                 remove it
               rule: '!has(self.training) || !has(self.checkpoint) || self.checkpoint.onFailedResume == ''Fail'''
-            - message: checkpoint.mode Snapshots requires checkpoint.memory.sizeLimit with command; set it to 3 times the
-                checkpoint size of one pod
-              rule: '!has(self.checkpoint) || has(self.training) || !(has(self.training) || has(self.checkpoint.mode) && self.checkpoint.mode
-                == ''Snapshots'') || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)'
             - message: training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values) || size(self.training.rankWeights.values)
                 == self.nodes * self.ranksPerNode'
@@ -235,24 +225,23 @@ spec:
                 - message: training.export.format Adapter would lose the changes of model.config; set it to Merged
                   rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || !has(self.model.config)'
                 - message: training.export.format Adapter would lose the updated router biases; set it to Merged, or remove
-                    model.updateRouterBias and model.biasUpdateRate
-                  rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || self.model.biasUpdateRate
-                    in [0.0, 0.001] && !(has(self.model.updateRouterBias) && self.model.updateRouterBias)'
+                    model.biasUpdateRate
+                  rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || !has(self.model.biasUpdateRate)
+                    || self.model.biasUpdateRate == 0.0'
                 - message: training.export.format has no effect without training.lora; remove it
                   rule: has(self.lora) || !has(self.export) || !has(self.export.format)
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode
                   rule: '!has(self.epochs) || self.accumulation.mode != ''Dynamic'''
                 - message: training.rankWeights requires a microBatchSize above 1, because each rank gets at least one sample;
                     raise microBatchSize, or remove rankWeights
-                  rule: '!has(self.rankWeights) || (type(self.microBatchSize) == int && self.microBatchSize > 1) || has(self.deepspeedConfigMap)
-                    || has(self.deepspeed)'
+                  rule: '!has(self.rankWeights) || (type(self.microBatchSize) == int && self.microBatchSize > 1) || has(self.deepspeed)'
                 - message: training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to
                     a number, or remove accumulation.mode
                   rule: type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'
                 - message: training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples
                     per rank and optimizer step, for example 16
                   rule: type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)
-                    || has(self.deepspeedConfigMap) || has(self.deepspeed)
+                    || has(self.deepspeed)
                 - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million
                     parameters, and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
                   rule: (!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) || self.model.parameters
@@ -270,8 +259,7 @@ spec:
                 - message: training.profile.fromStep must not exceed steps; lower it
                   rule: '!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps'
                 - message: training.linearPrecision.bf16 requires precision fp8; set that, or remove the list
-                  rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap) ||
-                    has(self.deepspeed)
+                  rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeed)
                 - message: training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it
                   rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || !has(self.model.config.model_type)
                     || self.model.config.model_type in [''deepseek_v2'', ''deepseek_v3'']'
@@ -281,8 +269,6 @@ spec:
                     && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64,
                     ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset) ? self.model.preset : ''Tiny'')])
                     % self.expertParallel == 0)'
-                - message: training.deepspeed and deepspeedConfigMap must not both be given; remove one
-                  rule: '!has(self.deepspeed) || !has(self.deepspeedConfigMap)'
                 properties:
                   steps:
                     type: integer
@@ -303,7 +289,6 @@ spec:
                       a DeepSeek preset and optionally override individual sizes, which are named as in config.json but in
                       camelCase. For any other causal language model, set `config` instead.
                     default:
-                      biasUpdateRate: 0.001
                       trustRemoteCode: false
                     x-kubernetes-validations:
                     - message: training.model.config describes the whole model; remove preset and the size fields, or remove
@@ -322,9 +307,6 @@ spec:
                     - message: training.model.revision applies only if pretrained is a Hugging Face or ModelScope model ID;
                         remove it
                       rule: '!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith(''/'') && !self.pretrained.startsWith(''s3://'')'
-                    - message: training.model.updateRouterBias contradicts biasUpdateRate; remove one of them
-                      rule: '!has(self.updateRouterBias) || (self.updateRouterBias ? self.biasUpdateRate > 0.0 : self.biasUpdateRate
-                        in [0.0, 0.001])'
                     - message: training.model.trustRemoteCode has no effect without pretrained; remove it
                       rule: '!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)'
                     - message: training.model.nRoutedExperts must be a multiple of nGroup; change one of the two
@@ -509,16 +491,11 @@ spec:
                       biasUpdateRate:
                         type: number
                         description: The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free
-                          load balancing). It applies to routers that have such a bias, as in DeepSeek-V3 and later; see updateRouterBias.
-                        default: 0.001
+                          load balancing). It applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults
+                          to 0.001 when training from scratch. A pretrained model keeps its published bias by default.
                         x-kubernetes-validations:
                         - message: training.model.biasUpdateRate must be from 0 to 1; 0 turns it off
                           rule: self >= 0 && self <= 1
-                      updateRouterBias:
-                        type: boolean
-                        description: Whether the router bias is adjusted by biasUpdateRate. By default, it is when training
-                          from scratch. A pretrained model keeps its published bias unless biasUpdateRate differs from its
-                          default.
                       config:
                         type: object
                         description: The config.json of a Hugging Face causal language model. Fields that are not listed here
@@ -653,7 +630,6 @@ spec:
                       position IDs restart at each of them, and attention does not cross between them.'
                     default:
                       path: /opt/ciuic/data/kjv
-                      textField: text
                       promptFormat: Chat
                       heldOutEvery: 20
                       overlongRecords: Truncate
@@ -664,9 +640,6 @@ spec:
                       rule: '!has(self.sources) || self.sources.exists(s, s.weight > 0)'
                     - message: training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more
                       rule: self.heldOutEvery != 1
-                    - message: training.data.textField and columns must not both be set; use columns.text or columns.messages
-                        instead
-                      rule: '!has(self.columns) || self.textField == ''text'''
                     - message: training.data.subset, split and revision apply only if the path next to them is a dataset ID;
                         remove them
                       rule: '!(has(self.subset) || has(self.split) || has(self.revision)) || !self.path.startsWith(''/'')
@@ -825,14 +798,6 @@ spec:
                         description: A Jinja chat template for raw data. It replaces the template of the tokenizer.
                         minLength: 1
                         maxLength: 32768
-                      textField:
-                        type: string
-                        description: The field that holds the text or the list of messages in raw records. Records with `messages`,
-                          `conversations`, `prompt` and `completion`, or `instruction` and `output` are recognized without
-                          it.
-                        default: text
-                        minLength: 1
-                        maxLength: 253
                       columns:
                         type: object
                         description: Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names
@@ -1423,8 +1388,7 @@ spec:
                       saveBest:
                         type: boolean
                         description: If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best
-                          one is kept. Defaults to true if the best checkpoint is exported, and with `model.pretrained` unless
-                          the run started without it.
+                          one is kept. Defaults to true if the best checkpoint is exported, and with `model.pretrained`.
                       everySteps:
                         type: integer
                         description: The number of optimizer steps between evaluations. 0 disables evaluation.
@@ -1532,25 +1496,6 @@ spec:
                       lacks, the job stays Pending and lists the keys. See docs/deepspeed.md.
                     x-kubernetes-preserve-unknown-fields: true
                     properties: {}
-                  deepspeedConfigMap:
-                    type: object
-                    description: Refers to a DeepSpeed JSON configuration in a ConfigMap in the job's namespace. The ranks
-                      validate it at startup with the same rules as `deepspeed`, and exit with an error if it is invalid.
-                    required:
-                    - name
-                    properties:
-                      name:
-                        type: string
-                        description: The name of the ConfigMap. Prefer an immutable one, because the attempt fails if ranks
-                          read different versions.
-                        minLength: 1
-                        maxLength: 253
-                      key:
-                        type: string
-                        description: The ConfigMap key that contains the DeepSpeed configuration.
-                        default: ds_config.json
-                        minLength: 1
-                        maxLength: 253
               command:
                 type: array
                 description: 'A custom training command: a script, or a launcher such as torchrun. `$(NAME)` is replaced with
@@ -1692,21 +1637,13 @@ spec:
               checkpoint:
                 type: object
                 description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
-                  to the checkpoints that the script saves in `directory` or with `ciuic.checkpoint`.
+                  to the checkpoints that the script saves in `directory`.
                 x-kubernetes-validations:
                 - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;
                     change one of the two'
                   rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
                     < 1 || self.everySteps % self.memory.everySteps == 0'
                 properties:
-                  mode:
-                    type: string
-                    description: How checkpoints are saved. With `Directory`, the default for a `command`, the script writes
-                      its own files. With `Snapshots`, the ranks copy their state to the memory tier; choose it if the script
-                      calls `ciuic.checkpoint`. The built-in trainer always uses `Snapshots`.
-                    enum:
-                    - Directory
-                    - Snapshots
                   path:
                     type: string
                     description: 'The checkpoint location: `s3://bucket/prefix` for an S3-compatible store, or `pvc://claim/directory`
@@ -1862,7 +1799,7 @@ spec:
                         type: string
                         description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
                           of 3 snapshots per rank, or 5 with `peers`. With less, the built-in trainer keeps 2 snapshots or
-                          uses the pod's disk. A `command` in the mode `Snapshots` must set it.
+                          uses the pod's disk.
                         pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                   keep:
@@ -4172,13 +4109,6 @@ spec:
           message: 'training.data.chatTemplate cannot be changed; delete the job and apply it again with another checkpoint.run:
             existing checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.textField)) == (has(oldSelf.spec.training)
-            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.textField)) && (!(has(self.spec.training)
-            && has(self.spec.training.data) && has(self.spec.training.data.textField)) || self.spec.training.data.textField
-            == oldSelf.spec.training.data.textField)
-          message: 'training.data.textField cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
-          fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.columns)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.columns)) && (!(has(self.spec.training) &&
             has(self.spec.training.data) && has(self.spec.training.data.columns)) || self.spec.training.data.columns == oldSelf.spec.training.data.columns)
@@ -4231,10 +4161,6 @@ spec:
             || self.spec.training.data.overlongRecords == oldSelf.spec.training.data.overlongRecords)
           message: 'training.data.overlongRecords cannot be changed; delete the job and apply it again with another checkpoint.run:
             existing checkpoints require the same model, data, sequence length and seed'
-          fieldPath: .spec
-        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.mode)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.mode))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.mode)) || self.spec.checkpoint.mode == oldSelf.spec.checkpoint.mode)
-          message: checkpoint.mode cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path))
@@ -4555,13 +4481,6 @@ spec:
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.deepspeed cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.deepspeedConfigMap)) == (has(oldSelf.spec.training) &&
-            has(oldSelf.spec.training.deepspeedConfigMap)) && (!(has(self.spec.training) && has(self.spec.training.deepspeedConfigMap))
-            || self.spec.training.deepspeedConfigMap == oldSelf.spec.training.deepspeedConfigMap)) || !has(oldSelf.status)
-            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
-          message: training.deepspeedConfigMap cannot be changed after the job has completed; delete the job and apply it
-            again (it resumes from its checkpoints)
           fieldPath: .spec
 ---
 apiVersion: apiextensions.k8s.io/v1

@@ -7,7 +7,6 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from ciuic_api.wire.lineage import Attempt
@@ -109,7 +108,7 @@ def _copy_checkpoint(run: CheckpointRepository, manifest: Manifest, options: arg
     run.copy_code(target)  # Pods look for the code that `spec.code` names in their own run.
     reader = run.open_reader(manifest)
     for shard in manifest.shards:
-        record = replace(shard, best=None, requires=UNSET, block_size_bytes=BLOCK_BYTES)
+        record = replace(shard, best=None, requires=(), block_size_bytes=BLOCK_BYTES)
         target.put_shard(record, _ShardSource(reader, shard.rank))
         print(f"Copied shard {shard.rank + 1} of {manifest.world_size}.")
     if target.commit(checkpoint, lineage, manifest.world_size):

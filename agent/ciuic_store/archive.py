@@ -17,7 +17,6 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_api.wire.lineage import CheckpointId
@@ -31,7 +30,6 @@ INDEX_PREFIX_BYTES = 64 * 1024
 """Most indexes fit into one request of this size."""
 MAX_LINK_STEPS = 256
 """A link is resolved through at most this many names, which also ends cycles."""
-_LAST_FILE = "last.ckpt"
 
 
 class FileChangedError(Exception):
@@ -73,7 +71,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     files: dict[str, FileVersion]
     carried: frozenset[str] = frozenset()
     """The files that are older than the save, such as a configuration or the best checkpoint."""
-    world_size: int = 0
+    world_size: int
     has_moving_workers: bool = False
     """Whether a worker may be in another pod after a restart, as Ray's actors are. No file then belongs to one pod."""
     stages: tuple[TrainingStage, ...] = ()
@@ -96,8 +94,6 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The signature of each directory that the spec or the script has named. A restore trusts no other."""
     signed_links: dict[str, str] = {}
     """The signature of each link's name and target, by name."""
-    saves_last: bool = False
-    """Only old archives set this. They leave out `last.ckpt`, which is a copy of the checkpoint."""
 
 
 class FileTree:
@@ -231,10 +227,6 @@ def read_index(reader: ShardReader, slot: int) -> Index:
     if part.files.keys() != index.offsets.keys() | index.references.keys():
         raise DamagedCheckpointError(f"the file index of pod {slot} is inconsistent")
     offsets = {name: start + offset for name, offset in index.offsets.items()}
-    if part.saves_last:
-        copies = {name.replace(part.name, _LAST_FILE, 1): name for name in part.files}
-        part = replace(part, files=part.files | {copy: part.files[name] for copy, name in copies.items()})
-        offsets |= {copy: offsets[name] for copy, name in copies.items()}
     return Index(part, offsets, index.references)
 
 

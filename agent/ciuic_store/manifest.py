@@ -1,7 +1,7 @@
 """The JSON manifest that describes a checkpoint's shards, and the order in which checkpoints are tried for a restore."""
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -27,13 +27,13 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint: CheckpointId
     size_bytes: int
     block_size_bytes: Annotated[int, msgspec.Meta(gt=0)] = BLOCK_BYTES
-    crc32s: tuple[int, ...] = msgspec.field(name="block_crc32s")
+    crc32s: tuple[int, ...]
     """The CRC-32 checksum of each block of the shard. The upload fills them in."""
-    best: CheckpointId | None = msgspec.field(default=None, name="best_checkpoint")
+    best: CheckpointId | None = None
     """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
-    requires: tuple[CheckpointId, ...] | msgspec.UnsetType = msgspec.UNSET
+    requires: tuple[CheckpointId, ...] = ()
     """The older checkpoints that must be retained with this one, because its archive refers to their files."""
-    is_automatic: bool | msgspec.UnsetType = msgspec.UNSET
+    is_automatic: bool = False
     """Whether the shard belongs to an automatic save, which the script has not made in its own directory."""
 
     def block_range(self, number: int) -> range:
@@ -45,7 +45,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     version: int = MANIFEST_VERSION
     checkpoint: CheckpointId
     world_size: int
-    compatibility_key: str = msgspec.field(name="compatibility_key")
+    compatibility_key: str
     shards: tuple[ShardRecord, ...]
     """The records of all shards, ordered by rank."""
 
@@ -59,7 +59,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def requires(self) -> frozenset[CheckpointId]:
-        return frozenset(checkpoint for shard in self.shards for checkpoint in shard.requires or ())
+        return frozenset(checkpoint for shard in self.shards for checkpoint in shard.requires)
 
 
 def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
@@ -116,7 +116,7 @@ def read_best_checkpoint(payload: memoryview) -> CheckpointId | None:
 Stored = TypeVar("Stored", bound=msgspec.Struct)
 
 
-class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Describes the run that wrote a shard. The built-in trainer stores it as `state["run"]`."""
 
     compatibility_key: str
@@ -135,11 +135,6 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The ID of the token with which the answers in the data end."""
     export_claim: tuple[str, str] | None = None
     """The job and its verified `training.export.path`. A restart with the same values does not check the path again."""
-    moe_version: Literal[1, 2] = 1
-    """Since version 2, published router biases and indexers stay fixed, and padding is not expert load. A run keeps its version.
-    It stays 1 if the difference cannot matter."""
-    saves_best: bool = False
-    """Whether the run started with an upload at each improved evaluation. Otherwise that is not its default later."""
 
 
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:

@@ -91,7 +91,7 @@ MAX_RECORD_DELETIONS = 100
 MAX_UPLOAD_AGE = timedelta(hours=24)
 """An unfinished upload of an earlier attempt is aborted at this age, even if its checkpoint is still of use."""
 
-_NAME = re.compile(r"(?:(?P<step>\d{1,18})\.a)?(?P<attempt>\d{1,18})(?:\.(?P<uid>[\w-]+))?")
+_NAME = re.compile(r"(?:(?P<step>\d{1,18})\.a)?(?P<attempt>\d{1,18})\.(?P<uid>[\w-]+)")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -101,6 +101,7 @@ class CheckpointRepository:
     """One job's view of a run. It can be shared between threads, because it only caches what never changes."""
 
     def __init__(self, store: Store, prefix: str, *, compatibility_key: str, job_uid: str = "") -> None:
+        """Without `job_uid`, the run can be read and pinned, but no checkpoint can be written."""
         self._job_uid = job_uid
         self._claims = ClaimLog(store, prefix)
         self.pins = PinSet(store, prefix)
@@ -133,7 +134,7 @@ class CheckpointRepository:
 
     def _name(self, identifier: object) -> str:
         """Return the name under which this job stores a checkpoint or an attempt."""
-        return f"{identifier}.{self._job_uid}" if self._job_uid else str(identifier)
+        return f"{identifier}.{self._job_uid}"
 
     def _shard_key(self, checkpoint: CheckpointId, rank: int) -> str:
         return self._key("steps", self._name(checkpoint), f"rank-{rank:05d}")
@@ -229,12 +230,10 @@ class CheckpointRepository:
     def _filter_by_owner(self, names: Iterable[str]) -> list[re.Match[str]]:
         """Parse object names, and drop those whose writer did not own the attempt. Raises AmbiguousOwnerError."""
         matches = [match for name in names if (match := _NAME.fullmatch(name))]
-        if any(match["uid"] not in (None, self._job_uid) for match in matches):
+        if any(match["uid"] != self._job_uid for match in matches):
             claims = self._claims.list_claims()
             matches = [
-                match
-                for match in matches
-                if not match["uid"] or find_attempt_owner(claims, int(match["attempt"])) in (None, match["uid"])
+                match for match in matches if find_attempt_owner(claims, int(match["attempt"])) in (None, match["uid"])
             ]
         by_attempt: dict[str, re.Match[str]] = {}
         for match in matches:

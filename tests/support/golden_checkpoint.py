@@ -1,25 +1,30 @@
-"""Describes the committed checkpoint in golden/checkpoint-v1, which every release must be able to restore.
+"""Describes the committed checkpoint in golden/checkpoint-v1, which shows whether a change has altered the stored format.
 
-Never regenerate or edit those files. When API fields are renamed, update only the spec below.
+CONTRIBUTING.md says when and how to write it again.
 
 Two ranks wrote the run. Attempt 2 resumed from step 2, skipped samples 8 to 19 as after a rollback, and saved step 5. Checksum
 blocks are 16 KiB instead of the default size.
 """
 
+import os
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 
 DIRECTORY = Path(__file__).parents[1] / "golden" / "checkpoint-v1"
 RUN_DIRECTORY = DIRECTORY / "run"
+JOB_UID = "golden"
+WRITES_GOLDEN = pytest.mark.skipif(os.environ.get("GOLDEN") != "write", reason="only GOLDEN=write replaces the files")
 CHECKPOINT = CheckpointId(5, 2)
 SKIPS = (Skip(start=8, end=20, lr_factor=0.5), Skip(start=36, end=50))
 LINEAGE = (Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=CheckpointId(2, 1), skipped_samples=SKIPS))
 NEXT_CURSORS = [32, 50, 54]
 """The data cursors of steps 6 to 8. Only the checkpoint knows that samples 36 to 49 must be skipped."""
 NEXT_LOSSES = {6: 5.48348618, 7: 5.44355774, 8: 5.43552208}
-"""The losses of the original run, by step."""
+"""The losses of the original run, by step. Update them only if the training is meant to change."""
 
 
 def training_spec(world_size: int = 2, data: Path = DIRECTORY / "data") -> dict[str, Any]:

@@ -106,12 +106,10 @@ def build_engine(
     precision: PrecisionChoice,
     pretrained: Pretrained | None,
     fresh: bool,
-    freezes_indexers: bool = False,
 ) -> Engine:
     """Build the model and its DeepSpeed engine. All ranks must call this. Raises ConfigurationError.
 
     If `fresh` is false, the trained weights are placeholders that the caller must overwrite from a checkpoint.
-    `freezes_indexers` also freezes the parameters that can get no gradient, which weight decay would only shrink.
     """
     import_lazy_modules()
     dtype = precision.dtype
@@ -137,7 +135,7 @@ def build_engine(
             distribute_experts(model, training.expert_parallel)
     if training.activation_checkpointing is ActivationCheckpointing.NEVER:
         model.activation_checkpointing_disable()
-    if freezes_indexers:
+    if pretrained is not None:  # Indexers can get no gradient, so weight decay would only shrink them.
         freeze_indexers(model)
     freeze_parameters(model, training.freeze)
     adapted_layers = select_adapted_layers(model, training.lora) if training.lora else []

@@ -25,7 +25,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-import msgspec
 import torch
 import torch.distributed
 
@@ -60,7 +59,7 @@ from ciuic_trainer.metrics.evaluate import Evaluation, is_better
 from ciuic_trainer.metrics.log import Log, format_fp32
 from ciuic_trainer.metrics.mfu import UsageMeter
 from ciuic_trainer.metrics.profiling import Profiler
-from ciuic_trainer.model.moe_balance import ExpertBalance, choose_moe_version
+from ciuic_trainer.model.moe_balance import ExpertBalance
 from ciuic_trainer.model.parts import find_biased_routers, list_parameters_without_gradient
 from ciuic_trainer.model.precision import choose_precision, compile_fp8, get_effective_precision
 from ciuic_trainer.model.trainable import compute_frozen_digest, count_parameters, verify_frozen_digest
@@ -124,7 +123,6 @@ class Trainer:
         join_process_group(env, self.device)
         self.model_spec = training.model
         restored = read_run_metadata(env, env.restore) if env.restore else None
-        self.is_legacy_moe = restored is not None and restored.moe_version == 1
         training = self._setup_pretrained(training, restored.pretrained_revision if restored else None)
         model_dir = self.pretrained.directory if self.pretrained else None
         self.data = JobData(training, model_dir, env, self.log.info)
@@ -137,7 +135,6 @@ class Trainer:
         ):
             self.log.info("data: no records are held out, so the model is not evaluated")
             training = training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
-        training = self._setup_best_checkpoint(training, restored)
         if error := training.find_checkpoint_error(uploads=env.checkpoint_every_steps > 0):
             raise ConfigurationError(error)
         self._setup_memory(training)
@@ -169,7 +166,7 @@ class Trainer:
         )
         samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
         apply_spec_changes(self.state, training, self.env.skips, samples_per_step, self.evaluation.samples)
-        eval_data = compute_data_digest(self.validation.sources) if self.validation else msgspec.UNSET
+        eval_data = compute_data_digest(self.validation.sources) if self.validation else ""
         if eval_data != self.state.eval_data:  # Losses on different data are not comparable.
             self.state.best_eval_loss = self.state.best_eval_step = self.state.best_checkpoint_loss = None
             self.state.eval_data = eval_data
@@ -213,7 +210,7 @@ class Trainer:
         previous_epoch = self.order.epoch(state.consumed_samples)
         state.step += 1
         self.last_batch_size = batch_size
-        state.get_data().trained_samples += batch_size
+        state.trained_samples += batch_size
         state.consumed_samples = cursor + batch_size
         if self.order.epoch(state.consumed_samples) != previous_epoch:
             self._seed_epoch()
@@ -251,18 +248,6 @@ class Trainer:
             self.pretrained = open_pretrained(training.model, self.env, saved_revision)
         self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
         return resolve_model(training, self.pretrained)
-
-    def _setup_best_checkpoint(self, training: Training, restored: RunMetadata | None) -> Training:
-        """Apply the default of `eval.saveBest` only to runs that started with it, so an upgrade adds no uploads to a run."""
-        is_default = training.eval.save_best is None and not training.exports_best()
-        if restored is None:
-            can_save = training.eval.every_steps > 0 and self.env.checkpoint_every_steps > 0
-            self.started_with_save_best = can_save and training.saves_best() and self.pretrained is not None
-            return training
-        self.started_with_save_best = restored.saves_best
-        if is_default and training.saves_best() and not restored.saves_best:
-            return training.model_copy(update={"eval": training.eval.model_copy(update={"save_best": False})})
-        return training
 
     def _setup_memory(self, training: Training) -> None:
         """Resolve the `auto` settings and place the snapshots. This must happen before the model takes any memory."""
@@ -324,7 +309,7 @@ class Trainer:
             epoch_samples=self.epoch_samples,
             micro_step_samples=self.stepper.samples_per_step(1),
             completed_steps=self.state.step,
-            trained_samples=self.state.get_data().trained_samples,
+            trained_samples=self.state.trained_samples,
         )
         self.training = self.training.with_steps(steps)
         self.progress.set_total_steps(steps)
@@ -336,14 +321,11 @@ class Trainer:
     def _setup_model(self) -> None:
         model = self.training.model
         precision = choose_precision(self.training, self.device)
-        freezes_indexers = self.pretrained is not None and not self.is_legacy_moe
         # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
         with progress.phase(Phase.INIT if model.pretrained is None else Phase.RESTORE):
-            self.engine = build_engine(
-                self.training, self.device, precision, self.pretrained, self.env.restore is None, freezes_indexers
-            )
+            self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
         module = self.engine.module
-        if freezes_indexers and (names := list_parameters_without_gradient(module)):
+        if self.pretrained is not None and (names := list_parameters_without_gradient(module)):
             self.log.info(f"model: {len(names)} tensors can get no gradient, so they are frozen, such as {names[0]}")
         self.precision = get_effective_precision(precision, module)
         self.parameter_count, self.trainable_count = count_parameters(module)
@@ -371,7 +353,7 @@ class Trainer:
             self.log.info(f"model: the precision has changed, so {source} is not compared with the checkpoint")
 
     def _setup_stepper(self) -> None:
-        balance = ExpertBalance(self.engine.module, self.training, self.device.torch, legacy=self.is_legacy_moe)
+        balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
         if self.pretrained is not None and find_biased_routers(self.engine.module):
             rate = balance.bias_update_rate
             effect = f"move by {rate:g} in each step" if rate else "stay fixed"
@@ -408,7 +390,6 @@ class Trainer:
 
     def _setup_checkpoints(self) -> None:
         as_specified = self.training.model_copy(update={"model": self.model_spec})
-        moe_version = choose_moe_version(self.engine.module, self.model_spec, flagged=self.samples.flagged)
         self.metadata = RunMetadata(
             compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
             data_digest=compute_data_digest(self.sources),
@@ -419,8 +400,6 @@ class Trainer:
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
             frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
-            moe_version=1 if self.is_legacy_moe else moe_version,
-            saves_best=self.started_with_save_best,
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
             self.env,
@@ -462,7 +441,7 @@ class Trainer:
         return crosses_interval(
             every_epochs,
             epoch_samples=self.epoch_samples,
-            trained_samples=self.state.get_data().trained_samples,
+            trained_samples=self.state.trained_samples,
             step_samples=self.last_batch_size,
         )
 
@@ -589,7 +568,7 @@ class Trainer:
             experts=self.engine.model_config._experts_implementation,
             kernels=self.kernels.enabled,
             data=self.metadata.data_digest,
-            data_order=self.state.get_data().order_version,
+            data_order=self.state.order_version,
             rank_batch_sizes=self.stepper.rank_batch_sizes,
             parameters_digest=f"{digests['parameters']:016x}",
             seconds=round(time.monotonic() - self.start_time, 3),
@@ -657,7 +636,7 @@ def apply_spec_changes(
         state.mixture, state.guard = mixture, reset_spike_baseline(state.guard)
         state.reduce_on_plateau = reset_loss_history(state.reduce_on_plateau)
     state.samples_per_step = samples_per_step
-    if state.eval_samples not in (0, held_out_samples):  # Losses on different samples are not comparable.
+    if state.eval_samples != held_out_samples:  # Losses on different samples are not comparable.
         state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
     state.eval_samples = held_out_samples
     state.guard = apply_rollbacks(state.guard, skips, state.step)

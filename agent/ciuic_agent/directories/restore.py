@@ -161,17 +161,13 @@ def plan_download(
 
     Without `root`, the files return to the script's directory.
     """
-    indexes, record = downloader.read_indexes(checkpoint), downloader.open(checkpoint).manifest.shards[0]
+    indexes, manifest = downloader.read_indexes(checkpoint), downloader.open(checkpoint).manifest
     first, world_size = indexes[0].part, config.nodes * config.ranks_per_node
-    has_same_topology = len(indexes) == config.nodes and first.world_size in (0, world_size)
+    has_same_topology = len(indexes) == config.nodes and first.world_size == world_size
     root = root or _choose_root(config, indexes[slot if has_same_topology else 0].part.root, first)
-    sources = [(number, index, False) for number, index in enumerate(indexes)]
-    if record.best not in (None, checkpoint):  # Older archives name the best checkpoint instead of including it.
-        with suppress(ObjectNotFoundError):
-            sources += [(number, index, True) for number, index in enumerate(downloader.read_indexes(record.best))]
     files: dict[str, RestoredFile] = {}
-    for number, index, is_older in sorted(sources, key=lambda source: (source[2], slot not in source[1].part.slots)):
-        required = downloader.open(index.part.checkpoint).manifest.shards[number].requires or ()
+    for number, index in sorted(enumerate(indexes), key=lambda source: slot not in source[1].part.slots):
+        required = manifest.shards[number].requires
         is_own = slot in index.part.slots if has_same_topology else slot == 0
         for name, version in index.part.files.items():
             place, path = index.locate(name, number), str(Path(root, name))
@@ -183,7 +179,7 @@ def plan_download(
             file = RestoredFile(
                 version=version,
                 is_own=is_own,
-                is_carried=is_older or name in index.part.carried,
+                is_carried=name in index.part.carried,
                 copy=find_copy(path, version),
                 stored=place,
                 is_needed=is_own or not (has_same_topology and is_skipped),
@@ -198,7 +194,7 @@ def plan_download(
     stages = (
         replace(stage, directory=move(stage.directory), checkpoint=move(stage.checkpoint)) for stage in first.stages
     )
-    parts = tuple(index.part for _, index, _ in sources)
+    parts = tuple(index.part for index in indexes)
     return RestorePlan(
         part=first, parts=parts, root=root, name=str(Path(root, first.name)), stages=tuple(stages), files=files
     )

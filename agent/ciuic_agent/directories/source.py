@@ -29,7 +29,6 @@ from ciuic.ipc.checkpoint_directory import (
     RESUME_ENV,
     STATE_PREFIX,
     Briefing,
-    TrainingStage,
 )
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -323,12 +322,9 @@ class DirectorySource(CheckpointSource):
         assert self._watcher is not None
         plan, loaded, briefing = self._watcher.plan, self._watcher.loaded, Briefing(self._config.job_uid)
         if loaded is not None:
-            stages = loaded.stages
-            if not loaded.part.world_size:  # Older archives have no stages, and only one stage was checkpointed.
-                stages = (TrainingStage("", "", loaded.root, checkpoint=loaded.name, step=loaded.part.checkpoint.step),)
             remote = dict.fromkeys((*loaded.list_remote(), *(plan.list_remote() if plan else ())))
             briefing = Briefing(
-                self._config.job_uid, stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
+                self._config.job_uid, loaded.stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
             )
         attempt_dir.mkdir(parents=True, exist_ok=True)
         write_instruction(attempt_dir, briefing)
@@ -431,7 +427,7 @@ class DirectorySource(CheckpointSource):
         with suppress(ValueError, IndexError, DamagedCheckpointError, ObjectNotFoundError):
             manifest = self._repository.get_manifest(max(item for item in committed if item < share.checkpoint))
             index = read_index(self._repository.open_reader(manifest), self._slot)
-            usable = {manifest.checkpoint, *(manifest.shards[self._slot].requires or ())}
+            usable = {manifest.checkpoint, *manifest.shards[self._slot].requires}
             stored = {Path(index.part.root, name): name for name in index.part.files}
             for name in large:
                 earlier = stored.get(Path(share.root, name))

@@ -27,13 +27,13 @@ from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
 from ciuic_agent.ranks import shell
-from ciuic_api.training.snapshot_layout import MIN_BUFFERS, REPLICA_BUFFERS, SnapshotSpace, choose_snapshot_layout
+from ciuic_api.training.snapshot_layout import MIN_BUFFERS, SnapshotSpace, choose_snapshot_layout
 from ciuic_api.wire.agent_config import DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
-from ciuic_store.snapshots.memory_tier import BUFFERS, REPLICAS, MemoryTier, delete_tiers
+from ciuic_store.snapshots.memory_tier import REPLICAS, MemoryTier, delete_tiers
 
 logger = logging.getLogger(__name__)
 
@@ -156,7 +156,7 @@ class Launcher:
 
     def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
-        return {number: self._open_tier(self.memory_dir, number, BUFFERS) for number in self._list_ranks(slot)}
+        return {number: self._open_tier(self.memory_dir, number) for number in self._list_ranks(slot)}
 
     def delete_other_tiers(self, slot: int) -> None:
         """Free the memory tiers of all ranks that are not in this slot. A spare keeps none."""
@@ -167,16 +167,10 @@ class Launcher:
 
     def get_replica_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
-        return {
-            number: self._open_tier(self.memory_dir / REPLICAS, number, REPLICA_BUFFERS)
-            for number in self._list_ranks(slot)
-        }
+        return {number: self._open_tier(self.memory_dir / REPLICAS, number) for number in self._list_ranks(slot)}
 
-    def _open_tier(self, parent: Path, rank: int, buffers: int) -> MemoryTier:
-        directory = parent / f"rank-{rank:05d}"
-        if self._config.training is not None:
-            return TrainerTier(directory, rank, self)
-        return MemoryTier(directory, rank, self.world_size, buffers)
+    def _open_tier(self, parent: Path, rank: int) -> MemoryTier:
+        return TrainerTier(parent / f"rank-{rank:05d}", rank, self)
 
     def find_snapshot_disk(self, shard_bytes: int) -> Path | None:
         """Return the directory on disk if the trainer's snapshots are there, or if shards of this size cannot be in memory."""

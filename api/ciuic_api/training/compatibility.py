@@ -1,12 +1,13 @@
 """The compatibility key: the settings that must be equal for a job to resume from a checkpoint, as one line of JSON.
 
-The key is a storage format. Its names follow Hugging Face's config.json and must not change when API fields are renamed. Write a
+The key is a storage format. Its names follow Hugging Face's config.json, like the attributes of `Architecture`. Write a
 new setting into the key only if it differs from its default, so that existing checkpoints stay valid. The data is not part of the
 key: the trainer compares it by digest.
 """
 
 import json
 from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # The agent must not import pydantic.
@@ -57,26 +58,9 @@ def describe_key_difference(stored_key: str, job_key: str) -> str:
 
 def encode_sizes(architecture: "Architecture") -> dict[str, Any]:
     """Return the sizes of a DeepSeek model under their config.json names."""
-    return {
-        "vocab_size": architecture.vocab_size,
-        "hidden_size": architecture.hidden_size,
-        "intermediate_size": architecture.intermediate_size,
-        "moe_intermediate_size": architecture.moe_intermediate_size,
-        "num_hidden_layers": architecture.num_hidden_layers,
-        "num_attention_heads": architecture.num_attention_heads,
-        "n_shared_experts": architecture.n_shared_experts,
-        "n_routed_experts": architecture.n_routed_experts,
-        "num_experts_per_tok": architecture.num_experts_per_tok,
-        "n_group": architecture.n_group,
-        "topk_group": architecture.topk_group,
-        "routed_scaling_factor": architecture.routed_scaling_factor,
-        "first_k_dense_replace": architecture.first_k_dense_replace,
-        "q_lora_rank": architecture.q_lora_rank or None,
-        "kv_lora_rank": architecture.kv_lora_rank,
-        "qk_rope_head_dim": architecture.qk_rope_head_dim,
-        "qk_nope_head_dim": architecture.qk_nope_head_dim,
-        "v_head_dim": architecture.v_head_dim,
-    }
+    sizes = asdict(architecture)
+    del sizes["scoring_func"]  # transformers derives it from the model type.
+    return sizes | {"q_lora_rank": architecture.q_lora_rank or None}
 
 
 def _encode_model(model: "Model") -> dict[str, Any]:

@@ -276,7 +276,7 @@ class Evaluation(Schema):
     """If true, each evaluation uses every held-out or validation sample once, instead of a number of batches."""
     save_best: bool | None = None
     """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. Defaults to true
-    if the best checkpoint is exported, and with `model.pretrained` unless the run started without it."""
+    if the best checkpoint is exported, and with `model.pretrained`."""
     every_steps: Annotated[int, bounded("training.eval.everySteps", 0, 10**9, "0 turns evaluation off")] = 20
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is the default")] = 4

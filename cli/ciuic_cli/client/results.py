@@ -67,7 +67,7 @@ def download_checkpoint(
     with hold_checkpoint(run, requested, "download") as manifest:
         reader, subject = run.open_reader(manifest), f"the checkpoint of step {manifest.checkpoint.step}"
         is_directory = is_archive(reader)
-        files = list_saved_files(reader) if is_directory else _list_shards(reader)
+        files = list_saved_files(reader) if is_directory else _list_shards(reader, run.find_writer(manifest.checkpoint))
         _download(subject, files, destination, force=force)
     if not is_directory:
         print_hint(
@@ -75,7 +75,7 @@ def download_checkpoint(
         )
 
 
-def _list_shards(reader: ShardReader) -> list[StoredFile]:
+def _list_shards(reader: ShardReader, writer: str) -> list[StoredFile]:
     """Return a checkpoint in the layout of a run, so that the destination can be read as a store."""
     manifest = reader.manifest
 
@@ -83,9 +83,9 @@ def _list_shards(reader: ShardReader) -> list[StoredFile]:
         data = msgspec.json.encode(record)
         return StoredFile(name, len(data), lambda: [data])
 
-    files = [encode(f"manifests/{manifest.checkpoint}.json", manifest)]
+    files = [encode(f"manifests/{manifest.checkpoint}.{writer}.json", manifest)]
     for shard in manifest.shards:
-        name = f"steps/{manifest.checkpoint}/rank-{shard.rank:05d}"
+        name = f"steps/{manifest.checkpoint}.{writer}/rank-{shard.rank:05d}"
         read = partial(reader.read_range, shard.rank, 0, shard.size_bytes)
         files += [StoredFile(name, shard.size_bytes, read), encode(f"{name}.json", shard)]
     return files

@@ -71,7 +71,7 @@ def test_failed_fork_commits_nothing_and_can_be_repeated(source: Path, tmp_path:
 
 def build_archive(root: Path, checkpoint: CheckpointId, slot: int) -> bytes:
     files = {str(path.relative_to(root)): version for path in root.rglob("*") if (version := read_version(path))}
-    part = Part(checkpoint=checkpoint, root=str(root), name="step-10", slots=(slot,), files=files)
+    part = Part(world_size=1, checkpoint=checkpoint, root=str(root), name="step-10", slots=(slot,), files=files)
     return bytes(ArchiveReader(part, lambda name: (root / name, files[name]), lambda: True).read())
 
 

@@ -95,7 +95,7 @@ class Pods:
     memory: Path
 
     def open_repository(self) -> CheckpointRepository:
-        return CheckpointRepository(self.store, f"runs/{self.name}", compatibility_key="contract")
+        return CheckpointRepository(self.store, f"runs/{self.name}", compatibility_key="contract", job_uid="mine")
 
     def tier(self, rank: int) -> MemoryTier:
         return MemoryTier(self.memory / self.name / f"rank-{rank}", rank, len(SLOTS))
@@ -178,7 +178,7 @@ def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str
     pods.train()
     calls, expected = budget.calls, s3.objects("runs/whole")
     assert [name for name in expected if name.startswith("manifests/")] == [
-        f"manifests/{checkpoint}.json" for checkpoint in ("30.a2", "40.a2")
+        f"manifests/{checkpoint}.mine.json" for checkpoint in ("30.a2", "40.a2")
     ]
     assert {name.split()[0] for name in calls} >= {"upload", "put_object", "delete_object"}
     assert "put_object runs/whole/claims/g1.a2.mine.json" in calls
@@ -204,10 +204,10 @@ def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str
 def assert_newest(pods: Pods, last: str) -> None:
     """Assert that a job would restore the newest committed checkpoint, and that its shards are intact."""
     written = [name.split("/", 2)[-1] for name in pods.store.budget.calls if name.startswith("put_object")]
-    newest = max((c for c in NEW_CHECKPOINTS if f"manifests/{c}.json" in written), default=CheckpointId(20, 1))
+    newest = max((c for c in NEW_CHECKPOINTS if f"manifests/{c}.mine.json" in written), default=CheckpointId(20, 1))
     assert find_restorable(pods.open_repository(), known_attempts=LINEAGE) == newest, last
     # Until attempt 2 is recorded, a new job correctly uses the newest checkpoint of attempt 1.
-    for_new_job = newest if "attempts/2.json" in written else OLD_CHECKPOINTS[-1]
+    for_new_job = newest if "attempts/2.mine.json" in written else OLD_CHECKPOINTS[-1]
     assert find_restorable(pods.open_repository(), known_attempts=()) == for_new_job, last
     for checkpoint, rank in itertools.product({newest, for_new_job}, SLOTS):
         shard = pods.open_repository().read_shard(checkpoint, rank, len(SLOTS))

@@ -391,7 +391,9 @@ async def test_blocked_volume_is_reported_and_hides_no_checkpoint(
     agent = new_agent(command=(sys.executable, "-c", "pass"), store=store, checkpoint_directory=str(root))
     volume = Volume(root, agent.config)  # The pod replaces one that has saved a checkpoint.
     volume.stage(
-        Part(checkpoint=CheckpointId(10, 1), root=str(root), name=".", slots=(0,), files={}), set(), lambda _: None
+        Part(world_size=1, checkpoint=CheckpointId(10, 1), root=str(root), name=".", slots=(0,), files={}),
+        set(),
+        lambda _: None,
     )
     (record,) = volume.state.glob("parts/*.json")
     content = record.rename(tmp_path / "record").read_text()

@@ -1,10 +1,7 @@
-"""Restores the committed runs in golden/directory-checkpoint-v1, which every release must be able to restore.
+"""Restores the committed run in golden/directory-checkpoint-v1. CONTRIBUTING.md says when and how to write it again.
 
-Never regenerate or edit those files. Two pods with one rank each wrote both runs:
-
-- `trainer` has the layout of the Hugging Face Trainer with ZeRO-3, from pod-local directories. Attempt 2 resumed from step
-  10 and saved step 20, which names step 10 as the best checkpoint.
-- `lightning` is from a shared directory. The script saved `last.ckpt` at step 10 and a named checkpoint at step 20.
+Two pods with one rank each wrote it, in the layout of the Hugging Face Trainer with ZeRO-3 and to pod-local directories.
+Attempt 2 resumed from step 10 and saved step 20, which keeps step 10 as the best checkpoint.
 """
 
 import shutil
@@ -15,12 +12,32 @@ from pathlib import Path
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_directories import FRAMEWORK, Job
 from tests.support.checkpoint_files import read_tree
 from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.golden_checkpoint import WRITES_GOLDEN
 from tests.support.processes.agents import JOB_UID, attempt_link, quiesce_directive, start_directive
+from tests.support.processes.s3_server import S3Server
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "directory-checkpoint-v1"
 SCRIPT = "import os, time; print(f\"training from {os.environ['CIUIC_RESUME_FROM']};\"); time.sleep(600)"
+
+
+@WRITES_GOLDEN
+async def test_write_golden_run(
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+) -> None:
+    job = Job(agent_server, new_agent, s3, tmp_path)
+    await job.launch(FRAMEWORK, shared=False)
+    await job.execute("save(10)")
+    await job.wait_for_commit("10.a1")
+    await job.stop_ranks()
+    await job.start(CheckpointId(10, 1))
+    await job.wait_for_training("{root}/checkpoint-10")
+    await job.execute("save(20, 'checkpoint-10')")
+    await job.wait_for_commit("20.a2")
+    shutil.rmtree(GOLDEN / "trainer")
+    shutil.copytree(s3.bucket_path / s3.config().prefix, GOLDEN / "trainer")
 
 
 def read_saved_files(run: str, *checkpoints: str) -> dict[str, bytes]:
@@ -61,12 +78,3 @@ async def test_trainer_checkpoint_restores_with_the_best_one(
     found = await resume_in_new_job(agent_server, new_agent, tmp_path, "trainer", CheckpointId(20, 2), "checkpoint-20")
     saved = read_saved_files("trainer", "10.a1", "20.a2")
     assert found == {name: data for name, data in saved.items() if "rank_1_mp_rank_00_optim" not in name}
-
-
-async def test_lightning_checkpoint_also_becomes_the_last_one(
-    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
-) -> None:
-    name = "epoch=1-step=20.ckpt"
-    found = await resume_in_new_job(agent_server, new_agent, tmp_path, "lightning", CheckpointId(20, 1), name)
-    saved = read_saved_files("lightning", "20.a1")[name]
-    assert found == {name: saved, "last.ckpt": saved}

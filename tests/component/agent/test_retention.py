@@ -11,7 +11,7 @@ from ciuic_store.manifest import read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import BEST, select_checkpoint
 from ciuic_store.snapshots.shard_format import ShardIdentity, build_layout
-from tests.support.processes.agents import attempt_link
+from tests.support.processes.agents import JOB_UID, attempt_link
 from tests.support.processes.runs import (
     FIRST,
     PREFIX,
@@ -137,7 +137,7 @@ def test_garbage_collection_spares_ancestors_with_a_missing_record(s3: S3Server,
 
 def test_garbage_collection_aborts_stale_multipart_uploads(s3: S3Server, run: CheckpointRepository) -> None:
     client = S3Store(s3.config())
-    keys = [f"{PREFIX}/steps/{name}/rank-00000" for name in ("10.a1", "10.a2")]
+    keys = [f"{PREFIX}/steps/{name}.{JOB_UID}/rank-00000" for name in ("10.a1", "10.a2")]
     for key in keys:
         client._call("create_multipart_upload", Key=key)
     lineage = (FIRST, attempt_link(2, 1, CheckpointId(10, 1)))

@@ -75,7 +75,7 @@ def test_corrupt_run_record_blocks_the_run(s3: S3Server, run: CheckpointReposito
     file(s3, name).write_text("{")
     state = scan_run(s3, new_run(s3))
     assert state.store is StoreState.REFUSED
-    assert name in state.message
+    assert file(s3, name).name in state.message
 
 
 def test_scan_of_a_long_history_needs_few_requests(

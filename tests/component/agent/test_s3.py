@@ -81,7 +81,7 @@ def test_completing_a_multipart_upload_has_a_longer_timeout(
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
 def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: S3Server, credentials: None, prefix: str) -> None:
     with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):
-        CheckpointRepository(S3Store(s3.config()), prefix, compatibility_key="").probe("nonce")
+        CheckpointRepository(S3Store(s3.config()), prefix, compatibility_key="", job_uid="job").probe("nonce")
 
 
 class LostResponseStore(S3Store):
@@ -97,7 +97,7 @@ class LostResponseStore(S3Store):
 
 
 def test_probe_recovers_from_a_lost_response(s3: S3Server, credentials: None) -> None:
-    run = CheckpointRepository(LostResponseStore(s3.config()), PREFIX, compatibility_key="")
+    run = CheckpointRepository(LostResponseStore(s3.config()), PREFIX, compatibility_key="", job_uid="job")
     scanner = RunScanner(config(s3), "boot", run)
     scanner.directive = Directive(attempt=1, run=False, slot=0)
     states = []
@@ -165,7 +165,9 @@ def test_scan_reports_store_problems(
     started_at = time.monotonic()
     run, store_error = None, ""
     try:
-        run = CheckpointRepository(S3Store(s3.config(**changes.get(problem, {}))), PREFIX, compatibility_key="")
+        run = CheckpointRepository(
+            S3Store(s3.config(**changes.get(problem, {}))), PREFIX, compatibility_key="", job_uid="job"
+        )
     except StoreRejectedError as error:
         store_error = str(error)
     scanner = RunScanner(config(s3), "boot", run, store_error)
@@ -296,7 +298,7 @@ def test_commit_retries_throttled_record_reads(
 ) -> None:
     ranks, checkpoint, requests = 40, CheckpointId(10, 1), Counter[str]()
     monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
-    run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="")
+    run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="", job_uid="job")
     for rank in range(ranks):
         record = ShardRecord(rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=())
         run.put_shard(record, MemoryReader(memoryview(b"1"), lambda: True))

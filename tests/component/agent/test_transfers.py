@@ -38,7 +38,7 @@ def open_directory(path: Path) -> Store:
 
 
 def open_run(path: Path) -> CheckpointRepository:
-    return CheckpointRepository(open_directory(path), PREFIX, compatibility_key="")
+    return CheckpointRepository(open_directory(path), PREFIX, compatibility_key="", job_uid="job")
 
 
 def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:

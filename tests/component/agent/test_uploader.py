@@ -34,7 +34,7 @@ from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 from tests.support.processes.agents import attempt_link
-from tests.support.processes.runs import save
+from tests.support.processes.runs import file, save
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
@@ -257,7 +257,7 @@ async def test_corrupt_shard_record_does_not_block_other_commits(
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
         upload_other_shard(run, checkpoint)
-    (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00001.json").write_text("{")
+    file(s3, "steps/20.a1/rank-00001.json").write_text("{")
     await eventually("the newer commit", start_uploader(run, tier).is_done)
     assert [key for key in s3.objects() if key.startswith("manifests/")] == ["manifests/30.a1.json"]
 
@@ -369,7 +369,7 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00000").stat().st_size == size_bytes
+    assert file(s3, "steps/20.a1/rank-00000").stat().st_size == size_bytes
     assert 0 < peak_bytes < PART_BYTES, "no part is copied"
     shutil.rmtree(tmp_path)  # pytest would keep it
 

@@ -71,7 +71,7 @@ def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> 
     """Store an in-memory snapshot as a checkpoint, as the agents do."""
     config = parse_url(str(directory))
     key = build_compatibility_key(running.training)
-    run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key)
+    run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid="job")
     for rank in (0, 1):
         pinned, payload = running.tier(rank).open_verified(checkpoint)
         with pinned:

@@ -55,29 +55,19 @@ def list_uploads(attempt: Attempt) -> list[int]:
 
 
 @pytest.mark.suite("components")
-@pytest.mark.parametrize(
-    ("started_with", "resumed_with", "uploads"),
-    [(None, None, [5, 7, 8]), (False, None, [8]), (False, True, [5, 7, 8])],
-    ids=["new run", "earlier run", "earlier run that asks"],
-)
-def test_best_is_saved_by_default_only_in_new_runs_and_displaces_no_upload(
-    context: ForkServerContext,
-    data: Path,
-    tmp_path: Path,
-    started_with: bool | None,
-    resumed_with: bool | None,
-    uploads: list[int],
+def test_best_is_saved_by_default_and_displaces_no_upload(
+    context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     call(context, write_model, tmp_path / "model")
 
-    def describe(steps: int, save_best: bool | None) -> dict[str, Any]:
-        return describe_training(tmp_path / "model", data, steps=steps, eval={"everySteps": 1, "saveBest": save_best})
+    def describe(steps: int) -> dict[str, Any]:
+        return describe_training(tmp_path / "model", data, steps=steps, eval={"everySteps": 1})
 
     patch = partial(imitate_run, {1, 5}, {6})
-    with job(context, tmp_path, describe(3, started_with), world_size=1, checkpoint_every=6, patch=patch) as running:
-        assert list_uploads(running.start(1)) == ([3] if started_with is False else [1, 3])
-    with job(context, tmp_path, describe(8, resumed_with), world_size=1, checkpoint_every=6, patch=patch) as running:
-        assert list_uploads(running.start(2, CheckpointId(3, 1))) == uploads
+    with job(context, tmp_path, describe(3), world_size=1, checkpoint_every=6, patch=patch) as running:
+        assert list_uploads(running.start(1)) == [1, 3]
+    with job(context, tmp_path, describe(8), world_size=1, checkpoint_every=6, patch=patch) as running:
+        assert list_uploads(running.start(2, CheckpointId(3, 1))) == [5, 7, 8]
 
 
 def evaluate_plainly(model: Path, data: Path) -> float:

@@ -136,7 +136,7 @@ def test_resumes_with_another_world_size_and_merges(
     written, first = finished
     config = parse_url(str(written.directory.parent / "run"))
     key = build_compatibility_key(written.training)
-    store = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key)
+    store = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid="job")
     fields = written.training.to_json() | {"microBatchSize": 4, "export": {"path": str(tmp_path / "merged")}}
     with job(context, tmp_path, fields, world_size=1, memory_every=2) as running:
         snapshots.fetch_checkpoint({0: running.tier(0)}, MIDDLE, store, lambda: True)

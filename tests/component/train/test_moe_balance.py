@@ -183,11 +183,11 @@ def test_published_biases_move_only_on_request(fields: dict[str, Any], rate: flo
 @pytest.mark.usefixtures("process_group")
 @pytest.mark.parametrize("scoring_func", ScoringFunc)
 def test_padding_changes_neither_the_load_nor_the_balance_loss(scoring_func: ScoringFunc) -> None:
-    def measure(padding_tokens: int, *, legacy: bool = False) -> tuple[dict[str, list[int]], float]:
+    def measure(padding_tokens: int) -> tuple[dict[str, list[int]], float]:
         torch.manual_seed(0)
         training = Training(steps=1, model=Model(scoring_func=scoring_func), aux_loss_coefficient=1)
         model = build_model(build_transformers_config(training.model, TOKENS))
-        balance = ExpertBalance(model, training, torch.device("cpu"), legacy=legacy)
+        balance = ExpertBalance(model, training, torch.device("cpu"))
         record = [5 | DOCUMENT_START | NO_LOSS, 6 | NO_LOSS, 7, 8, 1]
         padding = [1 | DOCUMENT_START | NO_LOSS] + [1 | NO_LOSS] * padding_tokens
         batch = Batch.from_samples(np.array([record + padding]), flagged=True)
@@ -201,4 +201,3 @@ def test_padding_changes_neither_the_load_nor_the_balance_loss(scoring_func: Sco
     (counts, loss), (padded_counts, padded_loss) = measure(0), measure(9)
     assert {sum(row) for row in counts.values()} == {5 * TOP_K}
     assert padded_counts == counts and padded_loss == pytest.approx(loss, rel=1e-5)
-    assert {sum(row) for row in measure(9, legacy=True)[0].values()} == {14 * TOP_K}

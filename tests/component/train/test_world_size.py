@@ -61,7 +61,9 @@ class Run:
         return job(self.context, directory, training(self.data, world_size), world_size=world_size, memory_every=EVERY)
 
     def store(self) -> CheckpointRepository:
-        return CheckpointRepository(S3Store(self.s3.config()), "runs/team/tiny", compatibility_key="contract")
+        return CheckpointRepository(
+            S3Store(self.s3.config()), "runs/team/tiny", compatibility_key="contract", job_uid="job"
+        )
 
     def start(self, running: Job, restore: CheckpointId | None = None) -> Attempt:
         self.attempts += 1

@@ -1,5 +1,6 @@
 """Helpers that write, scan and corrupt a run's checkpoints on an S3 server."""
 
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -23,7 +24,7 @@ FIRST = attempt_link(1)
 
 
 def new_run(s3: S3Server, compatibility_key: str = "contract") -> CheckpointRepository:
-    return CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key=compatibility_key)
+    return CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key=compatibility_key, job_uid=JOB_UID)
 
 
 def config(s3: S3Server, uid: str = JOB_UID) -> AgentConfig:
@@ -93,7 +94,8 @@ def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, world_s
 
 
 def file(s3: S3Server, name: str) -> Path:
-    return s3.bucket_path / PREFIX / name
+    """Return the path of an object of the run. The writer's UID is added after a checkpoint or attempt that lacks it."""
+    return s3.bucket_path / PREFIX / re.sub(r"^\w+/(\d+\.a)?\d+(?=/|\.json|$)", rf"\g<0>.{JOB_UID}", name)
 
 
 def corrupt_file(path: Path) -> None:

@@ -54,6 +54,7 @@ class Pod:
         root = self.directory / "files"
         write_file(root / "save/model.bin", str(step) * 1000 * KIB)
         part = Part(
+            world_size=2,
             checkpoint=CheckpointId(step, 1),
             root=str(root),
             name="save",

@@ -40,7 +40,14 @@ def stage(volume: Volume, step: int) -> StagedPart:
     write_file(volume.root / "latest", f"step-{step}")
     listing = volume.list_files()
     files = {name: listing[f"{volume.root}/{name}"] for name in (f"step-{step}/model", "latest")}
-    part = Part(checkpoint=CheckpointId(step, 1), root=str(volume.root), name=f"step-{step}", slots=(0,), files=files)
+    part = Part(
+        world_size=1,
+        checkpoint=CheckpointId(step, 1),
+        root=str(volume.root),
+        name=f"step-{step}",
+        slots=(0,),
+        files=files,
+    )
     record = volume.stage(part, {f"step-{step}/model"}, lambda _: None)
     assert record is not None
     return record

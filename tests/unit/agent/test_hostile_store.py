@@ -56,11 +56,19 @@ def commit(
     assert content is not None
     versions = {name: FileVersion(0, 0, link) if link else content for name, link in files.items()}
     carried = frozenset(name for name in files if name.startswith("/"))
-    part = Part(checkpoint=CHECKPOINT, root=root, name=".", slots=(0,), files=versions, carried=carried, **fields)
+    part = Part(
+        checkpoint=CHECKPOINT,
+        root=root,
+        name=".",
+        slots=(0,),
+        files=versions,
+        carried=carried,
+        **{"world_size": 1} | fields,
+    )
     if key is not None:
         part = PathSigner(key).sign_part(part, [root])
     archive = ArchiveReader(part, lambda _: (base / "volume/content", content), lambda: True)
-    run = CheckpointRepository(open_volume(base), "run", compatibility_key="")
+    run = CheckpointRepository(open_volume(base), "run", compatibility_key="", job_uid="job")
     run.put_shard(
         ShardRecord(rank=0, world_size=1, checkpoint=CHECKPOINT, size_bytes=archive.size_bytes, crc32s=()), archive
     )
@@ -96,7 +104,7 @@ def protect_all_but(*allowed: str) -> Iterator[Path]:
 
     with tempfile.TemporaryDirectory() as top:
         base = Path(top).resolve() / "1/2/3/4"
-        for name in ("a", "b/a", "1.a1/a"):
+        for name in ("a", "b/a", "1.a1.job/a"):
             write_file(base / "victim" / name, SECRET)
         (base / "volume").mkdir()
         before = describe()
@@ -111,13 +119,21 @@ def list_escaping_links(root: Path) -> list[Path]:
 
 # --- Links in the store ---
 
-PLACES = ("run", "run/steps", "run/steps/1.a1", "run/steps/1.a1/a", "run/manifests", "run/manifests/1.a1.json", "run/a")
+PLACES = (
+    "run",
+    "run/steps",
+    "run/steps/1.a1.job",
+    "run/steps/1.a1.job/a",
+    "run/manifests",
+    "run/manifests/1.a1.job.json",
+    "run/a",
+)
 KEYS = (*PLACES[1:], "run/a/a", "run/steps/a", "run/steps/b/a", "run/manifests/new/a")
 
 
 @settings(max_examples=40, deadline=None, derandomize="HYPOTHESIS_EXAMPLES" not in os.environ)
 @given(st.dictionaries(st.sampled_from(PLACES), st.sampled_from(("", "a", "b", "new")), min_size=1), st.booleans())
-@example({"run/steps/1.a1": ""}, False)
+@example({"run/steps/1.a1.job": ""}, False)
 def test_store_never_follows_a_link_out_of_the_run(links: dict[str, str], is_relative: bool) -> None:
     with protect_all_but("volume") as base:
         store, run = open_volume(base), commit(base, "/output", {"a": ""})

@@ -28,7 +28,7 @@ def uploader(tmp_path: Path) -> OutputUploader:
     for name in ("store/.keep", "workspace/model.bin", "workspace/samples/1.png"):
         write_file(tmp_path / name, "data")
     store = open_store(StoreConfig(bucket="", prefix="run", directory=str(tmp_path / "store")))
-    repository = CheckpointRepository(store, "run", compatibility_key="")
+    repository = CheckpointRepository(store, "run", compatibility_key="", job_uid="job")
     source = SnapshotSource(dict, repository, get_replica_tiers=dict, locate_peer=lambda *_: None)
     result = OutputUploader(source, repository)
     result.workspace = Workspace(tmp_path / "workspace")
@@ -39,7 +39,7 @@ def uploader(tmp_path: Path) -> OutputUploader:
 def upload_all(uploader: OutputUploader, tmp_path: Path) -> set[str]:
     while uploader.upload_next(lambda: False):
         pass
-    return set(read_tree(tmp_path / "store/run/outputs/a1"))
+    return set(read_tree(tmp_path / "store/run/outputs/a1.job"))
 
 
 def test_checkpoint_interrupts_an_output_that_is_then_uploaded_again(uploader: OutputUploader, tmp_path: Path) -> None:
@@ -47,7 +47,7 @@ def test_checkpoint_interrupts_an_output_that_is_then_uploaded_again(uploader: O
     assert uploader.upload_next(lambda: False)
     answers = iter([False])  # The checkpoint appears once the transfers have begun.
     uploader.upload_next(lambda: next(answers, True))
-    assert uploader.delays_completion and not list(tmp_path.glob("store/run/outputs/a1/model.bin"))
+    assert uploader.delays_completion and not list(tmp_path.glob("store/run/outputs/a1.job/model.bin"))
     assert upload_all(uploader, tmp_path) == {"model.bin", "samples/1.png"}
     assert not uploader.is_busy
 

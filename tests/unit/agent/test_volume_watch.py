@@ -27,7 +27,7 @@ def read_from_store(root: Path) -> None:
 
 def read_for_upload(root: Path) -> None:
     files = {"file": FileVersion(1, 0)}
-    part = Part(checkpoint=CheckpointId(1, 1), root=str(root), name="file", slots=(0,), files=files)
+    part = Part(world_size=1, checkpoint=CheckpointId(1, 1), root=str(root), name="file", slots=(0,), files=files)
     with pytest.raises((OSError, FileChangedError)):
         ArchiveReader(part, lambda name: (root / name, files[name]), lambda: True).read()
 

@@ -99,7 +99,7 @@ def test_list_shows_abandoned_damaged_and_best_checkpoints(
     save(repository, 25, attempt_link(2, 1, CheckpointId(20, 1)))
     (path / "steps/10.a1.mine/rank-00001").unlink()
     manifest = json.loads((path / "manifests/25.a2.mine.json").read_text())
-    manifest["shards"][0]["best_checkpoint"] = {"step": 20, "attempt": 1}
+    manifest["shards"][0]["best"] = {"step": 20, "attempt": 1}
     (path / "manifests/25.a2.mine.json").write_text(json.dumps(manifest))
     listing = json.loads(checkpoints("list", *DELETED, "-o", "json").stdout)
     states = [(row["checkpoint"], row["state"]) for row in listing["checkpoints"]]

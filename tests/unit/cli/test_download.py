@@ -50,14 +50,13 @@ def test_checkpoint_of_a_script_equals_its_export(download: Download, tmp_path: 
     run_store_command(["export", str(source), str(tmp_path / "export")])
     assert read_tree(tmp_path / "model") == read_tree(tmp_path / "export") != {}
     assert "the run has 20.a2, 10.a1" in str(download("other", "--checkpoint=15").exception)
-    assert "the checkpoint of step 10" in download("other", "--checkpoint=best").stdout
 
 
 def test_checkpoint_of_the_trainer_is_a_readable_run(
     download: Download, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shutil.copytree(GOLDEN / "checkpoint-v1/run", tmp_path / "store/x/tiny")
-    assert download("--checkpoint=latest").exit_code == 0
+    assert download("--checkpoint=best").exit_code == 0
     run_store_command(["verify", str(tmp_path / "tiny")])
     assert ": OK" in capsys.readouterr().out
 

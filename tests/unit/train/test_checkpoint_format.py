@@ -1,4 +1,4 @@
-"""The stored names of checkpoint format version 1 never change, and stored state loads strictly."""
+"""The stored names of checkpoint format version 1 do not change by accident, and stored state loads strictly."""
 
 import json
 import zlib
@@ -17,10 +17,10 @@ from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState
 from ciuic_trainer.optim.guards import GuardState
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState
-from tests.support.golden_checkpoint import CHECKPOINT, DIRECTORY, LINEAGE, RUN_DIRECTORY, SKIPS, training_spec
+from tests.support.golden_checkpoint import CHECKPOINT, DIRECTORY, JOB_UID, LINEAGE, RUN_DIRECTORY, SKIPS, training_spec
 
-MANIFEST = (RUN_DIRECTORY / f"manifests/{CHECKPOINT}.json").read_bytes()
-SHARD = memoryview((RUN_DIRECTORY / f"steps/{CHECKPOINT}/rank-00000").read_bytes())
+MANIFEST = (RUN_DIRECTORY / f"manifests/{CHECKPOINT}.{JOB_UID}.json").read_bytes()
+SHARD = memoryview((RUN_DIRECTORY / f"steps/{CHECKPOINT}.{JOB_UID}/rank-00000").read_bytes())
 
 
 def test_golden_key_matches_the_job() -> None:
@@ -55,8 +55,8 @@ def test_checksums_use_the_block_size_of_the_manifest() -> None:
 
 
 def test_golden_owner_and_attempts_load() -> None:
-    owner = msgspec.json.decode((RUN_DIRECTORY / "OWNER.json").read_bytes(), type=Owner)
-    assert owner == Owner(uid="job-uid", cluster="cluster-uid", namespace="team", name="golden", attempt=2)
+    owner = msgspec.json.decode((RUN_DIRECTORY / f"claims/g1.a1.{JOB_UID}.json").read_bytes(), type=Owner)
+    assert owner == Owner(uid=JOB_UID, cluster="cluster-uid", namespace="team", name="golden", attempt=1)
     files = sorted(RUN_DIRECTORY.glob("attempts/*.json"))
     assert tuple(msgspec.json.decode(file.read_bytes(), type=Attempt) for file in files) == LINEAGE
 

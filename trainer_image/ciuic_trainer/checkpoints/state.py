@@ -21,13 +21,6 @@ from ciuic_trainer.optim.guards import GuardState
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState
 
 
-class DataState(msgspec.Struct, kw_only=True):
-    order_version: Literal[2] = ORDER_VERSION
-    """A checkpoint with another sample order cannot be restored, because its cursor would point at other samples."""
-    trained_samples: int = 0
-    """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback skipped."""
-
-
 class TrainState(msgspec.Struct, kw_only=True):
     """The training loop's state between two steps.
 
@@ -39,14 +32,18 @@ class TrainState(msgspec.Struct, kw_only=True):
     """The number of completed optimizer steps, including skipped ones."""
     consumed_samples: int = 0
     """The data cursor: the number of samples that all ranks together have used or skipped."""
+    order_version: Literal[2] = ORDER_VERSION
+    """A checkpoint with another sample order cannot be restored, because its cursor would point at other samples."""
+    trained_samples: int = 0
+    """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback skipped."""
     samples_per_step: int = 0
     """The configured global batch size, before any adjustment of gradient accumulation."""
     skipped_steps: int = 0
     last_eval_step: int | None = None
     eval_loss: float | None = None
     eval_samples: int = 0
-    """The number of samples on which the evaluation losses were measured, or 0 if unknown."""
-    eval_data: str | msgspec.UnsetType = msgspec.UNSET
+    """The number of samples on which the evaluation losses were measured."""
+    eval_data: str = ""
     """The digest of the validation data, if the losses were not measured on the held-out records."""
     best_eval_loss: float | None = None
     best_eval_step: int | None = None
@@ -57,14 +54,6 @@ class TrainState(msgspec.Struct, kw_only=True):
     reduce_on_plateau: PlateauState = PlateauState()
     dynamic_accumulation: AccumulationState = AccumulationState()
     guard: GuardState = GuardState()
-    data: DataState | msgspec.UnsetType = msgspec.UNSET
-    """Checkpoints of custom scripts do not store this field."""
-
-    def get_data(self) -> DataState:
-        """Return the data state, and create it first if the run is new or its checkpoint has none."""
-        if self.data is msgspec.UNSET:
-            self.data = DataState(trained_samples=self.consumed_samples)
-        return self.data
 
 
 def take_snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata) -> Snapshot:

@@ -21,7 +21,7 @@ import torch
 from tqdm import tqdm
 
 from ciuic_api.training.compatibility import parse_key
-from ciuic_api.training.model import Model, ScoringFunc
+from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Lora
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.errors import ExportError
@@ -187,27 +187,7 @@ def read_lora(manifest: Manifest) -> Lora | None:
 def _decode_model(stored: dict[str, Any]) -> Model:
     if "config" in stored or "pretrained" in stored:
         return Model(config=stored.get("config"), pretrained=stored.get("pretrained"), revision=stored.get("revision"))
-    return Model(
-        vocab_size=stored["vocab_size"],
-        hidden_size=stored["hidden_size"],
-        intermediate_size=stored["intermediate_size"],
-        moe_intermediate_size=stored["moe_intermediate_size"],
-        num_hidden_layers=stored["num_hidden_layers"],
-        num_attention_heads=stored["num_attention_heads"],
-        n_shared_experts=stored["n_shared_experts"],
-        n_routed_experts=stored["n_routed_experts"],
-        num_experts_per_tok=stored["num_experts_per_tok"],
-        n_group=stored["n_group"],
-        topk_group=stored["topk_group"],
-        routed_scaling_factor=stored["routed_scaling_factor"],
-        first_k_dense_replace=stored["first_k_dense_replace"],
-        q_lora_rank=stored["q_lora_rank"] or 0,
-        kv_lora_rank=stored["kv_lora_rank"],
-        qk_rope_head_dim=stored["qk_rope_head_dim"],
-        qk_nope_head_dim=stored["qk_nope_head_dim"],
-        v_head_dim=stored["v_head_dim"],
-        scoring_func=ScoringFunc(stored["scoring_func"]),
-    )
+    return Model(**stored | {"q_lora_rank": stored["q_lora_rank"] or 0})
 
 
 def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:

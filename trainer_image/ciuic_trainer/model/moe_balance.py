@@ -8,17 +8,17 @@ The auxiliary loss is added to the language model loss. Activation checkpointing
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed
 from torch.nn.functional import normalize
 
-from ciuic_api.training.model import MODEL_TYPES, Model
+from ciuic_api.training.model import MODEL_TYPES
 from ciuic_api.training.spec import Training
 from ciuic_trainer.errors import ConfigurationError
 
-from .parts import find_moe_layers, has_bias, list_parameters_without_gradient
+from .parts import find_moe_layers, has_bias
 
 DEVICE_LOSS_WEIGHT, COMMUNICATION_LOSS_WEIGHT = 0.05 / 0.003, 0.02 / 0.003
 """The weights of DeepSeek-V2's device-level and communication balance losses, relative to its expert-level loss."""
@@ -33,24 +33,11 @@ class ExpertLoad(NamedTuple):
     """The number of experts, over all layers, that received no token."""
 
 
-def choose_moe_version(model: Any, spec: Model, *, flagged: bool) -> Literal[1, 2]:
-    """Return the `moe_version` that a new run stores. `flagged` says whether its tokens have flag bits.
-
-    An older trainer rejects version 2, so it is stored only where the versions can differ.
-    """
-    if spec.pretrained is None and spec.config is None and not flagged:
-        return 1
-    has_frozen_indexers = spec.pretrained is not None and bool(list_parameters_without_gradient(model))
-    return 2 if has_frozen_indexers or find_moe_layers(model) else 1
-
-
 class ExpertBalance:
-    def __init__(self, model: Any, training: Training, device: torch.device, *, legacy: bool = False) -> None:
-        """Install the hooks. A `legacy` run keeps the rules that it started with, and counts padding as load."""
+    def __init__(self, model: Any, training: Training, device: torch.device) -> None:
         layers = find_moe_layers(model)
         self._names, self._routers = list(layers), [layer.router for layer in layers.values()]
         self.bias_update_rate = training.model.get_bias_update_rate()
-        self._counts_padding = legacy
         self._padding: torch.Tensor | None = None
         """The padding of the latest forward pass. It is kept for the recomputation in the backward pass."""
         self._factor = training.get_aux_loss_coefficient()
@@ -72,7 +59,7 @@ class ExpertBalance:
     @contextmanager
     def forward(self, padding: torch.Tensor | None = None) -> Iterator[None]:
         """Count a forward pass. `padding` is a boolean tensor of shape (samples, length) on the model's device."""
-        self._padding = None if self._counts_padding else padding
+        self._padding = padding
         self._in_forward = True
         try:
             yield

@@ -22,9 +22,7 @@ class Omissions(msgspec.Struct, kw_only=True):
 
     @classmethod
     def read(cls, directory: Path) -> Self:
-        """Read the report of a dataset. It is empty for a dataset of an earlier version."""
-        path = directory / REPORT
-        return msgspec.json.decode(path.read_bytes(), type=cls) if path.exists() else cls()
+        return msgspec.json.decode((directory / REPORT).read_bytes(), type=cls)
 
     def write(self, directory: Path) -> None:
         (directory / REPORT).write_bytes(msgspec.json.encode(self))
