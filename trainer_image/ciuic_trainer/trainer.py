@@ -42,7 +42,6 @@ from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.async_writer import verify_restored_shard
-from ciuic_trainer.checkpoints.digest import reduce_digests
 from ciuic_trainer.checkpoints.manager import CheckpointManager, require_consistent_ranks, update_best_checkpoint
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
@@ -52,6 +51,7 @@ from ciuic_trainer.data.epochs import count_total_steps, crosses_interval, descr
 from ciuic_trainer.data.packing import describe_overlong_records, describe_packing
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
+from ciuic_trainer.engine.digest import reduce_digests
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.metrics.compute_timer import ComputeTimer

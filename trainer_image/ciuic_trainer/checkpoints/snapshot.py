@@ -24,9 +24,8 @@ from ciuic_store.snapshots.resharding import PARTITIONED, Layout, plan_copies
 from ciuic_store.snapshots.shard_format import Shard, TensorSpec
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_range, partition_size
 from ciuic_trainer.engine.device import Device
+from ciuic_trainer.engine.digest import Segment, compute_digest, reduce_digests
 from ciuic_trainer.errors import DamagedError, PeerDamagedError, RestoreError
-
-from .digest import Segment, compute_digest, reduce_digests
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 DTYPES = {

@@ -12,10 +12,10 @@ from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import ExportFormat, Training
 from ciuic_store.manifest import RunMetadata
-from ciuic_trainer.checkpoints.digest import reduce_digests
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests, get_persistent_buffers
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_size
 from ciuic_trainer.engine.device import Device
+from ciuic_trainer.engine.digest import reduce_digests
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.model.pretrained_config import read_stored_config
