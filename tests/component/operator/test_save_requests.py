@@ -97,7 +97,7 @@ async def test_unmodified_trainer_saves_automatically_and_on_request(
 
     plugin = bind_command(sys.executable, job.api.kubeconfig)
     await asyncio.to_thread(plugin, "-m", "ciuic_cli", "checkpoints", "save", job.name, "-n", job.namespace)
-    step = job.status()["checkpoints"]["saveRequest"]["step"]
+    step = job.status()["internal"]["saveRequest"]["step"]
     assert step > failure["restored"]["step"]
     assert [path.name for path in (tmp_path / "output").glob("checkpoint-*")] == [f"checkpoint-{step}"]
     assert job.status()["checkpoints"]["lastCommitted"]["step"] >= step
