@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from ciuic.hook.adapters.distributed_checkpoint import WHOLE_FILE
 from ciuic.ipc import exits, processes
 from ciuic.ipc.checkpoint_directory import Observations, Save, Scope, TrainingStage
 from ciuic.ipc.files import write_json
@@ -98,11 +99,11 @@ def test_only_the_reply_to_the_latest_request_ends_a_wait(tmp_path: Path) -> Non
     (abandoned,) = processes.read_records(tmp_path)
     assert processes.select_waiting(tmp_path, [abandoned]) == []
     with ThreadPoolExecutor() as threads:
-        reply = threads.submit(processes.ask, tmp_path, GUARD_SECONDS, ranges={"/a": [(0, 1)]})
+        reply = threads.submit(processes.ask, tmp_path, GUARD_SECONDS, ranges={"/a": [WHOLE_FILE]})
         processes.answer(tmp_path, abandoned)
         while not (waiting := processes.select_waiting(tmp_path, processes.read_records(tmp_path))):
             assert not reply.done()
-        assert waiting[0].request.ranges == {"/a": ((0, 1),)} and not waiting[0].awaits_acknowledgment
+        assert waiting[0].request.ranges == {"/a": (WHOLE_FILE,)} and not waiting[0].awaits_acknowledgment
         processes.answer(tmp_path, waiting[0], files={"/a": "/b"})
         assert reply.result() == processes.Reply(2, files={"/a": "/b"})
         assert processes.select_waiting(tmp_path, waiting) == []

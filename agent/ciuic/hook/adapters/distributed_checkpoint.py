@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc.checkpoint_directory import Scope
+from ciuic.ipc.files import MAX_NUMBER
 from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
@@ -39,8 +40,8 @@ from .adapter import Adapter
 
 NAME = "torch.distributed.checkpoint"
 TORCHTITAN = "torchtitan"
-WHOLE_FILE = (0, 2**62)
-"""A byte range that covers any file."""
+WHOLE_FILE = (0, MAX_NUMBER - 1)
+"""A byte range that covers any file, and that a request can hold."""
 _NO_SAVES = (
     "torchtitan saves no checkpoints, because checkpointing is disabled or load_only is set. A restart loses all steps.",
     "Enable checkpointing in the torchtitan configuration, without load_only.",
