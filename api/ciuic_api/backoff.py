@@ -1,5 +1,8 @@
 """Exponential backoff for retries."""
 
+import random
+
+MAX_JITTER = 0.5
 MAX_DOUBLINGS = 32
 """Limits the exponent so that a long series of failures cannot overflow a float."""
 
@@ -8,3 +11,8 @@ def backoff_seconds(failures: int, initial_seconds: float, max_seconds: float) -
     """Return the delay after `failures` consecutive failures. It doubles with each failure after the first."""
     doublings = min(max(failures - 1, 0), MAX_DOUBLINGS)
     return min(max_seconds, initial_seconds * 2.0**doublings)
+
+
+def add_jitter(seconds: float, key: str) -> float:
+    """Shorten a delay by up to half, so that jobs do not retry together. The same key always gives the same result."""
+    return seconds * (1 - MAX_JITTER * random.Random(key).random())

@@ -551,23 +551,6 @@ class Reason(enum.StrEnum):
         remedy=_CHECK_NODE,
         command=_NODE,
     )
-    CORRELATED_FAILURE = Entry(
-        "CorrelatedFailure",
-        Severity.WARNING,
-        Text(
-            "Many jobs in the namespace, or several nodes of this job, failed together.",
-            "同一命名空间的多个任务或本任务的多个节点同时故障。",
-        ),
-        effect=Text(
-            "The job restarts after a backoff, and no node is excluded.", "任务在退避后自动重启，不会排除任何节点。"
-        ),
-        remedy=Text(
-            "Check the shared network and storage. `kubectl deepseek restart` skips the backoff.",
-            "请检查共用的网络和存储。`kubectl deepseek restart` 可跳过退避。",
-        ),
-        command="kubectl {n} get dsj",
-        blocks=True,
-    )
     NO_CHECKPOINT_YET = Entry(
         "NoCheckpointYet",
         Severity.WARNING,

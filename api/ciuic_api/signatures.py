@@ -662,6 +662,24 @@ MEGATRON_RESULT_INVALID = Signature(
     symptom="Megatron's exit code 17",
 )
 
+# Other services. The pattern is general, so it comes last.
+
+SERVICE_UNAVAILABLE = Signature(
+    "ServiceUnavailable",
+    Scope.PROCESS,
+    Text("A service or a network volume does not respond.", "某个服务或网络存储卷没有响应。"),
+    Text(
+        "Check the service. `kubectl deepseek restart` skips the backoff.",
+        "请检查该服务。`kubectl deepseek restart` 可跳过退避。",
+    ),
+    pattern=r"Connect(?:ion)?\w*Error|Timeout(?:Error)?:|Connection refused|[Cc]ould not connect|[Tt]imed out"
+    r"|Network is unreachable|No route to host|Name or service not known|Temporary failure in name resolution"
+    r"|Stale file handle|Input/output error|Transport endpoint is not connected"
+    r"|Internal Server Error|Bad Gateway|Service ?Unavailable|Gateway Time-?out|Too Many Requests|SlowDown",
+    symptom="`ConnectionError`, `timed out`, `Stale file handle`, `Service Unavailable`",
+    is_self_explanatory=True,
+)
+
 SIGNATURES = tuple(value for value in list(globals().values()) if isinstance(value, Signature))
 """All signatures that are defined above, in order."""
 _BY_NAME = {signature.name: signature for signature in SIGNATURES}

@@ -109,12 +109,6 @@ alerts:
   #   # Only jobs in these namespaces may use the receiver; * is a wildcard. Default: all namespaces.
   #   namespaces: [team-a, research-*]
 
-# When at least 5 jobs, and 10% of the jobs in a namespace, fail within a minute, they restart with exponential backoff
-# and the failures do not count toward their restart limits. Other namespaces are not affected.
-correlatedFailures:
-  # The total backoff per job. After it, the restart limits and crash-loop detection apply again. 0 turns this off.
-  maxBackoffSeconds: 1800
-
 # When a job finds a faulty node, new pods in its namespace prefer other nodes. See docs/node-health.md.
 badNodes:
   # How long such a verdict lasts.

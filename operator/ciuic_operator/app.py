@@ -181,7 +181,6 @@ def build_components(
         creation_errors=creation_errors,
         cluster=cluster,
         receivers=config.receivers,
-        max_correlated_backoff_seconds=config.max_correlated_backoff_seconds,
         server_identity=platform.server_url,
         secret=rotator.peer_secret,
         path_secret=rotator.path_secret,

@@ -119,11 +119,9 @@ def test_hostile_tenant_cannot_disturb_another_job(
             lambda status: status.get("failureHistory") or status.get("internal", {}).get("backoff"),
         )
 
-    # During a correlated failure the first restart is immediate; only the second would be delayed.
     for _ in range(2):
         kill_rank_and_wait(victim)
 
     assert victim.uids() == pod_uids
-    assert [entry.get("correlated", False) for entry in victim.status()["failureHistory"]] == [False, False]
     assert hog.status()["internal"]["nextIncarnation"] < 2 * 4096, "a refused job retries one pod, not all of them"
     assert count_restarts(operator) == operator_restarts

@@ -25,7 +25,7 @@ from ciuic_operator.model.node_signals import Signal
 from ciuic_operator.model.plan import ChangeGroup, CreatePod, DeletePod, EmitEvent, Plan, PromoteSpare
 from ciuic_operator.model.revision import compute_revision
 from ciuic_operator.model.status import seconds_since
-from ciuic_operator.model.world import MAX_REPORT_AGE_SECONDS, Agent, Job, NamespaceHealth, Node, Pod, World
+from ciuic_operator.model.world import MAX_REPORT_AGE_SECONDS, Agent, Job, Node, Pod, World
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.builder import termination_grace_seconds
@@ -113,7 +113,7 @@ class Cluster:
     """Nodes that are down."""
     neighbors: list["Cluster"] = field(default_factory=list)
     """Other jobs in the namespace, which share this job's clock, nodes and quota."""
-    created_seconds: float = 0.0
+    name: str = "tiny"
     """The simulated time at which the job was created."""
     pod_quota: int | None = None
     """The most unfinished pods that the namespace may have."""
@@ -121,8 +121,6 @@ class Cluster:
     """The time that each pod needs to pull its image."""
     sizes: dict[int, int] = field(default_factory=dict)
     """The number of pods of each attempt."""
-    correlated_failure: bool = False
-    """Whether most other jobs have failed recently."""
     suspended: bool = False
     """The current value of runPolicy.suspend."""
     restart_request: str = ""
@@ -317,12 +315,8 @@ class Cluster:
             agents=agents,
             nodes=nodes,
             cluster=builders.CLUSTER,
-            namespace_health=NamespaceHealth(jobs=9, failing=8 if self.correlated_failure else 0),
             owner_alive=False,  # an earlier job's object is gone
             pod_rejection="exceeded quota" if self.clock.now - operator.refused_at < REJECTION_TTL_SECONDS else "",
-            waiting_jobs=tuple(
-                replace(other.job(), uid=f"uid-{other.seed}") for other in self.neighbors if other.status.capacity_wait
-            ),
             server_uptime_seconds=self.clock.now - operator.started_at,
         )
         free = self._free() if needs_free_nodes(world) else ()
@@ -336,10 +330,10 @@ class Cluster:
             )
         return Job(
             namespace="team",
-            name="tiny",
+            name=self.name,
             uid=builders.UID,
             generation=1,
-            created_at=EPOCH + timedelta(seconds=self.created_seconds),
+            created_at=EPOCH,
             spec=spec,
             status=self.status,
             revision=self.revision,

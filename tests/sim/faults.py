@@ -285,7 +285,7 @@ def break_container(cluster: Cluster) -> str | None:
     if actor.kill_rank():
         cluster.record_fault()
     actor.broken_boots = cluster.random.choice((actor.boot_count, math.inf))
-    # After a correlated failure, a repair waits for the whole backoff, which is expensive to simulate.
+    # A repair may wait for a backoff, which is expensive to simulate.
     cluster.clock.after(150, lambda: setattr(actor, "broken_boots", 0))
     return f"ranks of {actor.uid} crash until boot {actor.broken_boots} has ended"
 
@@ -346,15 +346,6 @@ def stick_pod(cluster: Cluster) -> str | None:
     cluster.has_lasting_fault = True
     cluster.delete_pod(pod.uid)
     return f"pod {pod.name} is deleted, but never terminates"
-
-
-def fail_other_jobs(cluster: Cluster) -> str | None:
-    def clear_fault() -> None:
-        cluster.correlated_failure = False
-
-    cluster.correlated_failure = True
-    cluster.clock.after(cluster.random.uniform(1, 90), clear_fault)
-    return "many other jobs fail"
 
 
 def suspend(cluster: Cluster) -> str | None:
@@ -462,7 +453,6 @@ FAULTS: tuple[Fault, ...] = (
 EXTERNAL_EVENTS: tuple[Fault, ...] = (
     terminate_node,
     avoid_node,
-    fail_other_jobs,
     suspend,
     suspend,
     request_restart,

@@ -156,26 +156,26 @@ def test_backoff_doubles_between_retries() -> None:
         released_at = cluster.clock.now
         wait_until(cluster, lambda: cluster.status.reason != Reason.PODS_RELEASED)
         seconds.append(cluster.clock.now - released_at)
-    assert seconds[0] == pytest.approx(20, abs=1.5)
-    assert 20 < seconds[1] < 41.5 and 41.5 < seconds[2] < 81.5, "jitter shortens 40 s and 80 s by up to half"
+    for waited, limit in zip(seconds, (20, 40, 80), strict=True):
+        assert limit / 2 - 1 < waited < limit + 1.5, "jitter shortens each backoff by up to half"
 
 
 def test_edit_ends_the_backoff() -> None:
     cluster = Cluster(seed=1, spec=make_spec(nodes=2, steps=NEVER, **RELEASE), failed_nodes={"node1"})
     wait_until(cluster, lambda: cluster.status.reason == Reason.PODS_RELEASED)
-    advance_clock(cluster, 7)
+    advance_clock(cluster, 5)
     cluster.edit(podTemplate={"spec": {"nodeSelector": {"pool": "larger"}}})
     advance_clock(cluster, 2)
     assert len(cluster.pods) == 2
 
 
 def start_deadlock(sizes: list[int], capacity: int, *, quota: bool, **spec: Any) -> list[Cluster]:
-    """Start jobs, oldest first, so that each gets one pod and none is left."""
+    """Start jobs so that each gets one pod and none is left."""
     clock, jobs = Clock(), list[Cluster]()
     names = {f"node{number}" for number in range(sum(sizes))}
     for number, nodes in enumerate(sizes):
         job_spec = make_spec(nodes=nodes, steps=4, **spec)
-        job = Cluster(seed=number, spec=job_spec, clock=clock, created_seconds=number, pod_quota=0 if quota else None)
+        job = Cluster(seed=number, spec=job_spec, clock=clock, name=f"job-{number}", pod_quota=0 if quota else None)
         job.spare_nodes, job.neighbors = len(names) - nodes, list(jobs)
         for other in jobs:
             other.neighbors.append(job)
@@ -196,30 +196,27 @@ def set_capacity(jobs: list[Cluster], names: set[str], pods: int, *, quota: bool
             job.failed_nodes = set(sorted(names)[pods:])
 
 
-def finish(jobs: list[Cluster]) -> list[int]:
-    """Run until all jobs are complete, and return their numbers in the order of completion."""
+def finish(jobs: list[Cluster]) -> None:
     wait_until(jobs[0], lambda: all(job.status.state is State.COMPLETE for job in jobs))
-    return [job.seed for job in sorted(jobs, key=lambda job: job.status.completion_time or "")]
+    assert all(job.status.restarts.total == 0 for job in jobs)
 
 
 @pytest.mark.parametrize("quota", [False, True])
 @pytest.mark.parametrize("count", [2, 3])
-def test_deadlocked_jobs_finish_oldest_first(count: int, quota: bool) -> None:
+def test_deadlocked_jobs_all_finish(count: int, quota: bool) -> None:
     jobs = start_deadlock([count] * count, count, quota=quota, **RELEASE)
     assert [len([pod for pod in job.pods.values() if quota or pod.node]) for job in jobs] == [1] * count
-    assert finish(jobs) == list(range(count))
-    assert Reason.PODS_RELEASED not in jobs[0].reasons
+    finish(jobs)
 
 
 def test_quota_deadlock_ends_long_before_the_default_timeout() -> None:
     jobs = start_deadlock([2, 2], 2, quota=True)
-    assert finish(jobs) == [0, 1]
+    finish(jobs)
     assert jobs[0].clock.now < 120
 
 
-def test_oldest_job_that_can_never_fit_does_not_block_the_others() -> None:
-    jobs = start_deadlock([4, 3, 3], 3, quota=False, **RELEASE)
-    assert finish(jobs[1:]) == [1, 2]
+def test_job_that_can_never_fit_does_not_block_the_others() -> None:
+    finish(start_deadlock([4, 3, 3], 3, quota=False, **RELEASE)[1:])
 
 
 # --- Invariants

@@ -100,7 +100,8 @@ class RestartCounts(Schema):
     hardware: int = 0
     """Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts."""
     disruption: int = 0
-    """Restarts after disruptions, such as an evicted pod or a lost node. They do not count toward the restart limit."""
+    """Restarts after disruptions, such as an evicted pod, a lost node or an outage. They do not count toward the
+    restart limit."""
     false_positive: int = 0
     """Restarts for a suspected hang in which the ranks completed another step before they were killed."""
 
@@ -117,9 +118,8 @@ class Failure(Problem):
     is_verified: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known only from the ranks."""
     counts_toward_limit: bool = True
-    """Whether the failure counts toward the restart limit. Disruptions such as evictions do not."""
-    correlated: bool = False
-    """Whether many jobs, or several nodes of this job, failed together. No node is excluded for such a failure."""
+    """Whether the failure counts toward the restart limit. Disruptions such as evictions do not, nor do the repeated
+    failures of an outage."""
     step: int = 0
     """The last step that the job completed before the failure."""
     made_progress: Annotated[bool, OMIT_IF_EMPTY] = False
@@ -154,40 +154,13 @@ class Failure(Problem):
         return self.recovered_seconds is not None
 
 
-class BackoffCause(enum.StrEnum):
-    MULTIPLE_JOBS = "MultipleJobs"
-    MULTIPLE_NODES = "MultipleNodes"
-    REPEATED_FAILURE = "RepeatedFailure"
-
-
 class RestartBackoff(Schema):
-    """The delay before the next restart after a correlated or repeated failure. Absent unless the job is backing off."""
+    """The delay before the next restart after a repeated failure. Absent unless the job is backing off."""
 
-    since: str | None = None
+    since: str
     """When the backoff began, in RFC 3339 format."""
     until: str
     """When the backoff ends, in RFC 3339 format."""
-    message: Annotated[str, Truncated(256)]
-    """A human-readable explanation of the backoff."""
-    cause: BackoffCause = BackoffCause.MULTIPLE_NODES
-    """The cause of the backoff. MultipleJobs: many jobs in the namespace failed together, which does not count toward the
-    restart limit. MultipleNodes: several nodes of this job failed together again. RepeatedFailure: the same failure
-    occurred twice without progress, and a third occurrence fails the job."""
-
-
-MAX_CORRELATED_BACKOFF_SECONDS = 1800
-"""The default of the chart value correlatedFailures.maxBackoffSeconds."""
-
-
-class CorrelatedFailure(Schema):
-    """The backoff that the job has used for failures that it shared with other jobs in its namespace."""
-
-    backoff_seconds: int
-    """The total backoff so far. Once it reaches the operator's limit, failures count toward the restart limit again."""
-    last_restart_time: str
-    """When the job last restarted after a correlated failure, in RFC 3339 format."""
-    step: int
-    """The last completed step when the job last restarted after a correlated failure."""
 
 
 class ExclusionReason(enum.StrEnum):
@@ -475,7 +448,6 @@ class InternalState(Schema):
     announces_restart: bool = False
     """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
     budget: RestartBudget | None = None
-    correlated_failure: CorrelatedFailure | None = None
     phase_durations: Annotated[tuple[PhaseDuration, ...], Truncated(16)] = ()
     """The measured phase durations from which hang timeouts are computed."""
     longest_pause_seconds: int | None = None

@@ -2664,8 +2664,8 @@ spec:
                     description: Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts.
                   disruption:
                     type: integer
-                    description: Restarts after disruptions, such as an evicted pod or a lost node. They do not count toward
-                      the restart limit.
+                    description: Restarts after disruptions, such as an evicted pod, a lost node or an outage. They do not
+                      count toward the restart limit.
                   falsePositive:
                     type: integer
                     description: Restarts for a suspected hang in which the ranks completed another step before they were
@@ -2730,11 +2730,8 @@ spec:
                         only from the ranks.
                     countsTowardLimit:
                       type: boolean
-                      description: Whether the failure counts toward the restart limit. Disruptions such as evictions do not.
-                    correlated:
-                      type: boolean
-                      description: Whether many jobs, or several nodes of this job, failed together. No node is excluded for
-                        such a failure.
+                      description: Whether the failure counts toward the restart limit. Disruptions such as evictions do not,
+                        nor do the repeated failures of an outage.
                     step:
                       type: integer
                       description: The last step that the job completed before the failure.
@@ -3396,11 +3393,11 @@ spec:
                         maxLength: 200
                   backoff:
                     type: object
-                    description: The delay before the next restart after a correlated or repeated failure. Absent unless the
-                      job is backing off.
+                    description: The delay before the next restart after a repeated failure. Absent unless the job is backing
+                      off.
                     required:
+                    - since
                     - until
-                    - message
                     properties:
                       since:
                         type: string
@@ -3408,20 +3405,6 @@ spec:
                       until:
                         type: string
                         description: When the backoff ends, in RFC 3339 format.
-                      message:
-                        type: string
-                        description: A human-readable explanation of the backoff.
-                        maxLength: 256
-                      cause:
-                        type: string
-                        description: 'The cause of the backoff. MultipleJobs: many jobs in the namespace failed together,
-                          which does not count toward the restart limit. MultipleNodes: several nodes of this job failed together
-                          again. RepeatedFailure: the same failure occurred twice without progress, and a third occurrence
-                          fails the job.'
-                        enum:
-                        - MultipleJobs
-                        - MultipleNodes
-                        - RepeatedFailure
                   capacityWait:
                     type: object
                     description: The wait for pods that cannot be created or scheduled. Absent while the job has all of its
@@ -3950,24 +3933,6 @@ spec:
                         maxItems: 1001
                         items:
                           type: string
-                  correlatedFailure:
-                    type: object
-                    description: The backoff that the job has used for failures that it shared with other jobs in its namespace.
-                    required:
-                    - backoffSeconds
-                    - lastRestartTime
-                    - step
-                    properties:
-                      backoffSeconds:
-                        type: integer
-                        description: The total backoff so far. Once it reaches the operator's limit, failures count toward
-                          the restart limit again.
-                      lastRestartTime:
-                        type: string
-                        description: When the job last restarted after a correlated failure, in RFC 3339 format.
-                      step:
-                        type: integer
-                        description: The last completed step when the job last restarted after a correlated failure.
                   phaseDurations:
                     type: array
                     description: The measured phase durations from which hang timeouts are computed.

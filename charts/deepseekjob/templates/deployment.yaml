@@ -97,10 +97,6 @@ spec:
             - name: CIUIC_ALERTS_DIR
               value: /etc/deepseekjob/alerts
             {{- end }}
-            {{- with .Values.correlatedFailures }}
-            - name: CIUIC_MAX_CORRELATED_BACKOFF_SECONDS
-              value: {{ .maxBackoffSeconds | int | quote }}
-            {{- end }}
             {{- with .Values.badNodes }}
             - name: CIUIC_BAD_NODES
               value: {{ toJson . | quote }}

@@ -15,9 +15,8 @@ from datetime import datetime
 from ciuic_api.schedulers.adapter import AnyScheduler
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.model.receivers import Receiver
-from ciuic_operator.model.world import Agent, Job, NamespaceHealth, Node, Pod, SchedulerState, World
+from ciuic_operator.model.world import Agent, Job, Node, Pod, SchedulerState, World
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
-from ciuic_operator.planner.recovery.backoff import count_failing_jobs
 from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
 from ciuic_operator.runtime.kube.client import JobKey, PodEvent
 from ciuic_operator.runtime.kube.informer import Store
@@ -33,7 +32,6 @@ log = logging.getLogger(__name__)
 OWNER_TTL_SECONDS = 5.0
 """The result that a checkpoint run's owner still exists is cached for this long. A negative result never expires."""
 
-JOB_SCAN_TTL_SECONDS = 1.0
 STARTING_REASONS = frozenset({"", "ContainerCreating", "PodInitializing"})
 EVENT_POLL_SECONDS = 8.0
 """The events of a scheduled pod that has not started are polled at this interval."""
@@ -105,7 +103,6 @@ class Observer:
         creation_errors: CreationErrors,
         cluster: str,
         receivers: tuple[Receiver, ...],
-        max_correlated_backoff_seconds: int,
         server_identity: str,
         secret: bytes,
         now: Callable[[], datetime],
@@ -128,14 +125,11 @@ class Observer:
         self._creation_errors = creation_errors
         self._cluster = cluster
         self._receivers = receivers
-        self._max_correlated_backoff_seconds = max_correlated_backoff_seconds
         self._server_identity = server_identity
         self._secret = secret
         self._path_secret = path_secret
         self._now = now
         self._clock = clock
-        self._health_cache: tuple[dict[str, NamespaceHealth], float] | None = None
-        self._waiting_cache: tuple[dict[str, list[Job]], float] | None = None
         self._run_grants = RunGrants(lambda: (parsed.job for parsed in jobs.all()))
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
@@ -170,8 +164,6 @@ class Observer:
         world = replace(
             resources.world,
             agents={pod.uid: agents[pod.uid] for pod in pods if pod.uid in agents},
-            namespace_health=self._get_namespace_health(parsed.job.namespace),
-            max_correlated_backoff_seconds=self._max_correlated_backoff_seconds,
             cluster=self._cluster,
             receivers=frozenset(receiver.name for receiver in self._receivers if receiver.allows(parsed.job.namespace)),
             pod_rejection=self._creation_errors.get_rejection(uid),
@@ -183,7 +175,6 @@ class Observer:
         world = replace(
             world,
             free_nodes=self._free_nodes(world),
-            waiting_jobs=self._list_waiting_jobs(parsed.job),
             owner_alive=await self._owner_alive(world),
             foreign_pods=await self._foreign_pods(parsed.job, world.now),
             startup_warnings=await self._fetch_startup_warnings(world),
@@ -211,25 +202,6 @@ class Observer:
             for name, on_node in occupants.items()
             for record in self._nodes.by_index("name", name)
         }
-
-    def _get_namespace_health(self, namespace: str) -> NamespaceHealth:
-        """Count the active and failing jobs in a namespace. This scans all jobs, so the result is cached for a second."""
-        if self._health_cache is None or self._clock() - self._health_cache[1] >= JOB_SCAN_TTL_SECONDS:
-            health = count_failing_jobs((parsed.job for parsed in self._jobs.all()), self._now())
-            self._health_cache = health, self._clock()
-        return self._health_cache[0].get(namespace, NamespaceHealth())
-
-    def _list_waiting_jobs(self, job: Job) -> tuple[Job, ...]:
-        """Return the jobs of a namespace that wait for capacity, if this one does. The scan is cached for a second."""
-        if job.status.capacity_wait is None:
-            return ()
-        if self._waiting_cache is None or self._clock() - self._waiting_cache[1] >= JOB_SCAN_TTL_SECONDS:
-            waiting: dict[str, list[Job]] = defaultdict(list)
-            for parsed in self._jobs.all():
-                if parsed.job.status.capacity_wait is not None:
-                    waiting[parsed.job.namespace].append(parsed.job)
-            self._waiting_cache = waiting, self._clock()
-        return tuple(self._waiting_cache[0].get(job.namespace, ()))
 
     def _free_nodes(self, world: World) -> dict[str, Node]:
         if not needs_free_nodes(world):

@@ -104,8 +104,8 @@ class Fault:
     """The checkpoint that could not be restored."""
     nodes: int = 1
     """This many nodes failed together. If there are several, no single node is blamed."""
-    correlated: bool = False
-    """True if many jobs failed together, in which case the fault does not count toward the restart limit."""
+    is_excused: bool = False
+    """Whether the fault repeats a symptom of an outage, and therefore does not count toward the restart limit."""
 
     @property
     def scope(self) -> Scope | None:
@@ -113,7 +113,7 @@ class Fault:
 
     @property
     def counts_toward_limit(self) -> bool:
-        is_exempt = self.correlated or self.exit_action is ExitAction.RESTART_WITHOUT_COUNTING
+        is_exempt = self.is_excused or self.exit_action is ExitAction.RESTART_WITHOUT_COUNTING
         return self.reason not in DISRUPTIONS and not is_exempt
 
     @property

@@ -14,7 +14,7 @@ from ciuic_api.schedulers import select_schedulers
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, Request
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog
-from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus, ObservedCheckpoint, Revision
+from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Revision
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, RankState, Report, Tier
 
@@ -326,15 +326,6 @@ class SchedulerState:
     """This explains why the last change to the group failed."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class NamespaceHealth:
-    """These counts of active and failing jobs in one namespace are used to detect correlated failures."""
-
-    jobs: int = 0
-    failing: int = 0
-    """This many jobs had made progress and then failed within the last minute."""
-
-
 def find_ray_leader(reports: Iterable[Report]) -> Report | None:
     """Return the report that has the step of a Ray job: a driver's real step, or else the highest count of any actor."""
     candidates = [report for report in reports if report.ray is not None and report.ranks]
@@ -380,14 +371,8 @@ class World:
     """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)
     """These nodes are ready and run no pod of any DeepSeekJob. They are listed only after a lost pod or a recent failure."""
-    namespace_health: NamespaceHealth = NamespaceHealth()
-    """This counts the active and failing jobs in this job's namespace."""
-    max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
-    """The limit on a job's total backoff for a correlated failure; 0 turns the backoff off."""
     schedulers: Mapping[AnyScheduler, SchedulerState] = field(default_factory=dict)
     """The state of each scheduler that the job uses, or in which it may still have a group."""
-    waiting_jobs: tuple[Job, ...] = ()
-    """All jobs in the cluster that wait for capacity. They are listed only while this job does."""
     pod_rejection: str = ""
     """The API server rejected the last pod creation with this message, for example over a quota. Empty after a success."""
     startup_warnings: Mapping[str, str] = field(default_factory=dict)

@@ -5,7 +5,6 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS
 from ciuic_api.verdicts import VerdictPolicy
 from ciuic_api.wire.messages import PATH
 from ciuic_operator.model.node_signals import DEFAULT_MAX_FLAGGED_PERCENT, NO_SIGNALS, SignalTable, parse_signal_table
@@ -52,8 +51,6 @@ class Settings:
     """The alert receivers come from CIUIC_ALERT_RECEIVERS, which the chart sets from alerts.receivers."""
     alerts_dir: str = "/etc/deepseekjob/alerts"
     """Each alert receiver's Secret is mounted in a subdirectory of this path, as the files `url` and `secret`."""
-    max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
-    """The chart value correlatedFailures.maxBackoffSeconds; 0 turns the backoff off."""
     verdict_policy: VerdictPolicy = DEFAULT_VERDICT_POLICY
     """The chart value badNodes."""
     node_signals: SignalTable = NO_SIGNALS
@@ -116,9 +113,6 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         log_level=level,
         receivers=_parse_receivers(environ.get("CIUIC_ALERT_RECEIVERS", "")),
         alerts_dir=text("CIUIC_ALERTS_DIR", "/etc/deepseekjob/alerts"),
-        max_correlated_backoff_seconds=_parse_limit_seconds(
-            environ, "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", MAX_CORRELATED_BACKOFF_SECONDS
-        ),
         verdict_policy=_parse_verdict_policy(environ, "CIUIC_BAD_NODES"),
         node_signals=_parse_node_signals(environ.get("CIUIC_NODE_SIGNALS", "")),
         max_flagged_percent=_parse_percent(environ, "CIUIC_MAX_FLAGGED_PERCENT", DEFAULT_MAX_FLAGGED_PERCENT),
@@ -140,13 +134,6 @@ def _parse_seconds(environ: Mapping[str, str], name: str, default: float) -> flo
     if not re.fullmatch(r"[0-9]+(\.[0-9]+)?", text) or float(text) < 3:
         raise SettingsError(f"{name} is {text!r}; use a number of seconds, at least 3")
     return float(text)
-
-
-def _parse_limit_seconds(environ: Mapping[str, str], name: str, default: int) -> int:
-    text = environ.get(name) or str(default)
-    if not text.isdecimal():
-        raise SettingsError(f"{name} is {text!r}; use a whole number of seconds, or 0 to turn it off")
-    return int(text)
 
 
 def _parse_percent(environ: Mapping[str, str], name: str, default: int) -> int:

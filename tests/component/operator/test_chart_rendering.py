@@ -97,11 +97,6 @@ def test_operator_tolerates_lost_nodes_for_ten_seconds() -> None:
         assert len(tolerations) == 2 + len(values)
 
 
-def test_correlated_failure_backoff_can_be_turned_off() -> None:
-    container = operator_container(render("correlatedFailures.maxBackoffSeconds=0"))
-    assert {"name": "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", "value": "0"} in container["env"]
-
-
 def test_chaos_is_disabled_by_default() -> None:
     def render_env(*values: str) -> dict[str, str]:
         return {item["name"]: item.get("value", "") for item in operator_container(render(*values))["env"]}

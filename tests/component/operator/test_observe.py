@@ -21,7 +21,7 @@ from ciuic_operator.controller.observe import (
 )
 from ciuic_operator.model.receivers import Receiver, ReceiverType
 from ciuic_operator.model.status import timestamp
-from ciuic_operator.model.world import Agent, NamespaceHealth, Node
+from ciuic_operator.model.world import Agent, Node
 from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
 from ciuic_operator.runtime.kube.client import JobKey, PodEvent
 from ciuic_operator.runtime.kube.informer import Store
@@ -67,7 +67,6 @@ class Sources:
             creation_errors=self.creation_errors,
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
-            max_correlated_backoff_seconds=120,
             server_identity="wss://agent-server:8443/v1/agent#1",
             secret=b"secret",
             now=lambda: NOW,
@@ -352,44 +351,3 @@ class TestStartupWarnings:
     ) -> None:
         sources = self.waiting(seconds, waiting_reason)
         assert (await sources.collect()).world.startup_warnings == {} and sources.event_reads == []
-
-
-async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
-    sources = Sources()
-    failed = {
-        "at": "2026-11-29T23:59:30Z",
-        "reason": "RankKilled",
-        "cause": "",
-        "fingerprint": "k",
-        "countsTowardLimit": True,
-        "step": 1,
-    }
-    running = {"state": "Running", "attempt": 1, "highestStep": 1}
-    backoff = {"since": "2026-11-29T23:59:30Z", "until": "2026-11-30T00:01:00Z", "message": "x"}
-    for number, status in enumerate(
-        (
-            running,
-            running | {"failureHistory": [failed]},
-            running | {"failureHistory": [failed | {"at": "2026-11-29T23:58:30Z"}]},
-            running | {"failureHistory": [failed | {"countsTowardLimit": False}]},
-            running | {"failureHistory": [failed], "highestStep": 0},
-            running | {"backoff": backoff},
-            running | {"backoff": backoff | {"since": "2026-11-29T23:58:30Z"}},
-            {"state": "Failed", "attempt": 1, "failureHistory": [failed]},
-        )
-    ):
-        sources.jobs.update(job_body(f"other-{number}", 5, f"other-{number}", status=status))
-        foreign = job_body(f"foreign-{number}", 5, f"foreign-{number}", status=status)
-        foreign["metadata"]["namespace"] = "other-team"
-        sources.jobs.update(foreign)
-    world = (await sources.collect()).world
-    assert (world.namespace_health, world.max_correlated_backoff_seconds) == (NamespaceHealth(jobs=7, failing=2), 120)
-
-
-async def test_waiting_job_sees_the_other_waiting_jobs() -> None:
-    sources, status = Sources(), {"capacityWait": {"since": "2026-11-29T23:58:30Z"}}
-    sources.jobs.update(job_body("waiting", 5, "waiting", status=status))
-    sources.jobs.update(job_body("running", 5, "running", status={"state": "Running"}))
-    assert (await sources.collect()).world.waiting_jobs == ()
-    sources.jobs.update(job_body(version=99, status=status))
-    assert len((await sources.collect()).world.waiting_jobs) == 2

@@ -25,12 +25,10 @@ def test_all_settings_are_read_from_the_environment() -> None:
             "CIUIC_ALERT_RECEIVERS": '[{"name":"oncall","type":"slack"}]',
             "CIUIC_ALERTS_DIR": "/y",
             "CIUIC_CHAOS_ALLOWED": "true",
-            "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS": "0",
         }
     )
     assert [receiver.name for receiver in settings.receivers] == ["oncall"] and settings.alerts_dir == "/y"
     assert settings.chaos_allowed
-    assert settings.max_correlated_backoff_seconds == 0
     assert settings.release == "ml/ds" and settings.agent_server_ca_secret == "ds-agent-server-ca"
     assert settings.agent_server_url == "wss://ds.ml.svc:9443/v1/agent"
     assert (settings.metrics_port, settings.lease_seconds, settings.log_level) == (9090, 15.0, "DEBUG")
@@ -43,7 +41,6 @@ def test_all_settings_are_read_from_the_environment() -> None:
     [
         ("CIUIC_AGENT_SERVER_PORT", "no"),
         ("CIUIC_CHAOS_ALLOWED", "yes"),
-        ("CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", "-1"),
         ("CIUIC_AGENT_SERVER_PORT", "0"),
         ("CIUIC_METRICS_PORT", "70000"),
         ("CIUIC_LEASE_SECONDS", "1"),

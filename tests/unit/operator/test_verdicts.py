@@ -42,7 +42,6 @@ def make_exclusion(reason: ExclusionReason) -> ExcludedNode:
         ({"signature": "text from a tenant"}, "GpuFault"),
         ({"is_verified": False}, None),
         ({"signature": GPU_ACCESS_LOST.name}, None),
-        ({"correlated": True}, None),
         ({"node": "a-node-without-a-pod"}, None),
     ],
 )

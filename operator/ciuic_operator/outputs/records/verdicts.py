@@ -56,7 +56,7 @@ def _list_problems(world: World, status: JobStatus) -> Iterator[tuple[str, str]]
 
     # A job that fails, or that finds no free node, excludes nothing. Later jobs should still know.
     failure = status.last_failure
-    if failure is not None and failure.is_verified and failure.node is not None and not failure.correlated:
+    if failure is not None and failure.is_verified and failure.node is not None:
         signature = find_signature(failure.signature)
         is_new = all(earlier.attempt != failure.attempt for earlier in previous.failure_history)
         if is_new and (signature is None or signature.scope is Scope.NODE) and not _all_nodes_have(world, signature):

@@ -6,16 +6,13 @@ so that two jobs cannot each hold half of the nodes forever. Both save the newes
 
 Every size has its own attempt number. Snapshots fit only the size that wrote them, so the next attempt restores from the store.
 
-Jobs coordinate only through their persisted statuses, and only within a namespace, so that no tenant can delay another. Every
-wait for another job is limited by the waiting job's own timeout. See docs/design/recovery.md.
+Jobs do not coordinate: jitter separates their retries, and fair order is left to Kueue. See docs/design/recovery.md.
 """
 
-import zlib
-from collections.abc import Iterator
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import timedelta
 
-from ciuic_api.backoff import backoff_seconds
+from ciuic_api.backoff import add_jitter, backoff_seconds
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, JobStatus, State
@@ -39,15 +36,8 @@ from ciuic_operator.planner.recovery.drain import can_save_checkpoint
 from ciuic_operator.planner.stop import Obstacle, StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
 RETRY_BACKOFF_SECONDS = (30.0, 600.0)
-MAX_JITTER = 0.5
-"""Every backoff after the first is shortened by up to this fraction."""
 QUOTA_TIMEOUT_SECONDS = 30.0
-"""A job releases its share of a quota to an older job after this time, because no autoscaler will add to a quota."""
-HANDOVER_SECONDS = 60.0
-"""The time for released pods to terminate, and for another job's pods to be created and scheduled in their place."""
-HEAD_START_SECONDS = 30.0
-"""The time for which a job that retries is ahead of younger jobs, even if it gets no pod."""
-MAX_HEAD_STARTS = 10
+"""A job that has never run releases its share of a quota after this time, because no autoscaler will add to a quota."""
 
 
 def track_capacity_wait(world: World, plan: Plan) -> Plan:
@@ -133,7 +123,7 @@ def _may_be_pulling(world: World, pod: Pod) -> bool:
     return not has_error and not pod.init_error
 
 
-def _get_timeout_seconds(job: Job) -> int:
+def _get_timeout_seconds(job: Job) -> float:
     """Return how long a job may hold only some of its pods, or 0 if it never releases them."""
     return 0 if job.schedulers else job.spec.scheduling.release_after_seconds
 
@@ -143,94 +133,42 @@ def _is_release_due(world: World, wait: CapacityWait) -> bool:
     holds_capacity = any(wait.refused or pod.node is not None for pod in world.active_pods)
     if not timeout_seconds or not holds_capacity or not _lacks_capacity(world):
         return False
-    waited_seconds = seconds_since(wait.since, world.now)
-    if waited_seconds < min(timeout_seconds, QUOTA_TIMEOUT_SECONDS if wait.refused else timeout_seconds):
-        return False
-    holders = [(other, its_wait) for other, its_wait in _list_competitors(world) if its_wait.held_pods]
-    older = [(other, its_wait) for other, its_wait in holders if _is_older(other, job) and its_wait.retry_time is None]
-    if wait.refused and any(its_wait.refused for _, its_wait in older):
-        return True
-    if waited_seconds < timeout_seconds:
-        return False
-    if older or waited_seconds >= 2 * timeout_seconds + HANDOVER_SECONDS:
-        return True
-    # The oldest job keeps its pods until it has had a chance to get those of the younger ones.
-    return not any(_will_hand_over(other, its_wait, world.now) for other, its_wait in holders if _is_older(job, other))
-
-
-def _will_hand_over(job: Job, wait: CapacityWait, now: datetime) -> bool:
-    """Return whether a job is going to release its pods, or has done so just now."""
-    if wait.retry_time is None:
-        return bool(_get_timeout_seconds(job))
-    return seconds_since(wait.since, now) < HANDOVER_SECONDS
-
-
-def _list_competitors(world: World) -> Iterator[tuple[Job, CapacityWait]]:
-    """Yield the other waiting jobs of the same namespace."""
-    job = world.job
-    for other in world.waiting_jobs:
-        wait = other.status.capacity_wait
-        if wait is not None and other.uid != job.uid and other.namespace == job.namespace and not other.schedulers:
-            yield other, wait
-
-
-def _is_older(job: Job, other: Job) -> bool:
-    return (job.created_at, job.name) < (other.created_at, other.name)
+    if wait.refused and not has_started_before(job.status):
+        timeout_seconds = min(timeout_seconds, QUOTA_TIMEOUT_SECONDS)
+    return seconds_since(wait.since, world.now) >= timeout_seconds
 
 
 def _release_pods(world: World, wait: CapacityWait) -> Plan:
     initial_seconds, max_seconds = RETRY_BACKOFF_SECONDS
     releases = wait.releases + 1
     seconds = backoff_seconds(releases, min(initial_seconds, _get_timeout_seconds(world.job)), max_seconds)
-    if releases > 1:
-        # Namespaces do not coordinate, so jitter keeps their jobs from dividing the nodes in the same way again.
-        fraction = zlib.crc32(f"{releases}/{world.job.namespace}".encode()) / 2**32
-        seconds *= 1 - MAX_JITTER * fraction
+    seconds = add_jitter(seconds, f"{world.job.namespace}/{world.job.name}/{releases}")
     retry_time = timestamp(world.now + timedelta(seconds=seconds))
     wait = wait.model_copy(update={"since": timestamp(world.now), "releases": releases, "retry_time": retry_time})
-    return replace(_keep_released(world, wait, f"Waiting until {retry_time}"), urgent=True)
+    return replace(_keep_released(world, wait), urgent=True)
 
 
 # Retrying
 
 
 def wait_for_retry(world: World) -> Plan | None:
-    """Keep a job without pods until its backoff has ended and older jobs have had their turn."""
+    """Keep a job without pods until its backoff has ended."""
     status, wait = world.job.status, world.job.status.capacity_wait
     if wait is None or wait.retry_time is None:
         return None
-    if _get_timeout_seconds(world.job):
-        if parse_time(wait.retry_time) > world.now or world.active_pods:
-            return _keep_released(world, wait, f"Waiting until {wait.retry_time}")
-        if (other := _find_job_ahead(world, wait)) is not None:
-            return _keep_released(world, wait, f"Waiting behind the older job {other.name}")
+    if _get_timeout_seconds(world.job) and (parse_time(wait.retry_time) > world.now or world.active_pods):
+        return _keep_released(world, wait)
     status = update_status(status, capacity_wait=CapacityWait(since=timestamp(world.now), releases=wait.releases))
     message = f"Requesting {format_count(world.job.nodes, 'pod')} again."
     return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True)
 
 
-def _find_job_ahead(world: World, wait: CapacityWait) -> Job | None:
-    """Return an older job that is collecting its pods or is about to, unless this job has waited too long for such jobs."""
-    older = [(other, its_wait) for other, its_wait in _list_competitors(world) if _is_older(other, world.job)]
-    # The limit grows with the job's place in line, so that jobs that reach it do not retry together.
-    limit_seconds = _get_timeout_seconds(world.job) + HEAD_START_SECONDS * min(len(older), MAX_HEAD_STARTS)
-    if seconds_since(wait.retry_time, world.now) >= limit_seconds:
-        return None
-    return next((other for other, its_wait in older if _has_turn(its_wait, world.now)), None)
-
-
-def _has_turn(wait: CapacityWait, now: datetime) -> bool:
-    if wait.retry_time is not None:
-        return parse_time(wait.retry_time) <= now
-    return wait.held_pods > 0 or seconds_since(wait.since, now) < HEAD_START_SECONDS
-
-
-def _keep_released(world: World, wait: CapacityWait, prefix: str) -> Plan:
+def _keep_released(world: World, wait: CapacityWait) -> Plan:
     status = update_status(world.job.status, capacity_wait=wait)
     source = "quota" if wait.refused else "cluster"
     message = (
-        f"{prefix} to request {format_count(world.job.nodes, 'pod')} again, because the {source} had room for only"
-        f" {min(wait.held_pods, world.job.nodes - 1)}."
+        f"Waiting until {wait.retry_time} to request {format_count(world.job.nodes, 'pod')} again, because the {source}"
+        f" had room for only {min(wait.held_pods, world.job.nodes - 1)}."
     )
     cause = "the job cannot get all of its pods"
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in world.active_pods)

@@ -38,11 +38,8 @@ def report_running(world: World) -> Plan:
     reason, message = Reason.parse(status.reason), status.message
     if restore_wait := _describe_restore_wait(world):
         reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
-    elif reason in (
-        Reason.NO_PROGRESS,
-        Reason.CORRELATED_FAILURE,
-        Reason.WAITING_FOR_CHECKPOINT,
-    ):  # The wait has ended.
+    elif reason in (Reason.NO_PROGRESS, Reason.WAITING_FOR_CHECKPOINT) or world.job.status.backoff is not None:
+        # The wait has ended.
         reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
     kind = WaitKind.INTERVENTION if reason is Reason.WAITING_FOR_CHECKPOINT else WaitKind.FIRST_STEP
     return make_wait_plan(world, kind, reason, message, status=status)

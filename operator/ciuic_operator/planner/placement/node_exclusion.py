@@ -213,7 +213,7 @@ def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> b
         recent = seconds_since(entry.at, world.now) <= window_seconds
         signature = find_signature(entry.signature)
         is_in_spec = signature is not None and signature.scope is Scope.SPEC
-        return entry.reason in reasons and not entry.correlated and not is_in_spec and recent
+        return entry.reason in reasons and not is_in_spec and recent
 
     last = [entry for entry in status.failure_history if is_node_fault(entry)][-NODE_FAILURE_THRESHOLD:]
     fingerprints = {entry.fingerprint for entry in last}

@@ -26,7 +26,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.signatures import NODE_OUT_OF_MEMORY, Scope
 from ciuic_api.status.job import Failure, JobStatus, Repair, RepairAction
 from ciuic_api.status.waits import WaitKind
-from ciuic_operator.diagnosis.faults import Fault, find_faults, find_gpu_faults
+from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, find_faults, find_gpu_faults
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import make_wait_plan
 from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_status
@@ -116,7 +116,7 @@ def _list_affected_pods(world: World, fault: Fault) -> list[Pod]:
 
 def _get_next_action(world: World, status: JobStatus, fault: Fault) -> RepairAction | None:
     """Return the first repair that can help and has not been tried in the fault's slot, or None."""
-    if fault.reason not in REPAIRABLE_REASONS or fault.correlated or fault.slot not in world.reports:
+    if fault.reason not in REPAIRABLE_REASONS or fault.slot not in world.reports:
         return None
     if fault.signature is NODE_OUT_OF_MEMORY:
         return None
@@ -128,8 +128,8 @@ def _get_next_action(world: World, status: JobStatus, fault: Fault) -> RepairAct
 
 def _repeats_in_place(status: JobStatus, fault: Fault) -> bool:
     """Return whether the last two failures were in the fault's slot and on its node, with no progress between them."""
-    counted = [entry for entry in status.failure_history if entry.counts_toward_limit]
-    recent = [entry for entry in counted if entry.at >= (status.start_time or "")][-2:]
+    failures = [entry for entry in status.failure_history if entry.reason not in DISRUPTIONS]
+    recent = [entry for entry in failures if entry.at >= (status.start_time or "")][-2:]
     if len(recent) < 2 or fault.node is None or recent[1].step > recent[0].step or recent[1].made_progress:
         return False
 

@@ -1,7 +1,7 @@
 """Decides whether a failure restarts the job or fails it.
 
-Every rule that detects a fault ends in `restart_or_fail`. It applies a backoff if one is due, records the failure, fails the
-job if the watchdog is off or a limit is exceeded, lets `escalation` replace more than the ranks, and then begins the next
+Every rule that detects a fault ends in `restart_or_fail`. It records the failure, fails the job if the watchdog is off or a
+limit is exceeded, lets `escalation` replace more than the ranks, waits for a backoff if one is due, and then begins the next
 attempt. Disruptions such as evictions are recorded but not counted, because the job did not cause them.
 
 The limits read `status.failureHistory`. It is bounded, so it keeps the newest entries of each class that a limit counts.
@@ -44,13 +44,19 @@ from ciuic_operator.model.status import has_made_progress, seconds_since, timest
 from ciuic_operator.model.world import RECONNECT_SECONDS, World
 
 from .automatic_save_fallback import Fallback, check_repeated_failure, check_restored_automatic_save
-from .backoff import apply_backoff, apply_crash_loop_backoff, is_correlated, record_correlated_failure
-from .escalation import escalate, lacks_other_node
+from .backoff import (
+    INITIAL_BACKOFF_SECONDS,
+    begin_backoff,
+    compute_outage_backoff_seconds,
+    continue_backoff,
+    is_excused_by_outage,
+)
+from .escalation import Escalation, escalate, lacks_other_node
 from .warm_restart import blame_warm_restart, is_warm, may_be_caused_by_warm_restart
 
 CRASH_LOOP_FAILURES = 3
 NO_BACKOFF_REASONS = frozenset({Reason.HANG, Reason.GPU_FAULT, Reason.ROLLED_BACK})
-"""These failures get no crash-loop backoff, because waiting does not fix a hang, a broken GPU or a diverged model."""
+"""These failures get no crash-loop backoff. A hang has already waited, and waiting fixes neither a GPU nor a diverged model."""
 MIN_UPTIME_SECONDS = 600
 """A job that runs continuously for this long is assumed to have made progress, even if it reports no steps."""
 ROOT_CAUSE_WAIT_SECONDS = 5.0
@@ -230,15 +236,14 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
         return _repeat_cold(world, status, fault)
     if (fallback := check_repeated_failure(world, status, fault)) is not None:
         return _fall_back(world, fallback)
-    if (backoff_plan := apply_backoff(world, fault)) is not None:
+    if (backoff_plan := continue_backoff(world, fault)) is not None:
         return backoff_plan
     if job.status.backoff is not None:  # Backoff must not count as detection time.
         waited = seconds_since(job.status.backoff.since, world.now)
         since = fault.seconds_ago or waited  # Faults derived from the pod status have no timestamp.
         fault = replace(fault, seconds_ago=since, reported_seconds_ago=max(fault.reported_seconds_ago, waited))
-    fault, status = replace(fault, correlated=is_correlated(world, fault)), update_status(status, backoff=None)
-    if fault.correlated:
-        status = record_correlated_failure(world, status)
+    status = update_status(status, backoff=None)
+    fault = replace(fault, is_excused=is_excused_by_outage(world, _record_failure(world, status, fault)))
     status = _record_failure(world, status, fault)
     if not job.watchdog:
         notice = fault.to_notice("The job is not restarted because the watchdog is disabled.")
@@ -253,11 +258,8 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
         escalation = escalation._replace(status=update_last_failure(escalation.status, cause=fault.cause))
     if (failure_plan := enforce_restart_limits(world, status, fault, may_loop=escalation.is_untried)) is not None:
         return failure_plan
-    if (
-        escalation.is_last
-        and _needs_crash_loop_backoff(world, status, fault)
-        and (backoff_plan := apply_crash_loop_backoff(world, fault)) is not None
-    ):
+    delay_seconds = _choose_backoff_seconds(world, status, fault, escalation)
+    if (backoff_plan := begin_backoff(world, fault, delay_seconds)) is not None:
         return backoff_plan
     status = escalation.status
     if escalation.note is not None:
@@ -306,7 +308,6 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         signature=fault.signature.name if fault.signature is not None else None,
         is_verified=fault.is_verified,
         counts_toward_limit=fault.counts_toward_limit,
-        correlated=fault.correlated or fault.nodes > 1,
         step=world.current_step,
         made_progress=_has_unnumbered_progress(world, status, fault),
         incarnation=fault.incarnation,
@@ -357,17 +358,18 @@ def _describe_crash_loop(world: World, status: JobStatus) -> str:
     )
 
 
-def _needs_crash_loop_backoff(world: World, status: JobStatus, fault: Fault) -> bool:
-    """Return whether to back off because one more identical failure would be a crash loop.
+def _choose_backoff_seconds(world: World, status: JobStatus, fault: Fault, escalation: Escalation) -> float:
+    """Return how long to delay the restart after a recorded fault.
 
-    A job that has never made progress gets no backoff, so that its user sees the error quickly.
+    A job that has never made progress gets no backoff before a crash loop, so that its user sees the error quickly.
     """
-    may_be_transient = fault.counts_toward_limit and fault.reason not in NO_BACKOFF_REASONS
-    return (
-        may_be_transient
-        and has_made_progress(status)
-        and bool(_describe_repeated_failures(world, status, CRASH_LOOP_FAILURES - 1))
-    )
+    if not fault.counts_toward_limit:
+        # A new container, pod or node may end the failures, so it is tried at once.
+        return compute_outage_backoff_seconds(world, status) if escalation.note is None else 0
+    if fault.reason in NO_BACKOFF_REASONS or not escalation.is_last or not has_made_progress(status):
+        return 0
+    is_last_attempt = bool(_describe_repeated_failures(world, status, CRASH_LOOP_FAILURES - 1))
+    return INITIAL_BACKOFF_SECONDS if is_last_attempt else 0
 
 
 def _describe_repeated_failures(world: World, status: JobStatus, count: int, identical: bool = True) -> str:

@@ -117,7 +117,7 @@ def test_last_attempt_of_a_crash_loop_backs_off_for_a_minute() -> None:
     delayed = planner.plan(stale_handle_world(FAILED_ONCE))
     assert (delayed.reason, delayed.status.state, delayed.status.attempt) == (Reason.RANK_FAILED, State.RESTARTING, 1)
     assert delayed.status.problem is not None and delayed.status.problem.cause.endswith(
-        "The restart is delayed until 2026-11-30T12:01:00Z because the same failure occurred twice without progress."
+        "The restart is delayed until 2026-11-30T12:01:00Z because the job has failed again without progress."
     )
     assert (
         delayed.urgent

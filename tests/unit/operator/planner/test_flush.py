@@ -8,7 +8,6 @@ import pytest
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import (
-    BackoffCause,
     ExcludedNode,
     ExclusionReason,
     ObservedCheckpoint,
@@ -126,20 +125,13 @@ def test_gpu_fault_flushes_the_snapshot_before_the_node_is_rebooted() -> None:
     )
 
 
-@pytest.mark.parametrize("again", [False, True], ids=["correlated backoff", "crash-loop backoff"])
-def test_drain_during_backoff_flushes_the_snapshot(again: bool) -> None:
-    """The pod deletion is a different failure, so it also ends crash-loop backoff."""
-    backoff = RestartBackoff(
-        since="2026-11-30T11:59:50Z",
-        until="2026-11-30T12:00:50Z",
-        message="x",
-        cause=BackoffCause.REPEATED_FAILURE if again else BackoffCause.MULTIPLE_NODES,
-    )
+def test_drain_during_backoff_flushes_the_snapshot() -> None:
+    """The pod deletion is a different failure, so it also ends the backoff."""
+    backoff = RestartBackoff(since="2026-11-30T11:59:50Z", until="2026-11-30T12:00:50Z")
     dead = {0: training_report(0, local_checkpoints=SNAPSHOTS), 1: exited_report(1, 1, local_checkpoints=SNAPSHOTS)}
     before = world(job(status(State.RESTARTING, highest_step=95, backoff=backoff)), PODS, dead)
     plan = planner.plan(drain_pod(before, 1))
-    assert plan.reason is (Reason.POD_DELETED if again else Reason.CORRELATED_FAILURE)
-    assert (plan.status.backoff is None, plan.status.attempt) == (again, 2 if again else 1)
+    assert (plan.reason, plan.status.backoff, plan.status.attempt) == (Reason.POD_DELETED, None, 2)
     assert requested_uploads(plan) == {SNAPSHOTS[0]}
     assert not plan.directives[PODS[1].uid].run, "a terminating pod starts no ranks"
 
@@ -219,10 +211,8 @@ def test_suspension_during_a_restart_flushes_the_snapshot() -> None:
 
 
 def test_suspension_during_backoff_flushes_the_snapshot() -> None:
-    backoff = RestartBackoff(
-        until="2026-11-30T12:10:00Z", message="9 of 20 jobs failed recently", cause=BackoffCause.MULTIPLE_JOBS
-    )
-    paused = status(State.RESTARTING, reason="CorrelatedFailure", highest_step=95, backoff=backoff)
+    backoff = RestartBackoff(since="2026-11-30T11:59:50Z", until="2026-11-30T12:04:00Z")
+    paused = status(State.RESTARTING, reason="RankFailed", highest_step=95, backoff=backoff)
     dead = {slot: exited_report(slot, 1, step=95, local_checkpoints=SNAPSHOTS, uploads_done=True) for slot in (0, 1)}
     before = world(job(paused, runPolicy={"suspend": True}), PODS, dead)
     first = planner.plan(before)

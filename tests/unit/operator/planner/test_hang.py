@@ -289,7 +289,7 @@ def test_network_partition_restarts_the_job(nodes: int, named: int | None) -> No
         pytest.param({}, True, id="a node became free"),
     ],
 )
-def test_persistent_partition_is_a_correlated_failure(scenario: dict[str, Any], moves: bool) -> None:
+def test_persistent_partition_blames_no_node(scenario: dict[str, Any], moves: bool) -> None:
     """Otherwise the pod would keep moving between nodes until the partition heals."""
     (first,) = plan(partitioned_world(3)).status.failure_history
     before = first.model_copy(update={"step": first.step + 7})  # The restart restored an older step.
@@ -297,18 +297,17 @@ def test_persistent_partition_is_a_correlated_failure(scenario: dict[str, Any], 
     assert again.reason is Reason.NETWORK_PARTITION
     assert ([item.node for item in again.status.excluded_nodes] == ["node1"]) == moves
     (*_, second) = again.status.failure_history
-    assert second.correlated != moves
+    assert (second.node is not None) == moves
     if not moves:
-        assert (
-            plan(partitioned_world(3, first, second, seconds=7200.0, **scenario)).reason is Reason.CORRELATED_FAILURE
-        ), "further restarts back off"
+        later = plan(partitioned_world(3, first, second, seconds=7200.0, **scenario))
+        assert later.status.backoff is not None, "further restarts back off"
 
 
 def test_healed_partition_clears_backoff() -> None:
     """The status must stop reporting the backoff even before the first step completes."""
     (first,) = plan(partitioned_world(2)).status.failure_history
     waits = plan(partitioned_world(2, first)).status
-    assert waits.reason == Reason.CORRELATED_FAILURE and waits.backoff is not None
+    assert waits.reason == Reason.NETWORK_PARTITION and waits.backoff is not None
     starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, stalled_seconds=1.0) for slot in (0, 1))
     healed = plan(world(job(waits), PODS, {rank.rank: training_report(rank.rank, ranks=(rank,)) for rank in starts}))
     assert (healed.reason, healed.status.backoff, healed.status.attempt) == (Reason.RESTORING, None, 1)

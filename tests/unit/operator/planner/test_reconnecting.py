@@ -3,7 +3,7 @@
 from typing import Any
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import BackoffCause, RestartBackoff
+from ciuic_api.status.job import RestartBackoff
 from ciuic_api.wire.messages import Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.world import World
@@ -30,13 +30,11 @@ def warnings(persisted: JobStatus) -> set[str]:
 
 
 def test_backoff_survives_an_operator_restart() -> None:
-    backoff = RestartBackoff(
-        until="2026-11-30T12:07:00Z", message="9 of 20 jobs failed recently", cause=BackoffCause.MULTIPLE_JOBS
-    )
-    waits = status(State.RESTARTING, reason="CorrelatedFailure", message="9 of 20 jobs", backoff=backoff)
+    backoff = RestartBackoff(since="2026-11-30T11:59:50Z", until="2026-11-30T12:04:00Z")
+    waits = status(State.RESTARTING, reason="RankFailed", message="ConnectionError", backoff=backoff)
     base = world(job(waits), PODS, {slot: exited_report(slot, 1) for slot in (0, 1)})
     plan = planner.plan(restart_operator(base))
-    assert (plan.reason, plan.status.backoff) == (Reason.CORRELATED_FAILURE, backoff)
+    assert (plan.reason, plan.status.backoff) == (Reason.RANK_FAILED, backoff)
     assert planner.plan(restart_operator(base, 16.0)).status.backoff is None, "the reconnect period has ended"
 
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import CapacityWait
+from ciuic_api.status.job import CapacityWait, JobStatus
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator.model.plan import PromoteSpare
@@ -41,9 +41,11 @@ def waiting(wait: CapacityWait = WAIT, first: Pod = PODS[0], first_report: Repor
     return world(subject, (first, UNSCHEDULED), {0: first_report or quiesced_report(0, 2)})
 
 
-def with_older_job(base: World, namespace: str) -> World:
-    other = replace(job(restarting(capacity_wait=WAIT)), namespace=namespace, name="first", uid="other")
-    return replace(base, waiting_jobs=(other,))
+def refused_for_a_minute(**fields: Any) -> World:
+    """Build a job whose second pod exceeds a quota."""
+    wait = CapacityWait(since="2026-11-30T11:59:00Z", held_pods=1, refused=True)
+    subject = job(JobStatus(capacity_wait=wait, next_incarnation=2, **fields))
+    return world(subject, PODS[:1], {0: quiesced_report(0, 0)}, pod_rejection="exceeded quota")
 
 
 def shrunk(report: Report, **fields: Any) -> World:
@@ -74,16 +76,11 @@ CASES = (
         Reason.UNSCHEDULABLE,
     ),
     Case("a released job retries after its backoff", RETRY_IS_DUE, Reason.CREATING_PODS, creates()),
+    Case("a new job soon releases its share of a quota", refused_for_a_minute(), Reason.PODS_RELEASED),
     Case(
-        "an older job goes first",
-        with_older_job(RETRY_IS_DUE, "team"),
-        Reason.PODS_RELEASED,
-        message_contains("behind the older job first"),
-    ),
-    Case(
-        "a job of another tenant does not delay a retry",
-        with_older_job(RETRY_IS_DUE, "other"),
-        Reason.CREATING_PODS,
+        "a job that has run keeps its share of a quota",
+        refused_for_a_minute(highest_step=5),
+        Reason.POD_CONFIG_ERROR,
     ),
     Case(
         "an elastic job shrinks instead of releasing its pods",
