@@ -102,6 +102,7 @@ VERDICTS: dict[str, tuple[Fields, Fields, ResumeOutcome, str | None]] = {
     "every pod reads": (READ, READ, ResumeOutcome.VERIFIED, None),
     "real steps": (at_step(80, 0), at_step(80, 1), ResumeOutcome.VERIFIED, None),
     "lower step": (READ | at_step(0, 0), READ | at_step(0, 1), ResumeOutcome.FAILED, "started at step 0"),
+    "older checkpoint": (READ | at_step(40, 0), READ | at_step(40, 1), ResumeOutcome.FAILED, "started at step 40"),
     "step 0 of an unknown stage": (
         UNREAD | at_step(0, 0) | {"is_stage_known": False},
         UNREAD | at_step(0, 1) | {"is_stage_known": False},
