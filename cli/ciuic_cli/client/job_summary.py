@@ -94,7 +94,7 @@ def read_status(job: Json) -> JobStatus:
     return JobStatus.read_leniently(flatten_fields(job.get("status") or {}))
 
 
-def read_preflight(job: Json) -> Json:
+def read_preflight(job: Json) -> dict[str, Any]:
     """Return the job's preflight results with camelCase keys, or an empty mapping if it has none."""
     preflight = read_status(job).preflight
     return {} if preflight is None else preflight.to_json()
