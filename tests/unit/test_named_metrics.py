@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy
 import pytest
 
@@ -135,7 +134,3 @@ def test_merged_samples_have_the_mean_of_each_name_and_a_bounded_size() -> None:
     assert downsample(samples, 24)[0].values == {"even": 1.0, "rare": 3.0}
     hostile = [Sample(time, values={f"name{time}": 1.0}) for time in range(600)]
     assert max(len(sample.values) for sample in downsample(hostile, 24)) == MAX_VALUES
-
-
-def test_sample_of_an_earlier_version_has_no_values() -> None:
-    assert msgspec.json.decode(b"[1.0, 1, 1, 5]", type=Sample).values == {}

@@ -39,8 +39,7 @@ class Attempt:
         default=(), metadata={"json_schema_extra": {"maxItems": MAX_SKIPS}}
     )
     """The sample ranges that the attempt must skip in addition to those recorded in its restored checkpoint."""
-    # Records of earlier versions lack this field, and still describe the same link.
-    run_id: Annotated[str, limit_length(RUN_ID_CHARACTERS)] | None = field(default=None, compare=False)
+    run_id: Annotated[str, limit_length(RUN_ID_CHARACTERS)] | None = None
     """Identifies the training to experiment trackers. An attempt inherits it with a checkpoint, also from an earlier job."""
 
 

@@ -12,7 +12,7 @@ metadata:
   labels:
     {{- include "deepseekjob.labels" . | nindent 4 }}
 spec:
-  {{- $replicas := int (dig "replicaCount" 1 .Values.AsMap) }}
+  {{- $replicas := int (required "replicaCount is missing; set it to 1 or 2" .Values.replicaCount) }}
   # Only the leader, elected through a Lease in kube-system, is active. Other replicas are standbys.
   replicas: {{ $replicas }}
   strategy:

@@ -1,4 +1,3 @@
-{{- /* `helm upgrade --reuse-values` from an older release has no monitoring values. */ -}}
 {{- $monitoring := .Values.monitoring | default dict }}
 {{- if ($monitoring.podMonitor).enabled }}
 ---

@@ -34,7 +34,7 @@ rules:
     resources: [deepseekjobs, deepseekjobrecords, deepseekjobdefaults]
     verbs: [get, list, watch]
 {{- end }}
-{{- with dig "leaseReaderGroups" (list "system:authenticated") .Values.rbac }}
+{{- with .Values.rbac.leaseReaderGroups }}
 ---
 # The CLI and the dashboard read the operator's Lease to tell whether job status is live.
 apiVersion: rbac.authorization.k8s.io/v1

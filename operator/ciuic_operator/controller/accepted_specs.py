@@ -70,7 +70,7 @@ class AcceptedSpecs:
             return
         try:
             found = await self._kube.get_defaults(job.namespace)
-        except (NotFound, Forbidden):  # With an older chart, the operator has neither the CRD nor the permission.
+        except NotFound:
             return
         body = await self._read_job(job)
         if "state" in body.get("status", {}) or find_size_error(body["spec"]):

@@ -116,8 +116,8 @@ def find_missing_lines(world: World) -> Iterator[LogMatch]:
 
 
 def _matches_rule(rule: LogRule, observation: LogObservation) -> bool:
-    """Return whether an agent's log observation used the rule's current pattern. Older agents do not report the pattern."""
-    return observation.name == rule.name and observation.pattern in ("", rule.pattern)
+    """Return whether an agent's log observation used the rule's current pattern."""
+    return observation.name == rule.name and observation.pattern == rule.pattern
 
 
 def _select_reports(world: World, *states: AgentState) -> dict[int, Report]:

@@ -114,8 +114,17 @@ def shrink_step_duration(
 @cache_per_instance
 def hash_timing_fields(spec: JobSpec) -> str:
     """Hash the spec fields that affect step time. Learned phase durations become invalid when this hash changes."""
-    fields = {"nodes", "ranks_per_node", "accelerator", "image", "pod_template", "training", "command"}
-    # These count only if they are set, so that jobs from before they existed keep their hash.
-    fields |= {name for name in ("code", "env", "resources") if getattr(spec, name)}
+    fields = {
+        "nodes",
+        "ranks_per_node",
+        "accelerator",
+        "image",
+        "pod_template",
+        "training",
+        "command",
+        "code",
+        "env",
+        "resources",
+    }
     text = spec.model_dump_json(include=fields)
     return hashlib.sha256(text.encode()).hexdigest()[:16]

@@ -335,7 +335,7 @@ def _check_operator(world: World, status: JobStatus) -> Notice | None:
     """Report the pods that this operator cannot monitor because they are bound to another installation."""
     if not world.other_operator_pods:
         return None
-    addresses = ", ".join(sorted({pod.server_identity or "an unknown address" for pod in world.other_operator_pods}))
+    addresses = ", ".join(sorted({pod.server_identity for pod in world.other_operator_pods}))
     names = ", ".join(pod.name for pod in world.other_operator_pods[:4]) + (
         ", ..." if len(world.other_operator_pods) > 4 else ""
     )

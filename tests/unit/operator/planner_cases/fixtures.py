@@ -117,13 +117,12 @@ def log_rule_world(
     stalled_seconds: float = 1.0,
     no_output_seconds: tuple[float, float] = (0.0, 0.0),
     exit_code: int | None = None,
-    old: bool = False,
     **fields: Any,
 ) -> World:
-    """Build a running job with a log rule and its matches. `exit_code` applies to rank 1. `old` agents report no pattern."""
+    """Build a running job with a log rule and its matches. `exit_code` applies to rank 1."""
     watchdog = {"notifyOnly": ["LogRule"] if mode == "Notify" else [], "logRules": [rule] if rule is not None else []}
     test_job = replace(job(status(**fields)), spec=spec(watchdog=watchdog))
-    patterns = {item.name: item.pattern for item in get_active_rules(test_job) if not old}
+    patterns = {item.name: item.pattern for item in get_active_rules(test_job)}
     lines = {slot: changed(line, pattern=patterns.get(line.name, "")) for slot, line in lines.items()}
     reports = {
         slot: training_report(

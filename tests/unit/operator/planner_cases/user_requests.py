@@ -95,14 +95,6 @@ CASES: tuple[Case, ...] = (
         ),
     ),
     Case(
-        "a match from an agent that reports no pattern",
-        log_rule_world(
-            {"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)}, old=True
-        ),
-        Reason.LOG_RULE_TRIGGERED,
-        attempt(2, False, State.RESTARTING),
-    ),
-    Case(
         "a match of an outdated pattern is ignored",
         with_changed_pattern(
             log_rule_world({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)})
