@@ -633,16 +633,6 @@ class Reason(enum.StrEnum):
         command=_ALL_LOGS,
         blocks=True,
     )
-    RUN_HAS_CHECKPOINTS = Entry(
-        "RunHasCheckpoints",
-        Severity.CRITICAL,
-        Text(
-            "The run already has checkpoints, but checkpoint.resume is Never.",
-            "checkpoint.resume 为 Never，而该 run 已有检查点。",
-        ),
-        remedy=_ANOTHER_RUN,
-        command=_RECREATE,
-    )
     RUN_HAS_OTHER_SETTINGS = Entry(
         "RunHasOtherSettings",
         Severity.CRITICAL,

@@ -56,7 +56,7 @@ def test_corrupt_shard_is_quarantined_and_reported(apply: Apply, run_name: str, 
     status = job.wait_state("Complete")
     assert status["checkpoints"]["restored"] == {"step": before[0], "attempt": before[1]}
     damage = "rank-00001 in the store fails its checksum"
-    (quarantined,) = status["checkpoints"]["quarantined"]
+    (quarantined,) = status["internal"]["quarantined"]
     assert (quarantined["step"], quarantined["attempt"]) == newest and damage in quarantined["message"]
     assert any(reason == "RestoreFailed" and damage in note for reason, note in job.events()), job.events()
 

@@ -13,11 +13,6 @@ PVC_SCHEME = "pvc://"
 CHECKPOINT_URI_PATTERN = f"({S3_URI_PATTERN}|{PVC_SCHEME}[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)"
 
 
-class Resume(enum.StrEnum):
-    AUTO = "Auto"
-    NEVER = "Never"
-
-
 class FailedResumePolicy(enum.StrEnum):
     FAIL = "Fail"
     WARN = "Warn"
@@ -171,8 +166,6 @@ class Checkpoint(Schema):
     """The action when a `command` provably does not continue from the restored checkpoint. `Fail` stops the script and fails
     the job. `Warn` lets it run."""
     automatic_saves: AutomaticSaves | None = None
-    resume: Resume = Resume.AUTO
-    """`Auto` resumes from the run's latest checkpoint. `Never` rejects the job if the run already has checkpoints."""
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
     AWS_SESSION_TOKEN. Running pods pick up rotated keys within 2 minutes. The keys are removed from the ranks'

@@ -12,14 +12,14 @@ _AWAITS_RUN_CHOICE = (
     f" && has(oldSelf.status.reason) && oldSelf.status.reason == '{Reason.RUN_HAS_OTHER_SETTINGS}'"
 )
 """Such a job has not used its run. Choosing one can add the whole `checkpoint` block, with the defaults of its fields."""
-_RUN_CHOICE_FIELDS = ("checkpoint.run", "checkpoint.resume", "checkpoint.s3")
+_RUN_CHOICE_FIELDS = ("checkpoint.run", "checkpoint.s3")
 _AWAITS_DEFAULT_STORE = (
     "(!has(oldSelf.status) || !has(oldSelf.status.state))"
     " && (!has(oldSelf.spec.checkpoint) || !has(oldSelf.spec.checkpoint.path))"
     " && has(self.spec.checkpoint) && has(self.spec.checkpoint.path)"
 )
 """The operator adds the namespace's store to a new job before it writes the first status."""
-_DEFAULT_STORE_FIELDS = ("checkpoint.path", "checkpoint.resume", "checkpoint.s3")
+_DEFAULT_STORE_FIELDS = ("checkpoint.path", "checkpoint.s3")
 
 
 def _build_immutability_rule(dotted: str, once_complete: bool = False) -> dict[str, str]:
@@ -95,7 +95,7 @@ COMPATIBILITY_FIELDS = (
 IMMUTABLE = (
     *("nodes", "ranksPerNode", "accelerator", "customAccelerator"),
     *(DATA_PATH_FIELD, *COMPATIBILITY_FIELDS),
-    *(f"checkpoint.{name}" for name in ("path", "run", "directory", "resume", "s3")),
+    *(f"checkpoint.{name}" for name in ("path", "run", "directory", "s3")),
 )
 """The fields that cannot change after a job is created."""
 

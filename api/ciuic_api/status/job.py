@@ -342,7 +342,7 @@ class TrainingProgress(Schema):
 
 
 class CheckpointStatus(Schema):
-    """The checkpoints that the job has written, restored or quarantined."""
+    """The checkpoints that the job has written or restored."""
 
     last_checkpoint: ObservedCheckpoint | None = None
     """The latest complete checkpoint, either in the memory of all pods or in the store."""
@@ -354,8 +354,6 @@ class CheckpointStatus(Schema):
     unsaved_steps: int | None = None
     """The number of completed steps that a crash would lose now. Absent unless the job is running and shows its step."""
     saves: SaveStatus | None = None
-    quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED), OMIT_IF_EMPTY] = ()
-    """Checkpoints that could not be restored and are not used again."""
     store_limitation: Annotated[str | None, Truncated(MESSAGE_MAX)] = None
     """Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none."""
 
@@ -428,6 +426,8 @@ class InternalState(Schema):
     """If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no step."""
     wait_series_since: str | None = None
     """When the first of the consecutive waits without an alert began, in RFC 3339 format. Their total is limited too."""
+    quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
+    """Checkpoints that could not be restored and are not used again."""
     parent: int | None = None
     """The attempt that the current attempt continues from."""
     lineage: Annotated[tuple[Attempt, ...], Truncated(MAX_LINEAGE_LINKS)] = ()

@@ -1718,14 +1718,6 @@ spec:
                         x-kubernetes-validations:
                         - message: checkpoint.automaticSaves.overheadPercent must be from 1 to 50; 2 is common
                           rule: self >= 1 && self <= 50
-                  resume:
-                    type: string
-                    description: '`Auto` resumes from the run''s latest checkpoint. `Never` rejects the job if the run already
-                      has checkpoints.'
-                    default: Auto
-                    enum:
-                    - Auto
-                    - Never
                   secretName:
                     type: string
                     description: The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY
@@ -3118,7 +3110,7 @@ spec:
                     description: The effective training time ratio over the last hour.
               checkpoints:
                 type: object
-                description: The checkpoints that the job has written, restored or quarantined.
+                description: The checkpoints that the job has written or restored.
                 properties:
                   lastCheckpoint:
                     type: object
@@ -3245,30 +3237,6 @@ spec:
                                 type: string
                                 description: The change that would allow them.
                                 maxLength: 512
-                  quarantined:
-                    type: array
-                    description: Checkpoints that could not be restored and are not used again.
-                    maxItems: 8
-                    items:
-                      type: object
-                      required:
-                      - step
-                      - attempt
-                      - message
-                      properties:
-                        step:
-                          type: integer
-                          description: The training step at which the checkpoint was written.
-                        attempt:
-                          type: integer
-                          description: The attempt that wrote the checkpoint.
-                        message:
-                          type: string
-                          description: The error that prevented the checkpoint from being restored.
-                          maxLength: 512
-                        isAutomatic:
-                          type: boolean
-                          description: Whether it is an automatic save of a script.
                   storeLimitation:
                     type: string
                     description: Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none.
@@ -3779,6 +3747,30 @@ spec:
                     type: string
                     description: When the first of the consecutive waits without an alert began, in RFC 3339 format. Their
                       total is limited too.
+                  quarantined:
+                    type: array
+                    description: Checkpoints that could not be restored and are not used again.
+                    maxItems: 8
+                    items:
+                      type: object
+                      required:
+                      - step
+                      - attempt
+                      - message
+                      properties:
+                        step:
+                          type: integer
+                          description: The training step at which the checkpoint was written.
+                        attempt:
+                          type: integer
+                          description: The attempt that wrote the checkpoint.
+                        message:
+                          type: string
+                          description: The error that prevented the checkpoint from being restored.
+                          maxLength: 512
+                        isAutomatic:
+                          type: boolean
+                          description: Whether it is an automatic save of a script.
                   parent:
                     type: integer
                     description: The attempt that the current attempt continues from.
@@ -4139,13 +4131,6 @@ spec:
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.directory))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) || self.spec.checkpoint.directory == oldSelf.spec.checkpoint.directory)
           message: checkpoint.directory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: (((has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.resume))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) || self.spec.checkpoint.resume == oldSelf.spec.checkpoint.resume))
-            || has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Failed' && has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'RunHasOtherSettings') || (!has(oldSelf.status) || !has(oldSelf.status.state)) &&
-            (!has(oldSelf.spec.checkpoint) || !has(oldSelf.spec.checkpoint.path)) && has(self.spec.checkpoint) && has(self.spec.checkpoint.path)
-          message: checkpoint.resume cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (((has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3))

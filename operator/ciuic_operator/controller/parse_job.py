@@ -278,7 +278,7 @@ def _resolve_checkpoint(
 
 def _list_store_settings(checkpoint: Checkpoint) -> list[str]:
     """Return the fields that the user has set and that apply only to a store."""
-    fields = {"run", "resume", "secret_name", "s3", "transfer_concurrency", "keep"}
+    fields = {"run", "secret_name", "s3", "transfer_concurrency", "keep"}
     return [
         f"checkpoint.{name}" for name in checkpoint.model_dump(include=fields, by_alias=True, exclude_defaults=True)
     ]

@@ -318,7 +318,6 @@ IMMUTABLE = {
     "training.seed": 43,
     "checkpoint.path": "s3://ckpt/elsewhere",
     "checkpoint.run": "tests/other",
-    "checkpoint.resume": "Never",
     "checkpoint.s3.region": "here",
 }
 REPLACES_PODS = {

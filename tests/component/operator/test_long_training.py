@@ -94,7 +94,7 @@ class Run:
 
     def quarantined(self) -> list[int]:
         """Return the steps of the checkpoints that were quarantined as unreadable."""
-        return [checkpoint["step"] for checkpoint in self._job.status().get("checkpoints", {}).get("quarantined", [])]
+        return [checkpoint["step"] for checkpoint in self._job.status().get("internal", {}).get("quarantined", [])]
 
     def kill_rank(self) -> None:
         """Kill the rank in slot 1."""

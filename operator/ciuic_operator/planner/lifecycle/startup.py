@@ -3,7 +3,6 @@
 import zlib
 
 from ciuic_api.reasons import Reason, suggest_run_choices
-from ciuic_api.spec.checkpoint import Resume
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
@@ -68,9 +67,6 @@ def prepare_first_attempt(world: World) -> Plan | None:
             world, Reason.RUN_OWNED, Notice(message, remedy="Choose another checkpoint.run or delete that job.")
         )
     if run.manifests or run.refused:
-        if job.spec.checkpoint.resume is Resume.NEVER:
-            message = "The run already has checkpoints, but checkpoint.resume is Never."
-            return fail_job(world, status, Reason.RUN_HAS_CHECKPOINTS, Notice(message))
         training = job.spec.training
         if run.compatibility_key and training is not None:
             mismatch = describe_key_difference(run.compatibility_key, build_compatibility_key(training))

@@ -285,19 +285,6 @@ CASES: tuple[Case, ...] = (
         Reason.WAITING_FOR_AGENTS,
         attempt(3, False, State.PENDING),
     ),
-    Case(
-        "resume Never with existing checkpoints",
-        world(
-            job(NEW_STATUS, checkpoint={"path": "s3://ckpt/a", "resume": "Never"}),
-            PODS,
-            {
-                0: quiesced_report(0, 0, run=run_state(0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),))),
-                1: quiesced_report(1, 0),
-            },
-        ),
-        Reason.RUN_HAS_CHECKPOINTS,
-        lambda p: p.status.state is State.FAILED,
-    ),
     *(
         Case(
             name,
