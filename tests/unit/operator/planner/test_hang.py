@@ -303,6 +303,16 @@ def test_persistent_partition_blames_no_node(scenario: dict[str, Any], moves: bo
         assert later.status.backoff is not None, "further restarts back off"
 
 
+def test_repeated_hang_backs_off_and_is_not_counted() -> None:
+    """A network volume that is down blocks the ranks without an error."""
+    reports = [stalled_report(slot, 1000.0, diagnostics=make_diagnostics(slot, IN_COLLECTIVE)) for slot in (0, 1)]
+    history = plan(make_hang_world(diagnostics_requested(), *reports)).status.failure_history
+    delayed = plan(make_hang_world(diagnostics_requested(failure_history=history), *reports))
+    assert (delayed.reason, delayed.status.attempt) == (Reason.HANG, 1) and delayed.status.backoff is not None
+    after = plan(replace(make_hang_world(delayed.status, *reports), now=NOW + timedelta(seconds=60))).status
+    assert [entry.counts_toward_limit for entry in after.failure_history] == [True, False]
+
+
 def test_healed_partition_clears_backoff() -> None:
     """The status must stop reporting the backoff even before the first step completes."""
     (first,) = plan(partitioned_world(2)).status.failure_history
