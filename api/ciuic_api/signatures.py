@@ -669,15 +669,15 @@ SERVICE_UNAVAILABLE = Signature(
     Scope.PROCESS,
     Text("A service or a network volume does not respond.", "某个服务或网络存储卷没有响应。"),
     Text(
-        "Check the service. `kubectl deepseek restart` skips the backoff.",
-        "请检查该服务。`kubectl deepseek restart` 可跳过退避。",
+        "Check that the service or the volume is available, and that its address is correct.",
+        "请检查该服务或存储卷是否可用，以及其地址是否正确。",
     ),
     pattern=r"Connect(?:ion)?\w*Error|Timeout(?:Error)?:|Connection refused|[Cc]ould not connect|[Tt]imed out"
     r"|Network is unreachable|No route to host|Name or service not known|Temporary failure in name resolution"
     r"|Stale file handle|Input/output error|Transport endpoint is not connected"
     r"|Internal Server Error|Bad Gateway|Service ?Unavailable|Gateway Time-?out|Too Many Requests|SlowDown",
     symptom="`ConnectionError`, `timed out`, `Stale file handle`, `Service Unavailable`",
-    is_self_explanatory=True,
+    states_cause=True,
 )
 
 SIGNATURES = tuple(value for value in list(globals().values()) if isinstance(value, Signature))

@@ -23,7 +23,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from ciuic_api.reasons import Reason
-from ciuic_api.signatures import NODE_OUT_OF_MEMORY, Scope
+from ciuic_api.signatures import NODE_OUT_OF_MEMORY, SERVICE_UNAVAILABLE, Scope
 from ciuic_api.status.job import Failure, JobStatus, Repair, RepairAction
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, find_faults, find_gpu_faults
@@ -100,15 +100,19 @@ def _may_be_local(world: World, status: JobStatus, fault: Fault) -> bool:
 def is_on_every_node(world: World, fault: Fault) -> bool:
     """Return whether all of several nodes have a fault's error, so that they share a cause. An XID is always one GPU's own."""
     nodes = {pod.node for pod in world.current_pods.values()}
-    if fault.signature is None or fault.signature.xids or fault.scope not in (Scope.CONTAINER, Scope.NODE):
+    if fault.signature is None or fault.signature.xids or not _may_have_shared_cause(fault):
         return False
     return len(nodes) > 1 and nodes == {pod.node for pod in _list_affected_pods(world, fault)}
+
+
+def _may_have_shared_cause(fault: Fault) -> bool:
+    return fault.scope in (Scope.CONTAINER, Scope.NODE) or fault.signature is SERVICE_UNAVAILABLE
 
 
 def _list_affected_pods(world: World, fault: Fault) -> list[Pod]:
     """Return the pod of a fault, and the others with the same known error. One cause can take the GPUs from many containers."""
     slots = {fault.slot}
-    if fault.scope in (Scope.CONTAINER, Scope.NODE):
+    if _may_have_shared_cause(fault):
         others = (*find_gpu_faults(world), *(find_faults(world) if world.job.status.ranks_started else ()))
         slots.update(other.slot for other in others if other.signature is fault.signature)
     return [pod for slot, pod in sorted(world.current_pods.items()) if slot in slots and slot in world.reports]

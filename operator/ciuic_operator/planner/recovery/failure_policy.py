@@ -364,8 +364,7 @@ def _choose_backoff_seconds(world: World, status: JobStatus, fault: Fault, escal
     A job that has never made progress gets no backoff before a crash loop, so that its user sees the error quickly.
     """
     if not fault.counts_toward_limit:
-        # A new container, pod or node may end the failures, so it is tried at once.
-        return compute_outage_backoff_seconds(world, status) if escalation.note is None else 0
+        return compute_outage_backoff_seconds(world, status)
     if fault.reason in NO_BACKOFF_REASONS or not escalation.is_last or not has_made_progress(status):
         return 0
     is_last_attempt = bool(_describe_repeated_failures(world, status, CRASH_LOOP_FAILURES - 1))

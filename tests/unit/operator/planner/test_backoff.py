@@ -40,6 +40,7 @@ class FailingJob:
     name: str = "tiny"
     step: int = 17
     status: JobStatus = field(default_factory=status)
+    free_nodes: dict[str, Node] = field(default_factory=dict)
     seconds: float = 0.0
     backoffs: list[float] = field(default_factory=list)
     """The delay before each restart."""
@@ -57,7 +58,7 @@ class FailingJob:
             )
             reports[rank] = exited_report(rank, 1, self.status.attempt, self.step, failure=error)
         observed = world(replace(job(self.status, **self.spec), name=self.name), PODS, reports)
-        return replace(observed, now=NOW + timedelta(seconds=self.seconds))
+        return replace(observed, now=NOW + timedelta(seconds=self.seconds), free_nodes=self.free_nodes)
 
     def reconcile(self) -> Plan:
         plan = planner.plan(self.observe())
@@ -85,12 +86,19 @@ class FailingJob:
 @pytest.mark.parametrize("spec", [{}, SCRIPT], ids=["trainer", "script"])
 def test_outage_of_30_minutes_uses_one_restart_of_the_limit(spec: dict[str, Any], signature: str) -> None:
     subject = FailingJob(signature, spec | {"watchdog": {"restarts": {"max": 1}}}).fail_until(1800)
-    assert subject.status.state is State.RUNNING and subject.status.excluded_nodes == ()
+    assert subject.status.state is State.RUNNING
     assert subject.status.budget is not None and subject.status.budget.used == 1
     first, *later = subject.backoffs
     assert first == 0
     for seconds, limit in zip(later, (60, 120, 240, *[MAX_BACKOFF_SECONDS] * 20), strict=False):
         assert limit / 2 - 1 <= seconds <= limit
+
+
+@pytest.mark.parametrize(("signature", "is_blamed"), [("ServiceUnavailable", False), ("", True)])
+def test_service_that_no_pod_can_reach_blames_no_node(signature: str, is_blamed: bool) -> None:
+    free = {"free": Node(name="free", ready=True, unreachable=False)}
+    after = FailingJob(signature, free_nodes=free).fail().fail().status
+    assert bool(after.excluded_nodes or after.repairs) == is_blamed
 
 
 @pytest.mark.parametrize("spec", [{}, SCRIPT], ids=["trainer", "script"])
