@@ -1,6 +1,6 @@
 """Exponential backoff for retries."""
 
-import random
+import hashlib
 
 MAX_JITTER = 0.5
 MAX_DOUBLINGS = 32
@@ -15,4 +15,5 @@ def backoff_seconds(failures: int, initial_seconds: float, max_seconds: float) -
 
 def add_jitter(seconds: float, key: str) -> float:
     """Shorten a delay by up to half, so that jobs do not retry together. The same key always gives the same result."""
-    return seconds * (1 - MAX_JITTER * random.Random(key).random())
+    fraction = int(hashlib.sha256(key.encode()).hexdigest()[:8], 16) / 2**32
+    return seconds * (1 - MAX_JITTER * fraction)

@@ -28,6 +28,7 @@ from tests.support.builders import (
 )
 
 ATTEMPT_SECONDS = 10
+NODES = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
 SCRIPT = {"command": ("python", "train.py")}
 
 
@@ -58,7 +59,7 @@ class FailingJob:
             )
             reports[rank] = exited_report(rank, 1, self.status.attempt, self.step, failure=error)
         observed = world(replace(job(self.status, **self.spec), name=self.name), PODS, reports)
-        return replace(observed, now=NOW + timedelta(seconds=self.seconds), free_nodes=self.free_nodes)
+        return replace(observed, now=NOW + timedelta(seconds=self.seconds), nodes=NODES, free_nodes=self.free_nodes)
 
     def reconcile(self) -> Plan:
         plan = planner.plan(self.observe())
@@ -96,8 +97,7 @@ def test_outage_of_30_minutes_uses_one_restart_of_the_limit(spec: dict[str, Any]
 
 @pytest.mark.parametrize(("signature", "is_blamed"), [("ServiceUnavailable", False), ("", True)])
 def test_service_that_no_pod_can_reach_blames_no_node(signature: str, is_blamed: bool) -> None:
-    free = {"free": Node(name="free", ready=True, unreachable=False)}
-    after = FailingJob(signature, free_nodes=free).fail().fail().status
+    after = FailingJob(signature, free_nodes={"free": NODES["free"]}).fail().fail().status
     assert bool(after.excluded_nodes or after.repairs) == is_blamed
 
 
