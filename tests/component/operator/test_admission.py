@@ -144,7 +144,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "a checkpoint interval for a script that saves to a directory": (
         job(training=None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/tests", "everySteps": 50}),
-        "checkpoint.everySteps and checkpoint.memory have no effect on a script that saves to a directory",
+        "checkpoint.everySteps and checkpoint.memory apply only to training",
     ),
     "a checkpoint directory for the built-in trainer": (
         job(checkpoint={"path": "s3://ckpt/tests", "directory": "/output"}),
