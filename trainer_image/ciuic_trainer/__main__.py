@@ -29,7 +29,7 @@ import pydantic
 from ciuic.hook import forking
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, rank_env
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
-from ciuic.ipc.rank_env import RankEnv, RankEnvError
+from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import ptrace
 from ciuic_api.spec.elastic import find_partition_error
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
@@ -61,11 +61,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
     fault_injection.install_handler(environ)
     with tempfile.TemporaryDirectory(prefix="ciuic-rank-") as scratch:
         try:
-            env = (
-                RankEnv.from_environ(environ)
-                if rank_env.ATTEMPT in environ
-                else build_standalone_env(environ, Path(scratch))
-            )
+            env = read_rank_env(environ, Path(scratch))
             training = read_training(env, arguments)
             from .trainer import train
 
@@ -74,30 +70,33 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
             except DivergedError as error:
                 Sender(env.messages_socket).send(RollbackRequested(env.rank, error.rollback))
                 raise
-        except (TrainerError, RankEnvError) as error:
+        except TrainerError as error:
             print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
             return PEER_FAILED_EXIT_CODE if isinstance(error, PeerDamagedError) else FAILED_EXIT_CODE
 
 
-def build_standalone_env(environ: Mapping[str, str], scratch: Path) -> RankEnv:
-    """Build the rank environment for a plain torchrun launch, with defaults for the variables that the agent sets."""
+def read_rank_env(environ: Mapping[str, str], scratch: Path) -> RankEnv:
+    """Return what the agent has set, or else the environment of a standalone run. Raises ConfigurationError."""
+    if rank_env.RANK_ENV in environ:
+        return RankEnv.from_environ(environ)
     progress.create(scratch / "progress")
-    defaults = {
-        rank_env.ATTEMPT: "1",
-        rank_env.PROGRESS_FILE: str(scratch / "progress"),
-        rank_env.MESSAGES_SOCKET: str(scratch / "messages"),
-        rank_env.MEMORY_TIER_DIR: str(scratch / "memory"),
-        rank_env.MEMORY_TIER_BYTES: "0",
-        rank_env.CHECKPOINT_EVERY_STEPS: "0",
-        rank_env.MEMORY_EVERY_STEPS: "0",
-        rank_env.ACCELERATOR: "cpu",
-        rank_env.COMPATIBILITY_KEY: "",
-        rank_env.JOB: "",
-        rank_env.GRACE_SECONDS: "30",
-        rank_env.LOG_DIR: "logs",
-        "NODE_RANK": environ.get("GROUP_RANK", "0"),
-    }
-    return RankEnv.from_environ({**defaults, **environ})
+    try:
+        return RankEnv(
+            rank=int(environ["RANK"]),
+            world_size=int(environ["WORLD_SIZE"]),
+            local_rank=int(environ["LOCAL_RANK"]),
+            local_world_size=int(environ["LOCAL_WORLD_SIZE"]),
+            node_rank=int(environ.get("GROUP_RANK", 0)),
+            master_addr=environ["MASTER_ADDR"],
+            master_port=int(environ["MASTER_PORT"]),
+            attempt=1,
+            progress_file=scratch / "progress",
+            messages_socket=scratch / "messages",
+            memory_tier_dir=scratch / "memory",
+            accelerator=environ.get(rank_env.ACCELERATOR, "cpu"),
+        )
+    except KeyError as error:
+        raise ConfigurationError(f"the variable {error} is not set; start the trainer with torchrun") from None
 
 
 def read_training(env: RankEnv, arguments: Sequence[str]) -> Training:

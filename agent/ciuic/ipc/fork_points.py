@@ -28,8 +28,8 @@ MAX_MESSAGE_BYTES = 1 << 20
 RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 ATTEMPT_VARIABLES = frozenset(
     {
-        *(rank_env.ATTEMPT, rank_env.RESTORE, rank_env.SKIPPED_SAMPLES, rank_env.PROGRESS_FILE),
-        *(rank_env.LOG_DIR, checkpoint_directory.RESUME_ENV, ATTEMPT_DIR),
+        *(rank_env.ATTEMPT, rank_env.RANK_ENV, rank_env.PROGRESS_FILE),
+        *(checkpoint_directory.RESUME_ENV, ATTEMPT_DIR),
         *(flight_recorder.ENV, fault_injection.ENV, "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT"),
     }
 )

@@ -1,47 +1,25 @@
 """The environment variables that pass a rank's identity, settings and file locations from the agent to the rank.
 
-The standard torchrun variables are included. Custom scripts may ignore those that start with CIUIC_.
+Scripts get the standard torchrun variables and a few of ours. The built-in trainer reads the whole `RankEnv` from one variable.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
 from ciuic.protocol.records import CheckpointId, Skip
 
 ATTEMPT = "CIUIC_ATTEMPT"
 PROGRESS_FILE = "CIUIC_PROGRESS_FILE"
-MESSAGES_SOCKET = "CIUIC_MESSAGES_SOCKET"
-MEMORY_TIER_DIR = "CIUIC_MEMORY_TIER_DIR"
-MEMORY_TIER_BYTES = "CIUIC_MEMORY_TIER_BYTES"
-MEMORY_PEERS = "CIUIC_MEMORY_PEERS"
-MEMORY_LIMIT_BYTES = "CIUIC_MEMORY_LIMIT_BYTES"
-DISK_LIMIT_BYTES = "CIUIC_DISK_LIMIT_BYTES"
-SNAPSHOT_DISK_DIR = "CIUIC_SNAPSHOT_DISK_DIR"
-TRAINING_FILE = "CIUIC_TRAINING_FILE"
-RESTORE = "CIUIC_RESTORE"
-SKIPPED_SAMPLES = "CIUIC_SKIPPED_SAMPLES"
-CHECKPOINT_EVERY_STEPS = "CIUIC_CHECKPOINT_EVERY_STEPS"
-MEMORY_EVERY_STEPS = "CIUIC_MEMORY_EVERY_STEPS"
 ACCELERATOR = "CIUIC_ACCELERATOR"
-COMPATIBILITY_KEY = "CIUIC_COMPATIBILITY_KEY"
 RUN_ID = "CIUIC_RUN_ID"
-JOB = "CIUIC_JOB"
 GRACE_SECONDS = "CIUIC_GRACE_SECONDS"
-DATASET_DIR = "CIUIC_DATASET_DIR"
-STORE = "CIUIC_STORE"
-CACHE_BYTES = "CIUIC_CACHE_BYTES"
-LOG_DIR = "CIUIC_LOG_DIR"
-ELASTIC_WORLD_SIZES = "CIUIC_ELASTIC_WORLD_SIZES"
+RANK_ENV = "CIUIC_RANK_ENV"
 RENDEZVOUS_FD = "CIUIC_RENDEZVOUS_FD"
 """This variable holds the file descriptor of the rendezvous socket. It is set when the rank process starts."""
-
-
-class RankEnvError(ValueError):
-    """A rank environment variable is missing or invalid. The process was not started by an agent of the same version."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +93,7 @@ class RankEnv:
         return self.elastic_world_sizes[1] if self.elastic_world_sizes else self.world_size
 
     def to_environ(self) -> dict[str, str]:
-        env = {
+        return {
             "RANK": str(self.rank),
             "WORLD_SIZE": str(self.world_size),
             "LOCAL_RANK": str(self.local_rank),
@@ -134,105 +112,22 @@ class RankEnv:
             "TORCHELASTIC_USE_AGENT_STORE": "False",
             ATTEMPT: str(self.attempt),
             PROGRESS_FILE: str(self.progress_file),
-            MESSAGES_SOCKET: str(self.messages_socket),
-            MEMORY_TIER_DIR: str(self.memory_tier_dir),
-            MEMORY_TIER_BYTES: str(self.memory_tier_bytes),
-            CHECKPOINT_EVERY_STEPS: str(self.checkpoint_every_steps),
-            MEMORY_EVERY_STEPS: str(self.memory_every_steps),
             ACCELERATOR: self.accelerator,
-            COMPATIBILITY_KEY: self.compatibility_key,
-            JOB: self.job,
             GRACE_SECONDS: str(self.grace_seconds),
-            LOG_DIR: str(self.log_dir),
+            RANK_ENV: json.dumps(asdict(self), default=str),
         }
-        if self.training_file is not None:
-            env[TRAINING_FILE] = str(self.training_file)
-            env[DATASET_DIR] = str(self.dataset_dir)
-            env[CACHE_BYTES] = str(self.cache_bytes)
-            env[MEMORY_PEERS] = str(self.memory_peers)
-            env[MEMORY_LIMIT_BYTES] = str(self.memory_limit_bytes)
-            env[DISK_LIMIT_BYTES] = str(self.disk_limit_bytes)
-        if self.snapshot_disk_dir is not None:
-            env[SNAPSHOT_DISK_DIR] = str(self.snapshot_disk_dir)
-        if self.store is not None:
-            env[STORE] = self.store
-        if self.restore is not None:
-            env[RESTORE] = str(self.restore)
-        if self.elastic_world_sizes is not None:
-            env[ELASTIC_WORLD_SIZES] = f"{self.min_world_size}:{self.full_world_size}"
-        if self.skips:
-            env[SKIPPED_SAMPLES] = json.dumps([asdict(skip) for skip in self.skips], separators=(",", ":"))
-        return env
 
     @classmethod
     def from_environ(cls, environ: Mapping[str, str]) -> RankEnv:
-        def text(name: str) -> str:
-            try:
-                return environ[name]
-            except KeyError:
-                raise RankEnvError(f"{name} is not set: ranks must be started by the agent") from None
-
-        def number(name: str) -> int:
-            try:
-                return int(text(name))
-            except ValueError:
-                raise RankEnvError(f"{name}={environ[name]!r} is not an integer") from None
-
-        return cls(
-            rank=number("RANK"),
-            world_size=number("WORLD_SIZE"),
-            local_rank=number("LOCAL_RANK"),
-            local_world_size=number("LOCAL_WORLD_SIZE"),
-            node_rank=number("NODE_RANK"),
-            master_addr=text("MASTER_ADDR"),
-            master_port=number("MASTER_PORT"),
-            attempt=number(ATTEMPT),
-            progress_file=Path(text(PROGRESS_FILE)),
-            messages_socket=Path(text(MESSAGES_SOCKET)),
-            memory_tier_dir=Path(text(MEMORY_TIER_DIR)),
-            memory_tier_bytes=number(MEMORY_TIER_BYTES),
-            memory_peers=number(MEMORY_PEERS) if MEMORY_PEERS in environ else 0,
-            memory_limit_bytes=number(MEMORY_LIMIT_BYTES) if MEMORY_LIMIT_BYTES in environ else 0,
-            disk_limit_bytes=number(DISK_LIMIT_BYTES) if DISK_LIMIT_BYTES in environ else 0,
-            snapshot_disk_dir=Path(environ[SNAPSHOT_DISK_DIR]) if SNAPSHOT_DISK_DIR in environ else None,
-            training_file=Path(environ[TRAINING_FILE]) if TRAINING_FILE in environ else None,
-            restore=_read_restore(environ),
-            skips=parse_skips(environ.get(SKIPPED_SAMPLES, "[]")),
-            checkpoint_every_steps=number(CHECKPOINT_EVERY_STEPS),
-            memory_every_steps=number(MEMORY_EVERY_STEPS),
-            accelerator=text(ACCELERATOR),
-            compatibility_key=text(COMPATIBILITY_KEY),
-            job=text(JOB),
-            grace_seconds=number(GRACE_SECONDS),
-            log_dir=Path(text(LOG_DIR)),
-            dataset_dir=Path(environ.get(DATASET_DIR, cls.dataset_dir)),
-            store=environ.get(STORE),
-            cache_bytes=int(environ.get(CACHE_BYTES, 0)),
-            rendezvous_fd=number(RENDEZVOUS_FD) if RENDEZVOUS_FD in environ else None,
-            elastic_world_sizes=_read_elastic_world_sizes(environ),
-        )
-
-
-def _read_elastic_world_sizes(environ: Mapping[str, str]) -> tuple[int, int] | None:
-    if ELASTIC_WORLD_SIZES not in environ:
-        return None
-    smallest, _, full = environ[ELASTIC_WORLD_SIZES].partition(":")
-    if not (smallest.isdecimal() and full.isdecimal()):
-        raise RankEnvError(f"{ELASTIC_WORLD_SIZES}={environ[ELASTIC_WORLD_SIZES]!r} is not of the form <min>:<full>")
-    return int(smallest), int(full)
-
-
-def _read_restore(environ: Mapping[str, str]) -> CheckpointId | None:
-    if RESTORE not in environ:
-        return None
-    checkpoint = CheckpointId.parse(environ[RESTORE])
-    if checkpoint is None:
-        raise RankEnvError(f"{RESTORE}={environ[RESTORE]!r} is not a checkpoint ID: expected <step>.a<attempt>")
-    return checkpoint
-
-
-def parse_skips(text: str) -> tuple[Skip, ...]:
-    try:
-        return tuple(Skip(**fields) for fields in json.loads(text))
-    except (TypeError, ValueError) as error:
-        raise RankEnvError(f"{SKIPPED_SAMPLES}={text!r} is not a valid list of samples to skip: {error}") from None
+        values = json.loads(environ[RANK_ENV])
+        for field in fields(cls):
+            if str(field.type).startswith("Path") and values[field.name] is not None:
+                values[field.name] = Path(values[field.name])
+        values["skips"] = tuple(Skip(**skip) for skip in values["skips"])
+        if values["restore"] is not None:
+            values["restore"] = CheckpointId(**values["restore"])
+        if values["elastic_world_sizes"] is not None:
+            values["elastic_world_sizes"] = tuple(values["elastic_world_sizes"])
+        if RENDEZVOUS_FD in environ:
+            values["rendezvous_fd"] = int(environ[RENDEZVOUS_FD])
+        return cls(**values)

@@ -196,7 +196,7 @@ def collect_best_losses() -> list[float | None]:
     from ciuic_trainer.trainer import apply_spec_changes
 
     best = CheckpointId(60, 1)
-    state, results = TrainState(best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
+    state, results = TrainState(eval_samples=4, best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
     for samples in (4, 4, 8):
         apply_spec_changes(state, Training(steps=99), skips=(), samples_per_step=8, held_out_samples=samples)
         assert state.best_checkpoint == best

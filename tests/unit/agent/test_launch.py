@@ -2,21 +2,23 @@
 
 import os
 import socket
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from ciuic.ipc import rank_env
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.agent_config import STORE_KEYS, STORE_KEYS_ENV, StoreConfig
+from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Directive
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support.builders import agent_config
+from tests.support.processes.ranks import single_rank_env
 
 SHARD = b"shard" * 2**16
 CONTAINER_ENV = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
@@ -44,8 +46,15 @@ def test_only_the_trainer_learns_where_the_store_and_its_keys_are(tmp_path: Path
     config = agent_config(store=store, hidden_variables=STORE_KEYS, **kind)
     launcher = Launcher(config, CONTAINER_ENV | {STORE_KEYS_ENV: "/keys"}, tmp_path, tmp_path / "scratch")
     environ = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="host:1"))[0].environ
-    assert (STORE_KEYS_ENV in environ) == (rank_env.STORE in environ) == is_built_in
+    assert (STORE_KEYS_ENV in environ) == (RankEnv.from_environ(environ).store is not None) == is_built_in
     assert not environ.keys() & set(STORE_KEYS)
+
+
+def test_rank_reads_back_its_environment(tmp_path: Path) -> None:
+    env = single_rank_env(tmp_path)
+    changes: dict[str, Any] = {"restore": CheckpointId(5, 1), "skips": (Skip(1, 2),), "elastic_world_sizes": (1, 2)}
+    for expected in (env, replace(env, training_file=tmp_path, **changes)):
+        assert RankEnv.from_environ(expected.to_environ()) == expected
 
 
 @pytest.mark.parametrize(("restored", "expected"), [("", ()), ("/output/a b", ("--resume", "/output/a b"))])
