@@ -25,7 +25,11 @@ import os, pathlib, signal, subprocess, sys, time
 signals = []
 signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
 from ciuic import progress
+from ciuic.hook.checkpoints import checkpoints
 progress.step(10)
+if "CIUIC_RESUME_FROM" in os.environ:
+    checkpoints.begin_stage("Test", "output")
+    checkpoints.report_first_step(0)
 helper = subprocess.Popen(["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 print(f"attempt {os.environ['CIUIC_ATTEMPT']} pids {os.getpid()} {helper.pid} {os.environ['MASTER_PORT']}")
 order = pathlib.Path(f"order-{os.environ['CIUIC_ATTEMPT']}-{os.environ['RANK']}")
@@ -43,8 +47,8 @@ if "CIUIC_STANDBY_DIR" in os.environ:
 """
 """Replaces the built-in trainer, whose imports are slow."""
 LAUNCH = f"{sys.executable} torchrun worker.py"
-SNAPSHOTS = {"memory_every_steps": 1}
-"""With snapshots, no shell can choose the checkpoint."""
+VERIFIED = {"checkpoint_directory": ""}
+"""With this setting, the worker reports its stage as a framework does, so a wrong resume would be noticed."""
 
 
 @dataclass
@@ -101,7 +105,7 @@ async def test_command_survives_failures_and_then_runs_its_next_stage(new_pod: N
     work = LAUNCH if per_node else f"{sys.executable} worker.py"
     evaluation = work.replace("worker.py", "-c 'from ciuic import progress; progress.step(20)'")
     script = f"echo . >> starts; {work}{'' if per_node else ' 2>&1 | cat'}; {evaluation}; echo finished"
-    pod = new_pod(script, per_node=per_node, **SNAPSHOTS)
+    pod = new_pod(script, per_node=per_node, **VERIFIED)
     await pod.restart()
     for failure, exit_code in (("raise ValueError('bad batch')", 1), ("os.kill(os.getpid(), 9)", -9), ("", None)):
         pids = [*await pod.find_pids(0), *await pod.find_pids(1)]
@@ -122,7 +126,7 @@ async def test_command_survives_failures_and_then_runs_its_next_stage(new_pod: N
 
 @pytest.mark.parametrize("per_node", [True, False], ids=["launcher", "per-rank"])
 async def test_warm_workers_get_one_sigterm_and_keep_their_exit_codes(new_pod: NewPod, per_node: bool) -> None:
-    pod = new_pod(LAUNCH if per_node else f"{sys.executable} worker.py", per_node=per_node, **SNAPSHOTS)
+    pod = new_pod(LAUNCH if per_node else f"{sys.executable} worker.py", per_node=per_node, **VERIFIED)
     await pod.restart()
     assert await pod.restart() is None
     for rank in (0, 1):
@@ -135,7 +139,7 @@ async def test_warm_workers_get_one_sigterm_and_keep_their_exit_codes(new_pod: N
 
 
 async def test_command_runs_again_if_a_warm_restart_is_refused_or_unsafe(new_pod: NewPod) -> None:
-    pod = new_pod(f"echo . >> starts; sleep 600 & {LAUNCH}", per_node=True, **SNAPSHOTS)
+    pod = new_pod(f"echo . >> starts; sleep 600 & {LAUNCH}", per_node=True, **VERIFIED)
     await pod.restart()
     earlier = pod.agent.children()
     assert await pod.restart(may_be_warm=False) is None
