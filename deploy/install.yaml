@@ -102,9 +102,6 @@ spec:
             - message: checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set checkpoint.memory.everySteps
                 instead
               rule: '!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)'
-            - message: checkpoint.onFailedResume has no effect with training, because the built-in trainer always resumes;
-                remove it
-              rule: '!has(self.training) || !has(self.checkpoint) || self.checkpoint.onFailedResume == ''Fail'''
             - message: training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values) || size(self.training.rankWeights.values)
                 == self.nodes * self.ranksPerNode'
@@ -1697,14 +1694,6 @@ spec:
                     items:
                       type: string
                       maxLength: 4096
-                  onFailedResume:
-                    type: string
-                    description: The action when a `command` provably does not continue from the restored checkpoint. `Fail`
-                      stops the script and fails the job. `Warn` lets it run.
-                    default: Fail
-                    enum:
-                    - Fail
-                    - Warn
                   automaticSaves:
                     type: object
                     description: Automatic saves between those of a `command`, which limit the work that a crash loses. They
@@ -4263,13 +4252,6 @@ spec:
             oldSelf.spec.checkpoint.resumeArgs)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: checkpoint.resumeArgs cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
-          fieldPath: .spec
-        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.onFailedResume)) == (has(oldSelf.spec.checkpoint)
-            && has(oldSelf.spec.checkpoint.onFailedResume)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.onFailedResume))
-            || self.spec.checkpoint.onFailedResume == oldSelf.spec.checkpoint.onFailedResume)) || !has(oldSelf.status) ||
-            !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
-          message: checkpoint.onFailedResume cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.automaticSaves)) == (has(oldSelf.spec.checkpoint)

@@ -900,8 +900,8 @@ class Reason(enum.StrEnum):
         Severity.CRITICAL,
         Text("The script did not continue from the restored checkpoint.", "脚本未从已恢复的检查点继续训练。"),
         effect=Text(
-            "The checkpoint is kept. The job fails, unless checkpoint.onFailedResume is Warn.",
-            "检查点会保留。除非 checkpoint.onFailedResume 为 Warn，否则任务失败。",
+            "The checkpoint is kept. Training continues, unless the ranks are at different steps.",
+            "检查点会保留。训练继续，除非各 rank 的步数不一致。",
         ),
         remedy=Text(
             "Make the script load the restored checkpoint, for example with checkpoint.resumeArgs.",

@@ -5,13 +5,11 @@ from collections.abc import Sequence
 from ciuic.ipc.checkpoint_directory import Observations
 from ciuic.ipc.progress import Progress, Source
 from ciuic_agent.directories.changes import ChangeTracker
-from ciuic_agent.directories.names import Numbering, Role, is_pointer, is_within
+from ciuic_agent.directories.names import Role, is_pointer, is_within
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
 from ciuic_agent.directories.restore import RestorePlan
 from ciuic_api.wire.messages import ResumeEvidence
 
-MAIN_FILE_FRACTION = 0.1
-"""Scripts rewrite small files, such as a tokenizer, when they start. Only larger ones stand for the checkpoint."""
 MIN_TRAINING_SECONDS = 3.0
 """Before this time, a load and the next save can follow each other so closely that they look like a backup."""
 
@@ -19,11 +17,9 @@ MIN_TRAINING_SECONDS = 3.0
 class ResumeObserver:
     """Watches one attempt that has restored a checkpoint. Create it before the ranks start."""
 
-    def __init__(self, plan: RestorePlan, tracker: ChangeTracker, first_rank: int, copy: str) -> None:
+    def __init__(self, plan: RestorePlan, tracker: ChangeTracker, first_rank: int) -> None:
         self._plan = plan
-        self._tracker = tracker
         self._first_rank = first_rank
-        self._copy = copy
         state = {
             path: file
             for path, file in plan.files.items()
@@ -31,23 +27,18 @@ class ResumeObserver:
             if tracker.parse(path).role is Role.STATE
         }
         self._saved = {path for path, file in state.items() if not file.is_carried}
-        largest_bytes = max((state[path].version.size_bytes for path in self._saved), default=0)
-        main = {path for path in self._saved if state[path].version.size_bytes >= MAIN_FILE_FRACTION * largest_bytes}
-        data = {path for path in main if not tracker.parse(path).is_text} or main
-        self._main = {tracker.parse(path).pattern: tracker.parse(path) for path in data}
         self._reads = ReadMonitor(state)
         self._stage = next((stage for stage in plan.stages if stage.checkpoint == plan.name), None)
         self._explicit_steps: dict[int, int] = {}
         self._had_stepped = self._was_loaded = False
-        self.overwritten = ""
 
     def close(self) -> None:
         self._reads.close()
 
-    def poll_reads(self, *, has_stepped: bool, running_seconds: float) -> bool:
-        """Return whether this pod may have read any part of the checkpoint. Determine `has_stepped` before the call.
+    def poll_reads(self, *, has_stepped: bool, running_seconds: float) -> None:
+        """Note whether this pod has loaded any part of the checkpoint. Determine `has_stepped` before the call.
 
-        A script may also read its checkpoint to back it up before a save. That is no load, but it is no proof against one.
+        A script may also read its checkpoint to back it up before a save. That is no load.
         """
         earlier = set(self._reads.read)
         self._reads.poll()
@@ -57,22 +48,6 @@ class ResumeObserver:
         self._had_stepped = has_stepped
         if self._was_loaded:
             self._reads.close()
-        return bool(self._reads.read) or not self._reads.is_exhaustive
-
-    def detect_overwrite(self) -> None:
-        """Look for a save that repeats the restored one or an earlier one. Call this only while no pod has read it."""
-        part = self._plan.part
-        if self.overwritten or not (part.is_confirmed or part.is_repeated):
-            return  # Files that were written once and never confirmed may be prepared data.
-        for path in sorted(self._tracker.changes):
-            name = self._tracker.parse(path)
-            restored = self._main.get(name.pattern)
-            if restored is None:
-                continue
-            is_earlier = name.numbering is Numbering.STEP and name.number < restored.number
-            if name.entry == restored.entry or is_earlier:
-                self.overwritten = name.entry
-                return
 
     def describe(self, processes: ProcessObserver, *, has_saved: bool, has_succeeded: bool = False) -> ResumeEvidence:
         """Return the evidence so far. `has_saved` tells whether the attempt has completed a save."""
@@ -95,10 +70,8 @@ class ResumeObserver:
             saved_step=part.saved_step,
             first_steps=first_steps,
             is_stage_known=is_stage_known,
-            has_continued=(has_continued and not is_catching_up) or bool(self.overwritten),
+            has_continued=has_continued and not is_catching_up,
             is_other_stage=is_elsewhere,
-            overwritten=self.overwritten,
-            copy=self._copy,
         )
 
     def _get_identity(self) -> str:

@@ -98,7 +98,6 @@ class DirectorySource(CheckpointSource):
         self._watcher: AttemptWatcher | None = None
         self._last_started: AttemptWatcher | None = None
         """The watcher of the last attempt whose ranks were started. It is kept for its outputs."""
-        self._preparer: DirectoryPreparer | None = None
         self._range_server: RangeServer | None = None
         self._attempt_dir: Path | None = None
         self._unprotected: Iterator[None] = iter(())
@@ -128,7 +127,7 @@ class DirectorySource(CheckpointSource):
             try:
                 with self._access_volume():
                     if watcher is not None and watcher is self._watcher:
-                        self._poll(watcher)
+                        watcher.poll()
                 self._error = ""
             except Exception as error:
                 if not self._error:
@@ -142,14 +141,6 @@ class DirectorySource(CheckpointSource):
                 time.sleep(REQUEST_POLL_SECONDS)
                 if watcher is not None and watcher.has_new_request():
                     break
-
-    def _poll(self, watcher: AttemptWatcher, *, is_abandoned: bool = False) -> None:
-        watcher.poll(is_abandoned=is_abandoned)
-        if watcher.is_final and watcher.has_overwritten_checkpoint and self._preparer is not None:
-            for volume in watcher.volumes:
-                self._preparer.roll_back(volume)
-            logger.warning("the script had overwritten the restored checkpoint, so it was put back")
-            self._preparer = None
 
     def _serve_restored_files_forever(self) -> None:
         errors = OnceLogger(logger)
@@ -201,7 +192,7 @@ class DirectorySource(CheckpointSource):
         deadline = time.monotonic() + 2 * PEER_WAIT_SECONDS
         while watcher.has_started and not watcher.is_final and time.monotonic() < deadline:
             with self._access_volume(), suppress(OSError):  # The polling thread reports errors.
-                self._poll(watcher, is_abandoned=True)
+                watcher.poll(is_abandoned=True)
             if not watcher.is_final:
                 time.sleep(REQUEST_POLL_SECONDS)
         with self._access_volume():
@@ -250,7 +241,6 @@ class DirectorySource(CheckpointSource):
             self._inventory.refresh(self._volumes, directive.slot)
             self._serve_ranges(plan, downloader, automatic)
             self._protect_restored_files(plan)
-            self._preparer = preparer
             self._watcher = AttemptWatcher(
                 config,
                 directive,

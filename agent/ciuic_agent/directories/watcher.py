@@ -50,8 +50,6 @@ logger = logging.getLogger(__name__)
 
 PEER_WAIT_SECONDS = 3.0
 """After a kill, a pod waits this long for the last word of other pods, which may be gone."""
-HOLD_SECONDS = 120.0
-"""The operator stops a script that overwrites an unread checkpoint. If it has not by this time, another pod has read it."""
 UNSHARED_VOLUME = Finding(
     cause="Checkpoints cannot be restored, because the pods do not share their directory and there is no checkpoint.path.",
     remedy="Set checkpoint.path, or put the directory on a volume that all pods mount.",
@@ -74,7 +72,6 @@ class PodRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's probe that `activity` answers."""
     requests: int = 0
     """Increases whenever a process begins to wait for the agent."""
-    may_have_read: bool = False
     has_failed_rank: bool = False
     ending: Ending | None = None
 
@@ -123,7 +120,6 @@ class AttemptWatcher:
         self._resume: ResumeObserver | None = None
         self._pod_record, self._leader_record = PodRecord(), LeaderRecord()
         self._probes = 0
-        self._held_since: float | None = None
         self._volume_exited_at: float | None = None
         self._started_ns = time.time_ns()
         self._exit: Exit | None = None
@@ -138,9 +134,7 @@ class AttemptWatcher:
         if plan is not None:
             self._continue_from(plan)
         if loaded is not None:
-            staged = inventory.get(loaded.part.checkpoint)
-            copy = "" if config.store or staged is None else str(staged[0].get_staging_dir(loaded.part.checkpoint))
-            self._resume = ResumeObserver(loaded, self._tracker, self.slot * config.ranks_per_node, copy)
+            self._resume = ResumeObserver(loaded, self._tracker, self.slot * config.ranks_per_node)
 
     def _add_volume(self, volume: Volume, *, since_ns: int | None = None) -> None:
         """Watch a directory. Files that are newer than `since_ns` count as changes."""
@@ -267,16 +261,15 @@ class AttemptWatcher:
 
         open_files = list_open_files(is_watched) if probe and exit_ is None else frozenset()
         processes.refresh()
-        may_have_read = self._resume is not None and self._resume.poll_reads(
-            has_stepped=bool(processes.list_stepped()), running_seconds=(time.time_ns() - self._started_ns) / 1e9
-        )
+        if self._resume is not None:
+            running_seconds = (time.time_ns() - self._started_ns) / 1e9
+            self._resume.poll_reads(has_stepped=bool(processes.list_stepped()), running_seconds=running_seconds)
         return PodRecord(
             activity=processes.describe_activity(open_files, has_exited=exit_ is not None),
             stages=tuple(processes.list_stages()),
             is_stage_running=any(record.stage_is_running for record in processes.list_latest()),
             probe=probe,
             requests=processes.count_requests(),
-            may_have_read=may_have_read,
             has_failed_rank=self.has_failed_rank,
             ending=exit_.ending if exit_ else None,
         )
@@ -304,9 +297,8 @@ class AttemptWatcher:
         running_stage = self._merge_stages(pods)
         scan = self._build_scan(processes, listing, pods, exit_, running_stage)
         self._detector.observe(scan)
-        is_held = self._is_held(pods, scan.now)
         if 0 in slots:
-            save = None if is_held else self._detector.decide(scan)
+            save = self._detector.decide(scan)
         else:
             followed = (self._detector.follow(summary, scan) for summary in (*incoming.saves, None))
             save = next(filter(None, followed), None)
@@ -315,7 +307,7 @@ class AttemptWatcher:
 
         self._probes += not tracker.is_settled
         needs_probe = bool(tracker.list_state()) and not scan.activity.reports_saves
-        is_pending = not is_held and self._detector.has_pending_save(scan.activity)
+        is_pending = self._detector.has_pending_save(scan.activity)
         have_all_exited = all(pod.ending is not None for pod in pods.values())
         may_follow_more = 0 not in slots and save is not None
         return LeaderRecord(
@@ -370,21 +362,6 @@ class AttemptWatcher:
                 current = pod.stages[-1].identity
         self._stages = dict(sorted(self._stages.items(), key=lambda item: item[1].offset)[-MAX_STAGES:])
         return self._stages.get(current) if current is not None else None
-
-    def _is_held(self, pods: dict[int, PodRecord], now: float) -> bool:
-        """Return whether saves must not become checkpoints, because the script has started from the beginning."""
-        if self._resume is None or self.slot != 0:
-            return False
-        if not any(pod.may_have_read for pod in pods.values()):
-            self._resume.detect_overwrite()
-        if not self._resume.overwritten or not self._config.enforces_resume:
-            return False
-        self._held_since = self._held_since or now
-        return now - self._held_since < HOLD_SECONDS
-
-    @property
-    def has_overwritten_checkpoint(self) -> bool:
-        return self._held_since is not None and not self._summaries
 
     def _stage(self, save: CompleteSave, slots: tuple[int, ...], stage: TrainingStage | None) -> bool:
         volume, previous, summary = self.volumes[-1], self._newest, save.summary

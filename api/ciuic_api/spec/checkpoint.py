@@ -1,6 +1,5 @@
 """Models for `spec.checkpoint`, which configures checkpoint storage, frequency and retention."""
 
-import enum
 from typing import Annotated
 
 from pydantic import ConfigDict, Field
@@ -11,11 +10,6 @@ from ciuic_api.wire.agent_config import TRANSFER_CONCURRENCY
 S3_URI_PATTERN = "s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?"
 PVC_SCHEME = "pvc://"
 CHECKPOINT_URI_PATTERN = f"({S3_URI_PATTERN}|{PVC_SCHEME}[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)"
-
-
-class FailedResumePolicy(enum.StrEnum):
-    FAIL = "Fail"
-    WARN = "Warn"
 
 
 class S3(Schema):
@@ -162,9 +156,6 @@ class Checkpoint(Schema):
     ] = None
     """Arguments that are appended to the command only when a checkpoint was restored, such as
     `["--resume", "$(CIUIC_RESUME_FROM)"]`. A script given to `sh -c` receives them as `"$@"`."""
-    on_failed_resume: FailedResumePolicy = FailedResumePolicy.FAIL
-    """The action when a `command` provably does not continue from the restored checkpoint. `Fail` stops the script and fails
-    the job. `Warn` lets it run."""
     automatic_saves: AutomaticSaves | None = None
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally

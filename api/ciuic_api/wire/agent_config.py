@@ -99,8 +99,6 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """A pattern for the name of the file that the script writes last in each save."""
     resume_args: tuple[str, ...] = ()
     """The words to append to `command` when a checkpoint was restored."""
-    enforces_resume: bool = True
-    """Whether the job fails if the script provably does not resume. Its saves are then not taken for checkpoints."""
     save_overhead_fraction: float = 0.0
     """The share of the training time that a script's automatic saves may take. With 0, there are none."""
     checkpoint_every_steps: int = 0

@@ -378,10 +378,6 @@ class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the script has completed a step or a save since it started, so that it is no longer loading."""
     is_other_stage: bool = False
     """Whether the script is training in a stage other than the checkpoint's, and has not yet reached that one."""
-    overwritten: Text = ""
-    """The path of a checkpoint that the script has written again although no pod on the volume has read the restored one."""
-    copy: Text = ""
-    """The directory with a copy of the restored checkpoint, if the store has none."""
 
 
 class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):

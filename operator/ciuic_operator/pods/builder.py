@@ -17,7 +17,7 @@ from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schedulers import LABEL_DOMAINS
 from ciuic_api.schema import quantity_bytes
-from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint, FailedResumePolicy
+from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint
 from ciuic_api.spec.fingerprint import build_archived_spec, build_fingerprint
 from ciuic_api.spec.host_memory import read_snapshot_space
 from ciuic_api.spec.job import Prefork, StartupHook
@@ -605,7 +605,6 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         else 0.0,
         completion_marker=checkpoint.completion_marker if checkpoint else None,
         resume_args=build_resume_args(spec),
-        enforces_resume=checkpoint is None or checkpoint.on_failed_resume is FailedResumePolicy.FAIL,
         checkpoint_every_steps=checkpoint.every_steps if checkpoint else 0,
         memory_every_steps=checkpoint.memory.every_steps if checkpoint else 0,
         memory_tier_bytes=memory_tier_bytes(job),

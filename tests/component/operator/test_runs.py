@@ -97,16 +97,13 @@ async def test_changed_experiment_stops_and_both_choices_work(experiment: Experi
     await job.wait_for_status("the accepted settings are now those of the run", state="Complete")
 
 
-async def test_failed_resume_stops_the_job_until_it_gets_resume_args(experiment: Experiment) -> None:
+async def test_script_that_starts_again_runs_on_with_a_warning(experiment: Experiment) -> None:
     job = experiment.job
     experiment.apply("--pause", has_store=False)
     await eventually("a checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCheckpoint"))
     job.kubectl("annotate", "dsj", job.name, "ciuic.io/restarted-at=now")
-    status = await job.wait_for_status("the job fails", state="Failed", reason="ResumeFailed")
-    assert status["resume"]["outcome"] == status["failureHistory"][0]["resume"]["outcome"] == "Failed"
-    experiment.apply("--pause", has_store=False, resumeArgs=RESUME_ARGS)
-    status = await job.wait_for_status("the corrected job completes", state="Complete")
-    assert status["checkpoints"]["restored"] == {"step": 5, "attempt": 1}
+    warnings = await eventually("a warning", lambda: job.status().get("warnings", []))
+    assert "resumeArgs" in warnings[0]["remedy"] and job.status()["state"] == "Running"
 
 
 FRAMEWORK = """

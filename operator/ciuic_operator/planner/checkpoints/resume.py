@@ -5,8 +5,8 @@ Lifecycle
 1. `begin_resume` records a Pending resume when the ranks are started.
 2. In every pass, `assess_resume` judges the evidence of all pods. The result may change as more of it arrives, for example
    when a script reaches the stage that the checkpoint belongs to. Only Failed is final.
-3. `failure_policy` stops a script whose resume has failed. It is not retried, because it would do the same again.
-   Only after an automatic save does it restart, from the script's own checkpoint.
+3. `failure_policy` stops a script whose ranks are at different steps. One that has merely started again runs on, as it would
+   in a plain Job. After a warm restart or an automatic save, it first gets another attempt without them.
 4. `conclude_resume` makes a resume Unverified if its attempt ends first, and copies the result to the failure history.
 
 Invariants
@@ -35,8 +35,6 @@ from .selection import CheckpointSelection
 
 SETTLE_SECONDS = 10.0
 """Once the script has continued in one pod, the others get this long to report their evidence."""
-MAX_PATH_CHARACTERS = 200
-STORE_COPY = "The checkpoint is kept in checkpoint.path."
 
 
 class Judgment(NamedTuple):
@@ -49,33 +47,26 @@ class Judgment(NamedTuple):
 # Judging the evidence
 
 
-def find_failure(evidence: Sequence[ResumeEvidence], *, is_complete: bool, remedy: str) -> Judgment | None:
-    """Return the proof that a script has not resumed, if there is one. `is_complete` means that every pod is included."""
-    checkpoint, first_steps, saved_step = (
-        evidence[0].checkpoint,
-        _merge_first_steps(evidence),
-        _get_saved_step(evidence),
+def find_disagreement(evidence: Sequence[ResumeEvidence]) -> Judgment | None:
+    """Return the proof that the ranks have resumed at different steps, if there is one."""
+    first_steps = _merge_first_steps(evidence)
+    if len(set(first_steps.values())) < 2:
+        return None
+    lowest, highest = min(first_steps, key=first_steps.__getitem__), max(first_steps, key=first_steps.__getitem__)
+    cause = (
+        f"Rank {lowest} resumed at step {first_steps[lowest]} and rank {highest} at step {first_steps[highest]} after"
+        f" checkpoint {evidence[0].checkpoint.step} was restored."
     )
-    if first_steps:
-        lowest, highest = min(first_steps, key=first_steps.__getitem__), max(first_steps, key=first_steps.__getitem__)
-        step = first_steps[lowest]
-        if step != first_steps[highest]:
-            cause = (
-                f"Rank {lowest} resumed at step {step} and rank {highest} at step {first_steps[highest]} after checkpoint"
-                f" {checkpoint.step} was restored."
-            )
-            return Judgment(ResumeOutcome.FAILED, cause, "Make every rank load the same checkpoint.")
-        if saved_step is not None and step < saved_step:
-            cause = f"The script started at step {step}, although the checkpoint of step {saved_step} was restored."
-            return Judgment(ResumeOutcome.FAILED, cause, remedy, step)
-    overwritten = next((pod.overwritten for pod in evidence if pod.overwritten), None)
-    if overwritten is not None and is_complete and all(pod.was_read is False for pod in evidence):
-        cause = (
-            f"The script wrote {overwritten[:MAX_PATH_CHARACTERS]} again without reading the restored checkpoint"
-            f" {checkpoint.step}."
-        )
-        return Judgment(ResumeOutcome.FAILED, cause, remedy)
-    return None
+    return Judgment(ResumeOutcome.FAILED, cause, "Make every rank load the same checkpoint.")
+
+
+def find_earlier_start(evidence: Sequence[ResumeEvidence], remedy: str) -> Judgment | None:
+    """Return the proof that a script has started before the step of its checkpoint, if there is one."""
+    step, saved_step = min(_merge_first_steps(evidence).values(), default=None), _get_saved_step(evidence)
+    if step is None or saved_step is None or step >= saved_step:
+        return None
+    cause = f"The script started at step {step}, although the checkpoint of step {saved_step} was restored."
+    return Judgment(ResumeOutcome.FAILED, cause, remedy, step)
 
 
 def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Finding], remedy: str) -> Judgment:
@@ -179,20 +170,24 @@ def assess_resume(world: World) -> ResumeStatus | None:
         if resume.outcome is ResumeOutcome.PENDING and any(rank.step > step for rank in world.ranks):
             return _apply(resume, Judgment(ResumeOutcome.VERIFIED, f"Training continued from step {step}.", step=step))
         return resume
-    if resume.checkpoint is None or resume.outcome is ResumeOutcome.FAILED:
-        return resume
     return _assess_script(world, resume)
 
 
-def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
+def list_evidence(world: World) -> list[ResumeEvidence]:
+    """Return what the pods of the current attempt have observed about the restored checkpoint, in slot order."""
+    resume = world.job.status.resume
     uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
-    evidence = [use.resume for use in uses if use.resume is not None and use.resume.checkpoint == resume.checkpoint]
-    if not evidence:
+    return [use.resume for use in uses if use.resume and resume and use.resume.checkpoint == resume.checkpoint]
+
+
+def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
+    evidence, remedy = list_evidence(world), _describe_remedy(world.job)
+    if (failure := find_disagreement(evidence) or find_earlier_start(evidence, remedy)) is not None:
+        return _apply(resume, failure)
+    if not evidence or resume.outcome is ResumeOutcome.FAILED:
         return resume
-    is_complete, remedy = len(evidence) == world.job.nodes and not world.stale_agents, _describe_remedy(world.job)
-    if (failure := find_failure(evidence, is_complete=is_complete, remedy=remedy)) is not None:
-        cause = join_sentences(failure.cause, _describe_copy(world.job, evidence))
-        return _apply(resume, failure._replace(cause=cause))
+    uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
+    is_complete = len(evidence) == world.job.nodes and not world.stale_agents
     continued = [pod.has_continued for pod in evidence]
     if not is_complete or not (any(continued) or world.has_script_stepped):
         return resume
@@ -201,12 +196,6 @@ def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
         resume = resume.model_copy(update={"continued_time": timestamp(world.now)})
     is_settled = all(continued) or seconds_since(resume.continued_time, world.now) >= SETTLE_SECONDS
     return _apply(resume, judgment) if is_settled or judgment.remedy is None else resume
-
-
-def _describe_copy(job: Job, evidence: Sequence[ResumeEvidence]) -> str:
-    if copy := next((pod.copy for pod in evidence if pod.copy), None):
-        return f"A copy of the checkpoint is in {copy[:MAX_PATH_CHARACTERS]}."
-    return STORE_COPY if job.has_store else ""
 
 
 def _apply(resume: ResumeStatus, judgment: Judgment) -> ResumeStatus:

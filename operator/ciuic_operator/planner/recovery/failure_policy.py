@@ -13,7 +13,6 @@ from datetime import timedelta
 
 from ciuic_api.reasons import HARDWARE_REASONS, Reason
 from ciuic_api.signatures import MEGATRON_RERUN_REQUESTED, RESTART_REQUESTED_BY_RANK
-from ciuic_api.spec.checkpoint import FailedResumePolicy
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.goodput import Stages
 from ciuic_api.status.job import (
@@ -42,6 +41,7 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import build_problem, fail_job, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_last_failure, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, World
+from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_evidence
 
 from .automatic_save_fallback import Fallback, check_repeated_failure, check_restored_automatic_save
 from .backoff import (
@@ -168,23 +168,19 @@ def _fall_back(world: World, fallback: Fallback) -> Plan:
 
 
 def fail_unresumed_job(world: World) -> Plan | None:
-    """Fail a job whose script provably has not resumed, unless the user has opted out. A warm start is repeated."""
-    status, checkpoint = world.job.status, world.job.spec.checkpoint
+    """Fail a job whose ranks have resumed at different steps. After a warm start, any failed resume is repeated cold."""
+    status = world.job.status
     resume = status.resume
     if resume is None or (resume.attempt, resume.outcome) != (status.attempt, ResumeOutcome.FAILED):
         return None
+    fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=resume.cause or "", fingerprint="resume")
     if is_warm(status) and world.job.watchdog:
-        fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=resume.cause or "", fingerprint="resume")
         plan = _repeat_cold(world, status, fault)
         # Whatever this attempt has saved does not continue the run.
         return replace(plan, status=update_status(plan.status, parent=status.parent))
-    if checkpoint is None or checkpoint.on_failed_resume is FailedResumePolicy.WARN:
+    if find_disagreement(list_evidence(world)) is None:
         return None
-    remedy = join_sentences(
-        resume.remedy or "", "If the script is meant to start again, set checkpoint.onFailedResume: Warn."
-    )
-    fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=resume.cause or "", remedy=remedy, fingerprint="resume")
-    return fail_without_retry(world, fault)
+    return fail_without_retry(world, replace(fault, remedy=resume.remedy))
 
 
 def _repeat_cold(world: World, status: JobStatus, fault: Fault) -> Plan:

@@ -110,9 +110,6 @@ VERDICTS: dict[str, tuple[Fields, Fields, ResumeOutcome, str | None]] = {
         "resumeArgs",
     ),
     "different steps": (at_step(80, 0), at_step(90, 1), ResumeOutcome.FAILED, "rank 1 at step 90"),
-    "overwritten": (UNREAD | {"overwritten": "ckpt.pt", "copy": "/out/x"}, UNREAD, ResumeOutcome.FAILED, "in /out/x"),
-    "overwritten, but read": (UNREAD | {"overwritten": "ckpt.pt"}, READ, ResumeOutcome.UNVERIFIED, "pod 0"),
-    "overwritten, reads unknown": (UNREAD | {"overwritten": "ckpt.pt"}, {}, ResumeOutcome.UNVERIFIED, "pod 0"),
     "no read": (UNREAD, UNREAD, ResumeOutcome.UNVERIFIED, "resumeArgs"),
     "reads unknown": ({}, {}, ResumeOutcome.UNVERIFIED, "cannot be observed"),
     "one rank loads": (READ, READ | {"unloaded_ranks": (1,)}, ResumeOutcome.UNVERIFIED, "Rank 1"),
@@ -131,11 +128,11 @@ def test_evidence_decides_the_outcome(name: str) -> None:
     script.report(1, first, second)
     after = script.status
     assert script.outcome is outcome
-    if outcome is ResumeOutcome.FAILED:
+    if name == "different steps":
         assert (after.state, after.reason, after.attempt) == (State.FAILED, Reason.RESUME_FAILED, 2)
-        assert text and text in after.message and "onFailedResume" in after.message
+        assert text and text in after.message
     elif text is not None:
-        assert after.state is State.RUNNING and text in get_warning_text(after, "ResumeUnverified")
+        assert after.state is State.RUNNING and text in get_warning_text(after, f"Resume{outcome}")
     else:
         assert after.state is State.RUNNING and not after.warnings
     assert after.failure_history[0].lost_steps == (15 if outcome is ResumeOutcome.VERIFIED else None)
@@ -167,12 +164,14 @@ def test_number_of_a_save_is_not_shown_as_a_step() -> None:
     assert (script.status.step, script.status.counts_saves) == (None, True)
 
 
-def test_opt_out_only_warns() -> None:
-    script = Script({"onFailedResume": "Warn"}).restart()
-    script.report(3, UNREAD | {"overwritten": "ckpt.pt"}, UNREAD)
+def test_script_that_starts_again_runs_until_a_rank_is_seen_at_another_step() -> None:
+    script = Script().restart()
+    script.report(3, at_step(0, 0), UNREAD)
     assert (script.outcome, script.status.state) == (ResumeOutcome.FAILED, State.RUNNING)
     assert (script.status.step, script.status.highest_step) == (3, 3)
-    assert "ckpt.pt" in get_warning_text(script.status, "ResumeFailed")
+    assert Reason.RESUME_FAILED in [alert.kind for alert in script.alerts]
+    script.report(4, at_step(0, 0), at_step(80, 1))
+    assert (script.status.state, script.status.reason) == (State.FAILED, Reason.RESUME_FAILED)
 
 
 def test_setting_that_defeats_the_resume_makes_it_unverified() -> None:

@@ -52,7 +52,7 @@ def test_failed_warm_restart_is_repeated_cold_and_not_counted(script: Script, fa
     assert status.budget is not None and status.budget.used == 1
     assert start(script).kind is StartKind.COLD
     script.report(1, READ | at_step(0, 0), READ | at_step(0, 1), first_step=0)
-    assert (script.status.state, script.status.reason) == (State.FAILED, Reason.RESUME_FAILED)
+    assert script.status.state is State.RUNNING and script.status.warnings[0].reason == Reason.RESUME_FAILED
 
 
 def test_restarts_stay_cold_after_two_failed_warm_ones(script: Script) -> None:

@@ -1,10 +1,12 @@
 """Planner test cases for jobs whose ranks are training, failing or stalled."""
 
+from msgspec import structs
+
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import RestartBudget
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Transport, TransportUse
+from ciuic_api.wire.messages import CheckpointUse, ResumeEvidence, Transport, TransportUse
 from ciuic_operator.model import goodput
 from ciuic_operator.model.world import Node
 from tests.support.builders import (
@@ -58,6 +60,7 @@ from tests.unit.operator.planner_cases.fixtures import (
     with_heartbeat_age,
 )
 
+AT_DIFFERENT_STEPS = CheckpointUse(resume=ResumeEvidence(checkpoint=CheckpointId(9, 1), first_steps={0: 9, 1: 0}))
 READY_NODE = Node(name="node1", ready=True, unreachable=False)
 TAINTED = pod(1, phase="Failed", status_reason="DeletionByTaintManager")
 
@@ -501,15 +504,15 @@ CASES: tuple[Case, ...] = (
         all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].step == 170),
     ),
     Case(
-        "a script that has not resumed fails the job",
+        "ranks that have resumed at different steps fail the job",
         world(
             job(
-                status(resume=ResumeStatus(attempt=1, outcome=ResumeOutcome.FAILED, cause="It started at step 0.")),
+                status(resume=ResumeStatus(attempt=1, checkpoint=CheckpointId(9, 1))),
                 command=["python", "x.py"],
                 checkpoint={"path": "s3://ckpt/a"},
             ),
             PODS,
-            {slot: training_report(slot) for slot in (0, 1)},
+            {slot: structs.replace(training_report(slot), checkpoint_use=AT_DIFFERENT_STEPS) for slot in (0, 1)},
         ),
         Reason.RESUME_FAILED,
         attempt(1, True, State.FAILED),
