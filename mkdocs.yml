@@ -56,6 +56,7 @@ nav:
           - scripts/saves.md
           - scripts/heartbeats.md
           - scripts/startup-hook.md
+          - scripts/adapters.md
           - scripts/compatibility.md
       - The built-in trainer:
           - training.md

@@ -41,6 +41,17 @@ cost = (sum(samples) + time.clock_gettime(monitor_clock) - monitor_start) / len(
 print(f"Step: {step * 1e3:.1f} ms. Heartbeat and monitor thread: {cost * 1e3:.3f} ms per step ({cost / step:.2%}).")
 """
 STARTUP = "import time; print(time.process_time())"
+DISCOVERY = """
+import time
+from ciuic.hook.installer import find_entry_points
+start = time.process_time()
+find_entry_points()
+middle = time.process_time()
+from importlib import metadata
+metadata.entry_points()
+own, standard, count = middle - start, time.process_time() - middle, len(list(metadata.distributions()))
+print(f"Of that, finding adapters in {count} packages: {own * 1e3:.1f} ms (importlib.metadata: {standard * 1e3:.0f} ms).")
+"""
 
 
 def main() -> None:
@@ -50,3 +61,4 @@ def main() -> None:
         with_hook = statistics.median(float(attempt.run(STARTUP, LOCAL_RANK="0")) for _ in range(5))
         without_hook = statistics.median(float(attempt.run(STARTUP, PYTHONPATH="")) for _ in range(5))
         print(f"Interpreter startup: {(with_hook - without_hook) * 1e3:.0f} ms more.")
+        print(attempt.run(DISCOVERY), end="")

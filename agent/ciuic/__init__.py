@@ -4,7 +4,8 @@ Scripts can import two modules, and both do nothing outside a DeepSeekJob:
 
     from ciuic import progress, saves
 
-The agent puts this package on the `PYTHONPATH` of every rank, so there is nothing to install. The other modules are
+The agent puts this package on the `PYTHONPATH` of every rank, so there is nothing to install. A package can support
+another framework through `ciuic.adapters`. The other modules are
 internal. `hook` observes scripts that import nothing of ours and forks them for warm restarts, and `ipc` has the
 files and sockets through which a rank talks to its agent. The built-in trainer uses the same modules as any script.
 

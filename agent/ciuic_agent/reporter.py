@@ -4,6 +4,7 @@ import logging
 import os
 import time
 
+from ciuic.ipc.processes import read_adapters
 from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.health.resource_pressure import ResourceMonitor
@@ -64,6 +65,7 @@ class Reporter:
             entry_script=runner.entry_script,
             ray=ranks.ray.describe(now) if ranks.ray else None,
             hook_missing=pod.config.startup_hook and ranks.is_hook_missing(),
+            adapters=read_adapters(pod.launcher.get_attempt_dir(pod.local.attempt)),
             command_idle_seconds=ranks.measure_command_idle_seconds(now),
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),

@@ -197,6 +197,15 @@ class CheckpointEvents:
                 marker.parent.mkdir(parents=True, exist_ok=True)
                 marker.touch()
 
+    def release_stage(self, framework: str) -> bool:
+        """Let the agent infer the saves of a framework whose adapter has failed. Returns False if another one trains."""
+        if self._stage is not None and self._stage.framework != framework:
+            return False
+        if self._stage is not None:
+            self._update(reports_saves=False, open_saves=())
+            Fact.REPORTING_STAGE.clear(self._attempt_dir)
+        return True
+
     @property
     def has_stage(self) -> bool:
         """Whether a stage is running, which means that a trainer owns the loop."""

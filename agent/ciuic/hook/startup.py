@@ -33,6 +33,7 @@ from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 
 from . import activity, adapters, fork_point, launcher_support, numa_binding, ray_support, registration, trackers
+from .installer import installer
 from .patching import after_import, before_call, guarded
 from .step_timing import step_timer
 
@@ -148,7 +149,7 @@ def _install(directory: Path) -> None:
     step_timer.is_enabled = not ray_support.is_member()  # An actor waits for its driver, which looks like loading data.
     activity.install()
     ray_support.install()
-    adapters.install()
+    installer.install(adapters.ADAPTERS)
     trackers.install(has_stable_rank=not ray_support.is_member())
     if not ray_support.is_member():  # Ray decides how many actors share a GPU.
         numa_binding.install()
@@ -161,6 +162,7 @@ def _install(directory: Path) -> None:
 @guarded
 def _register_forked_worker(directory: Path, local_rank: int) -> None:
     registration.restart(directory)
+    installer.publish()
     # The script may have changed the variable after it had selected its device.
     value, os.environ["LOCAL_RANK"] = os.environ.pop("LOCAL_RANK", None), str(local_rank)
     try:

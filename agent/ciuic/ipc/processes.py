@@ -20,6 +20,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from ciuic.protocol.records import AdapterState, AdapterUse, merge_adapter_uses
+
 from .attempt_directory import read_instruction, write_instruction
 from .checkpoint_directory import Observations
 from .files import read_json, write_json
@@ -118,6 +120,7 @@ class ProcessRecord:
     """The PID of the program that has started this worker with `multiprocessing`. Only it knows whether the work has failed."""
     fork_point: ForkPoint | None = None
     ray: RayProcess = field(default_factory=RayProcess)
+    adapters: tuple[AdapterUse, ...] = ()
     checkpoints: Observations = field(default_factory=Observations)
     saver: SaverState = field(default_factory=SaverState)
     request: Request = field(default_factory=Request)
@@ -170,6 +173,14 @@ def read_workers(directory: Path) -> dict[int, ProcessRecord]:
     """Return the latest worker of each local rank, including workers that have exited."""
     claims = select_claims(read_records(directory))
     return {local_rank: record for local_rank, record in claims.items() if record.worker.stage}
+
+
+def read_adapters(directory: Path) -> tuple[AdapterUse, ...]:
+    """Return the pod's adapters. Only a worker can show that one is unknown, since a tool may run in another environment."""
+    uses: list[AdapterUse] = []
+    for record in read_records(directory):
+        uses += [use for use in record.adapters if record.worker.stage or use.state is not AdapterState.UNKNOWN]
+    return merge_adapter_uses(uses)
 
 
 def list_files(directory: Path, pid: int) -> list[Path]:

@@ -7,12 +7,14 @@ are part of the checkpoint format.
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 STOPPED_EXIT_CODE = 75
 """A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""
 MAX_MESSAGE_CHARACTERS = 4000
 MAX_SENTENCE_CHARACTERS = 500
+MAX_ADAPTERS, MAX_ADAPTER_NAME_CHARACTERS = 16, 64
 
 
 @dataclass(frozen=True, order=True)
@@ -94,6 +96,37 @@ class Finding:
     def __post_init__(self) -> None:
         _truncate(self, "cause", MAX_SENTENCE_CHARACTERS)
         _truncate(self, "remedy", MAX_SENTENCE_CHARACTERS)
+
+
+class AdapterState(str, enum.Enum):
+    """Of the states that different processes report for an adapter, the first in this order counts."""
+
+    FAILED = "Failed"
+    UNTESTED = "Untested"
+    ACTIVE = "Active"
+    DISABLED = "Disabled"
+    UNKNOWN = "Unknown"
+
+
+@dataclass(frozen=True)
+class AdapterUse:
+    """An adapter whose framework a process has imported, or that `disabledAdapters` names."""
+
+    name: str
+    state: AdapterState
+    message: str = ""
+
+    def __post_init__(self) -> None:
+        _truncate(self, "name", MAX_ADAPTER_NAME_CHARACTERS)
+        _truncate(self, "message", MAX_SENTENCE_CHARACTERS)
+
+
+def merge_adapter_uses(uses: Iterable[AdapterUse]) -> tuple[AdapterUse, ...]:
+    """Return one entry for each adapter, those that need attention first."""
+    merged: dict[str, AdapterUse] = {}
+    for use in sorted(uses, key=lambda use: (list(AdapterState).index(use.state), use.name, use.message)):
+        merged.setdefault(use.name, use)
+    return tuple(merged.values())[:MAX_ADAPTERS]
 
 
 def _truncate(record: object, field: str, max_characters: int) -> None:

@@ -251,6 +251,7 @@ class Launcher:
                 base[STORE_KEYS_ENV] = self._environ[STORE_KEYS_ENV]
         if self._uses_startup_hook:
             base[ATTEMPT_DIR] = str(directory)
+            base[rank_env.DISABLED_ADAPTERS] = " ".join(self._config.disabled_adapters)
         if self._config.numa_binding:
             base[numa.ENV] = str(self._config.ranks_per_node)
         if self.command:

@@ -18,6 +18,7 @@ from typing import Annotated, Any
 from pydantic import ConfigDict, Field
 
 from ciuic.protocol.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
+from ciuic.protocol.records import MAX_ADAPTER_NAME_CHARACTERS, MAX_ADAPTERS
 from ciuic_api.capabilities import Capabilities, derive_capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher, is_rank_command
 from ciuic_api.schedulers.adapter import Request
@@ -35,6 +36,7 @@ from .watchdog import Watchdog
 
 MAX_ARGUMENTS = 4096
 Argument = Annotated[str, Field(max_length=65536)]
+AdapterName = Annotated[str, Field(max_length=MAX_ADAPTER_NAME_CHARACTERS, pattern=r"^[A-Za-z0-9._-]+$")]
 
 
 class Accelerator(enum.StrEnum):
@@ -187,6 +189,10 @@ class JobSpec(Schema):
                 " ranks of a command; remove one of them",
             ),
             cel(
+                "!has(self.disabledAdapters) || has(self.command) && self.startupHook != 'Disabled'",
+                "disabledAdapters has no effect with training or startupHook: Disabled, which load no adapter; remove it",
+            ),
+            cel(
                 "(self.accelerator == 'custom') == has(self.customAccelerator)",
                 "customAccelerator and accelerator: custom must be used together; set both or neither",
             ),
@@ -234,6 +240,9 @@ class JobSpec(Schema):
     """`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions without changes to
     the script, finds the workers below a launcher, and resumes the Hugging Face Trainer. `Disabled` turns all of this off.
     The built-in trainer never uses the hook."""
+    disabled_adapters: Annotated[tuple[AdapterName, ...] | None, Field(min_length=1, max_length=MAX_ADAPTERS)] = None
+    """The adapters that the startup hook does not load, such as `lightning` or `transformers`. Their frameworks are then neither
+    observed nor resumed. `status.adapters` lists the job's adapters. An unknown name raises the warning `SpecIgnored`."""
     checkpoint: Checkpoint | None = None
     watchdog: Watchdog | None = None
     elastic: Elastic | None = None

@@ -101,7 +101,7 @@ IMMUTABLE = (
 
 REPLACES_PODS = (
     "elastic.minNodes",
-    *("code", "packageIndex", "env", "resources"),
+    *("code", "packageIndex", "env", "resources", "disabledAdapters"),
     *("image", "podTemplate", "command", "args", "launchMode", "prefork", "startupHook", "network", "memory", "cache"),
     *(f"checkpoint.{name}" for name in ("everySteps", "transferConcurrency", "secretName", "memory")),
     *(f"checkpoint.{name}" for name in ("completionMarker", "resumeArgs", "automaticSaves")),

@@ -8,6 +8,7 @@ from pydantic.alias_generators import to_camel
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import MAX_ADAPTER_NAME_CHARACTERS, MAX_ADAPTERS, MAX_SENTENCE_CHARACTERS, AdapterState
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import MAX_REQUEST_CHARACTERS
 from ciuic_api.reasons import WARNINGS
@@ -305,6 +306,18 @@ class NamedMetric(Schema):
     """The latest value."""
 
 
+class AdapterStatus(Schema):
+    """An adapter of the startup hook whose framework the command has imported, or that `disabledAdapters` names."""
+
+    name: Annotated[str, Truncated(MAX_ADAPTER_NAME_CHARACTERS)]
+    """The name of the framework's module."""
+    state: AdapterState
+    """An Untested adapter runs, but was not tested with this version of its framework. A Failed one has raised an error, and the
+    program continues without it. Unknown means that no adapter has this name."""
+    message: Annotated[str, Truncated(MAX_SENTENCE_CHARACTERS), OMIT_IF_EMPTY] = ""
+    """The versions or the error."""
+
+
 class TrainingProgress(Schema):
     """Training progress and efficiency."""
 
@@ -507,6 +520,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
     launch_mode: LaunchMode | None = None
     """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first starts."""
+    adapters: Annotated[tuple[AdapterStatus, ...], Truncated(MAX_ADAPTERS), OMIT_IF_EMPTY] = ()
+    """The framework adapters of the latest attempt that has reported any."""
     transport: Transport | None = None
     """How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown or with one pod."""
     gpu_direct_rdma: bool | None = None

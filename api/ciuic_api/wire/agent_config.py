@@ -125,6 +125,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether ranks are forked from a process that has already imported PyTorch, instead of being started with exec."""
     startup_hook: bool = True
     """Whether the Python processes of a custom command load the startup hook."""
+    disabled_adapters: tuple[str, ...] = ()
     grace_seconds: int = 30
     chaos: bool = False
     """Whether fault injection is allowed in this pod."""

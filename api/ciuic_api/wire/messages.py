@@ -11,6 +11,7 @@ import msgspec
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import MAX_ADAPTERS, AdapterUse
 from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
 from ciuic.protocol.records import Finding as Finding
 from ciuic.protocol.records import RestoreFailure as RestoreFailure
@@ -640,6 +641,7 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """This is reported only for code that is not pinned."""
     hook_missing: bool = False
     """Whether a worker has loaded PyTorch without the startup hook."""
+    adapters: Annotated[tuple[AdapterUse, ...], limit(MAX_ADAPTERS)] = ()
     command_idle_seconds: Seconds | None = None
     """Time since the pod's command last wrote output or did I/O, if it still runs after all of its workers succeeded."""
     transport: TransportUse | None = None

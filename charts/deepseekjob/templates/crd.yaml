@@ -114,6 +114,9 @@ spec:
             - message: 'watchdog.replaceStragglers has no effect with startupHook: Disabled, because the hook measures the
                 ranks of a command; remove one of them'
               rule: has(self.training) || self.startupHook != 'Disabled' || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
+            - message: 'disabledAdapters has no effect with training or startupHook: Disabled, which load no adapter; remove
+                it'
+              rule: '!has(self.disabledAdapters) || has(self.command) && self.startupHook != ''Disabled'''
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
               rule: (self.accelerator == 'custom') == has(self.customAccelerator)
             - message: code and packageIndex require command, because the built-in trainer installs nothing; remove them
@@ -1626,6 +1629,17 @@ spec:
                 enum:
                 - Enabled
                 - Disabled
+              disabledAdapters:
+                type: array
+                description: The adapters that the startup hook does not load, such as `lightning` or `transformers`. Their
+                  frameworks are then neither observed nor resumed. `status.adapters` lists the job's adapters. An unknown
+                  name raises the warning `SpecIgnored`.
+                minItems: 1
+                maxItems: 16
+                items:
+                  type: string
+                  pattern: ^[A-Za-z0-9._-]+$
+                  maxLength: 64
               checkpoint:
                 type: object
                 description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
@@ -2610,6 +2624,37 @@ spec:
                 - PerRank
                 - PerNode
                 - Ray
+              adapters:
+                type: array
+                description: The framework adapters of the latest attempt that has reported any.
+                maxItems: 16
+                items:
+                  type: object
+                  description: An adapter of the startup hook whose framework the command has imported, or that `disabledAdapters`
+                    names.
+                  required:
+                  - name
+                  - state
+                  properties:
+                    name:
+                      type: string
+                      description: The name of the framework's module.
+                      maxLength: 64
+                    state:
+                      type: string
+                      description: An Untested adapter runs, but was not tested with this version of its framework. A Failed
+                        one has raised an error, and the program continues without it. Unknown means that no adapter has this
+                        name.
+                      enum:
+                      - Failed
+                      - Untested
+                      - Active
+                      - Disabled
+                      - Unknown
+                    message:
+                      type: string
+                      description: The versions or the error.
+                      maxLength: 500
               transport:
                 type: string
                 description: How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown
@@ -4153,6 +4198,12 @@ spec:
         - rule: (has(self.spec.resources) == has(oldSelf.spec.resources) && (!has(self.spec.resources) || self.spec.resources
             == oldSelf.spec.resources)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: resources cannot be changed after the job has completed; delete the job and apply it again (it resumes
+            from its checkpoints)
+          fieldPath: .spec
+        - rule: (has(self.spec.disabledAdapters) == has(oldSelf.spec.disabledAdapters) && (!has(self.spec.disabledAdapters)
+            || self.spec.disabledAdapters == oldSelf.spec.disabledAdapters)) || !has(oldSelf.status) || !has(oldSelf.status.state)
+            || oldSelf.status.state != 'Complete'
+          message: disabledAdapters cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))

@@ -9,12 +9,13 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from ciuic.protocol.records import AdapterState
 from ciuic.protocol.units import format_bytes, format_duration
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
-from ciuic_api.status.job import ObservedCheckpoint, State
+from ciuic_api.status.job import AdapterStatus, ObservedCheckpoint, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStatus
@@ -190,6 +191,8 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         table.add_row("resume", _render_resume(job.resume))
     if job.launch_mode:
         table.add_row("command", LAUNCH_MODES.get(job.launch_mode, job.launch_mode))
+    if job.adapters:
+        table.add_row("adapters", _join_with_dots([_format_adapter(adapter) for adapter in job.adapters]))
     if not job.watchdog and not job.is_finished:
         table.add_row(
             "watchdog", Text(f"off: the first failure fails the job; add the label {LABEL_WATCHDOG}=true", "yellow")
@@ -226,6 +229,12 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         if job.saves.automatic is not None:
             table.add_row("automatic", _render_automatic_saves(job.saves.automatic))
     return table
+
+
+def _format_adapter(adapter: AdapterStatus) -> str:
+    if adapter.state is AdapterState.UNTESTED:
+        return f"{adapter.name} (untested version)"
+    return adapter.name if adapter.state is AdapterState.ACTIVE else f"{adapter.name} ({adapter.state.value.lower()})"
 
 
 def _render_requested_saves(saves: SaveStatus) -> Text:

@@ -613,6 +613,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         interface=spec.network.interface,
         prefork=spec.prefork is Prefork.AUTO and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
         startup_hook=spec.startup_hook is StartupHook.ENABLED,
+        disabled_adapters=spec.disabled_adapters or (),
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.NEVER,
         numa_binding=spec.memory.numa_binding is NumaBinding.AUTO and spec.vendor.device == "cuda",
         rdma=spec.network.rdma.mode is not RdmaMode.NONE,

@@ -17,20 +17,19 @@ from . import (
     pytorch,
     reinforcement_learning,
 )
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
-ADAPTERS: tuple[Adapter, ...] = (
+ADAPTERS: tuple[BuiltInAdapter, ...] = (
     pytorch.ADAPTER,
     huggingface.ADAPTER,
     accelerate.ADAPTER,
     deepspeed.ADAPTER,
     lightning.ADAPTER,
     distributed_checkpoint.ADAPTER,
-    reinforcement_learning.ADAPTER,
+    distributed_checkpoint.TORCHTITAN_ADAPTER,
+    reinforcement_learning.VERL_ADAPTER,
+    reinforcement_learning.OPENRLHF_ADAPTER,
     megatron.ADAPTER,
+    megatron.SWIFT_ADAPTER,
 )
-
-
-def install() -> None:
-    for adapter in ADAPTERS:
-        adapter.install()
+"""The built-in adapters. The agent reads their rules about files, and never loads an adapter from a user's package."""

@@ -16,9 +16,9 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, get_argument, is_compiling, wrap
+from ..patching import get_argument, is_compiling, wrap
 from . import pytorch
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
 NAME = "Accelerate"
 
@@ -67,4 +67,4 @@ def _attach(module: Any) -> None:
     heartbeats.report_as_phase(accelerator, "load_state", Phase.RESTORE)
 
 
-ADAPTER = Adapter(lambda: after_import("accelerate.accelerator", _attach))
+ADAPTER = BuiltInAdapter("accelerate", {"accelerate.accelerator": _attach}, {"accelerate": ("1.11", "1.16")})

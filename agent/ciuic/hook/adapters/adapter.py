@@ -1,9 +1,22 @@
-"""The interface that each training framework implements."""
+"""The interface that each training framework implements. `ciuic.adapters` publishes it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass(frozen=True)
+class Adapter:
+    """The support for one framework."""
+
+    name: str
+    """The name of the framework's package or module. It identifies the adapter in `disabledAdapters` and in the status."""
+    modules: Mapping[str, Callable[[Any], object]]
+    """The function that wraps each module, by the module's name. It is called once the program has imported that module."""
+    tested_versions: Mapping[str, Sequence[str]]
+    """The tested versions of each distribution. `2.6` includes `2.6.1`. Any other version runs too, and is reported."""
 
 
 def _is_never_unfinished(_paths: Collection[str]) -> bool:
@@ -11,11 +24,9 @@ def _is_never_unfinished(_paths: Collection[str]) -> bool:
 
 
 @dataclass(frozen=True)
-class Adapter:
-    """The support for one framework. The agent applies the rules about files even if the hook is disabled."""
+class BuiltInAdapter(Adapter):
+    """An adapter with rules about files. The agent applies them itself, even if the adapter or the hook is disabled."""
 
-    install: Callable[[], None]
-    """Registers callbacks with `patching.after_import`. It runs in every Python process, so it must import nothing."""
     private_files: str | None = None
     """A regular expression for paths that only the rank that wrote them reads, unless the topology changes."""
     ranged_files: str | None = None

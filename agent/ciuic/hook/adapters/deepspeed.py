@@ -17,9 +17,9 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, get_argument, guarded, is_compiling, replace_argument, wrap
+from ..patching import get_argument, guarded, is_compiling, replace_argument, wrap
 from . import pytorch, saving
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
 NAME = "DeepSpeed"
 POINTER_FILE = "latest"
@@ -158,12 +158,8 @@ def _attach(module: Any) -> None:
         heartbeats.report_as_phase(engine, method, Phase.CHECKPOINT)
 
 
-def _install() -> None:
-    after_import("deepspeed.runtime.engine", _attach)
-    after_import(
-        "deepspeed.runtime.pipe.engine",
-        lambda module: wrap(module.PipelineEngine, "train_batch", _train_pipeline_batch),
-    )
+def _attach_pipeline(module: Any) -> None:
+    wrap(module.PipelineEngine, "train_batch", _train_pipeline_batch)
 
 
 def _is_unfinished(paths: Collection[str]) -> bool:
@@ -171,8 +167,10 @@ def _is_unfinished(paths: Collection[str]) -> bool:
     return POINTER_FILE not in names and any(name.endswith("_model_states.pt") for name in names)
 
 
-ADAPTER = Adapter(
-    _install,
+ADAPTER = BuiltInAdapter(
+    "deepspeed",
+    {"deepspeed.runtime.engine": _attach, "deepspeed.runtime.pipe.engine": _attach_pipeline},
+    {"deepspeed": ("0.19",)},
     private_files=r"zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt$",
     pointer_files=rf"(^|/){POINTER_FILE}(_universal)?$",
     is_unfinished=_is_unfinished,

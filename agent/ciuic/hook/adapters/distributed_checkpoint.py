@@ -32,11 +32,11 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, before_call, get_argument, guarded, log, wrap
+from ..patching import before_call, get_argument, guarded, log, wrap
 from ..pipeline_metrics import pipeline_metrics
 from ..save_requests import Saver, save_requests
-from . import saving
-from .adapter import Adapter
+from . import pytorch, saving
+from .adapter import BuiltInAdapter
 
 NAME = "torch.distributed.checkpoint"
 TORCHTITAN = "torchtitan"
@@ -49,18 +49,6 @@ _NO_SAVES = (
 
 _asynchronous_saves: set[str] = set()
 """The directories that `async_save` is writing. Its thread makes a synchronous save, which is not a second one."""
-
-
-def install() -> None:
-    after_import(f"{NAME}.state_dict_saver", _attach_saver)
-    after_import(f"{NAME}.filesystem", _attach_reader)
-    for module in ("torchtitan.components.checkpointer.base", "torchtitan.components.checkpoint"):
-        after_import(module, _attach_manager)
-    after_import("torchtitan.components.checkpointer.dcp", _attach_save_phases)
-    for module in ("torchtitan.observability.metrics", "torchtitan.components.metrics"):
-        after_import(module, _attach_metrics)
-    after_import("torchtitan.training_engine", _attach_engine)
-    after_import("torchtitan.trainer", _attach_trainer)
 
 
 def is_unfinished(paths: Collection[str]) -> bool:
@@ -397,4 +385,23 @@ def _attach_trainer(module: Any) -> None:
     wrap(module.Trainer, "train", train)
 
 
-ADAPTER = Adapter(install, ranged_files=r"(^|/)__\d+_\d+\.distcp$", is_unfinished=is_unfinished)
+ADAPTER = BuiltInAdapter(
+    NAME,
+    {f"{NAME}.state_dict_saver": _attach_saver, f"{NAME}.filesystem": _attach_reader},
+    pytorch.TESTED_VERSIONS,
+    ranged_files=r"(^|/)__\d+_\d+\.distcp$",
+    is_unfinished=is_unfinished,
+)
+TORCHTITAN_ADAPTER = BuiltInAdapter(
+    TORCHTITAN,
+    {
+        "torchtitan.components.checkpointer.base": _attach_manager,
+        "torchtitan.components.checkpoint": _attach_manager,
+        "torchtitan.components.checkpointer.dcp": _attach_save_phases,
+        "torchtitan.observability.metrics": _attach_metrics,
+        "torchtitan.components.metrics": _attach_metrics,
+        "torchtitan.training_engine": _attach_engine,
+        "torchtitan.trainer": _attach_trainer,
+    },
+    {"torchtitan": ("0.4",)},
+)

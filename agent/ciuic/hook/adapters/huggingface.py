@@ -21,10 +21,10 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, get_argument, guarded, replace_argument, wrap
+from ..patching import get_argument, guarded, replace_argument, wrap
 from ..save_requests import Saver, save_requests
 from . import deepspeed, saving
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
 NAME = "Hugging Face Trainer"
 STATE_FILE = "trainer_state.json"
@@ -418,4 +418,9 @@ def _is_unfinished(paths: Collection[str]) -> bool:
     return any(str(directory / STATE_FILE) not in paths for directory in begun)
 
 
-ADAPTER = Adapter(lambda: after_import("transformers.trainer", _attach), is_unfinished=_is_unfinished)
+ADAPTER = BuiltInAdapter(
+    "transformers",
+    {"transformers.trainer": _attach},
+    {"transformers": ("4.57", "5.6", "5.19", "5.24")},
+    is_unfinished=_is_unfinished,
+)

@@ -24,10 +24,10 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, before_call, get_argument, guarded, replace_argument, wrap
+from ..patching import before_call, get_argument, guarded, replace_argument, wrap
 from ..save_requests import Saver, save_requests
 from . import deepspeed, pytorch, saving
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
 NAME = "Lightning"
 POSITION_KEY = "deepseekjob_position"
@@ -499,13 +499,17 @@ def _attach(module: Any) -> None:
     heartbeats.report_as_phase(getattr(module, "_EvaluationLoop", None), "run", Phase.EVAL)
 
 
-def _install() -> None:
-    for package in ("lightning.pytorch", "pytorch_lightning"):
-        after_import(f"{package}.trainer.trainer", _attach)
-    for package in ("lightning.fabric", "lightning_fabric"):
-        after_import(
-            f"{package}.utilities.distributed", lambda module: wrap(module._DatasetSamplerWrapper, "reset", _shuffle)
-        )
+def _attach_sampler(module: Any) -> None:
+    wrap(module._DatasetSamplerWrapper, "reset", _shuffle)
 
 
-ADAPTER = Adapter(_install)
+ADAPTER = BuiltInAdapter(
+    "lightning",
+    {
+        "lightning.pytorch.trainer.trainer": _attach,
+        "pytorch_lightning.trainer.trainer": _attach,
+        "lightning.fabric.utilities.distributed": _attach_sampler,
+        "lightning_fabric.utilities.distributed": _attach_sampler,
+    },
+    {"lightning": ("2.6",), "pytorch-lightning": ("2.6",)},
+)

@@ -44,11 +44,11 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, before_call, guarded, wrap
+from ..patching import before_call, guarded, wrap
 from ..pipeline_metrics import pipeline_metrics
 from ..save_requests import Saver, save_requests
 from . import saving
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
 NAME = "Megatron"
 SWIFT = "megatron sft"
@@ -61,13 +61,6 @@ _UNKNOWN_LOOP = (
     "Use a version whose loop calls checkpoint_and_decide_exit, or save often.",
 )
 _SWIFT_TRAINERS = "swift.megatron.trainers.base"
-
-
-def install() -> None:
-    after_import(_CHECKPOINTING, _attach_checkpointing)
-    after_import(_TRAINING, _attach_training)
-    after_import("swift.megatron.utils.megatron_lm_utils", _attach_asynchronous_saves)
-    after_import(_SWIFT_TRAINERS, _attach_swift)
 
 
 def is_unfinished(paths: Collection[str]) -> bool:
@@ -614,4 +607,15 @@ def _train_swift(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
     return result
 
 
-ADAPTER = Adapter(install, pointer_files=POINTER_FILES, is_unfinished=is_unfinished)
+ADAPTER = BuiltInAdapter(
+    "megatron",
+    {_CHECKPOINTING: _attach_checkpointing, _TRAINING: _attach_training},
+    {"megatron-core": ("0.21",)},
+    pointer_files=POINTER_FILES,
+    is_unfinished=is_unfinished,
+)
+SWIFT_ADAPTER = BuiltInAdapter(
+    "swift.megatron",
+    {"swift.megatron.utils.megatron_lm_utils": _attach_asynchronous_saves, _SWIFT_TRAINERS: _attach_swift},
+    {"ms-swift": ("4.6",)},
+)

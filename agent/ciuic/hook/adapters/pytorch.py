@@ -17,10 +17,11 @@ from ciuic.ipc.checkpoint_directory import Scope
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, get_argument, guarded, is_compiling, wrap
+from ..patching import get_argument, guarded, is_compiling, wrap
 from ..step_timing import step_timer
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
+TESTED_VERSIONS = {"torch": ("2.15",)}
 MAX_DUMMY_STEPS = 8
 """An optimizer that steps more often than this without a backward pass trains without one."""
 LOSS_INTERVAL_SECONDS = 2.0
@@ -122,9 +123,6 @@ def _attach_serialization(module: Any) -> None:
             setattr(torch, name, getattr(module, name))
 
 
-def _install() -> None:
-    after_import("torch.serialization", _attach_serialization)
-    after_import("torch", _attach_optimizers)
-
-
-ADAPTER = Adapter(_install)
+ADAPTER = BuiltInAdapter(
+    "torch", {"torch.serialization": _attach_serialization, "torch": _attach_optimizers}, TESTED_VERSIONS
+)

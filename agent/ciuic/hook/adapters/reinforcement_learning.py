@@ -30,11 +30,11 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_import, before_call, get_argument, guarded, wrap
+from ..patching import before_call, get_argument, guarded, wrap
 from ..ray_support import run_in_all_pods
 from ..save_requests import Saver, save_requests
 from . import saving
-from .adapter import Adapter
+from .adapter import BuiltInAdapter
 
 VERL, OPENRLHF = "verl", "OpenRLHF"
 TRACKER_FILE = "latest_checkpointed_iteration.txt"
@@ -44,13 +44,6 @@ METRIC_NAMES = {
     "grad_norm": ("actor/grad_norm", "actor_grad_norm"),
 }
 """The names under which the frameworks log each metric. The critic's loss is used while only the critic trains."""
-
-
-def install() -> None:
-    after_import("verl.trainer.ppo.ray_trainer", lambda module: _attach_verl(module.RayPPOTrainer))
-    after_import("verl.trainer.ppo.v1.trainer_base", lambda module: _attach_verl(module.PPOTrainer))
-    after_import("verl.utils.tracking", _attach_tracking)
-    after_import("openrlhf.trainer.ppo_trainer", _attach_openrlhf)
 
 
 # --- The events, which run in every pod ---
@@ -415,4 +408,14 @@ def _report_openrlhf_save(save: Callable[[], Any], step: int) -> Any:
     return result
 
 
-ADAPTER = Adapter(install, pointer_files=rf"(^|/){re.escape(TRACKER_FILE)}$")
+VERL_ADAPTER = BuiltInAdapter(
+    "verl",
+    {
+        "verl.trainer.ppo.ray_trainer": lambda module: _attach_verl(module.RayPPOTrainer),
+        "verl.trainer.ppo.v1.trainer_base": lambda module: _attach_verl(module.PPOTrainer),
+        "verl.utils.tracking": _attach_tracking,
+    },
+    {"verl": ("0.9",)},
+    pointer_files=rf"(^|/){re.escape(TRACKER_FILE)}$",
+)
+OPENRLHF_ADAPTER = BuiltInAdapter("openrlhf", {"openrlhf.trainer.ppo_trainer": _attach_openrlhf}, {"openrlhf": ()})

@@ -4,10 +4,12 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
 
 from ciuic.protocol.named_values import is_valid_name
+from ciuic.protocol.records import merge_adapter_uses
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import (
     MAX_STATUS_METRICS,
     TERMINAL,
+    AdapterStatus,
     JobStatus,
     NamedMetric,
     ObservedCheckpoint,
@@ -77,6 +79,7 @@ def aggregate_reports(world: World) -> JobStatus:
     status = update_saves(world.with_status(status))
     status = _update_phase_durations(world, status, current_reports)
     status = _update_diagnostics_uris(status, reports)
+    status = _update_adapters(status, current_reports)
     status = update_status(
         status,
         slow_rank=detect_straggler(status.slow_rank, current_reports, world.now) if status.ranks_started else None,
@@ -97,6 +100,13 @@ def _reveals_first_step(world: World) -> bool:
         return False
     has_failed = status.resume is not None and status.resume.outcome is ResumeOutcome.FAILED
     return has_failed or 0 < status.goodput.attempt < status.attempt
+
+
+def _update_adapters(status: JobStatus, reports: Iterable[Report]) -> JobStatus:
+    uses = merge_adapter_uses({use for report in reports for use in report.adapters})
+    if not uses:
+        return status
+    return update_status(status, adapters=tuple(AdapterStatus(**vars(use)) for use in uses))
 
 
 def _update_resume(world: World) -> JobStatus:

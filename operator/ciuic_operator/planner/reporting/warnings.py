@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
+from ciuic.protocol.records import AdapterState
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, State
@@ -151,6 +152,14 @@ def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
             "If a script sets PYTHONPATH, keep the existing value: `export PYTHONPATH=$PYTHONPATH:.`. Use Python 3.9 or"
             " later without -I, -E or -S."
         )
+    disabled = job.spec.disabled_adapters or ()
+    for adapter in status.adapters:
+        if adapter.state is AdapterState.UNKNOWN and adapter.name in disabled:
+            messages.append(f"disabledAdapters names {adapter.name}, but there is no such adapter. {adapter.message}")
+            remedy = "Correct the name, or remove it."
+        elif adapter.state is AdapterState.FAILED and adapter.name not in disabled:
+            messages.append(adapter.message)
+            remedy = f"Correct the adapter, or add {adapter.name} to disabledAdapters."
     return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy) if messages else None
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import AdapterState, AdapterUse
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus
@@ -244,3 +245,22 @@ def test_missing_startup_hook_is_reported_with_the_remedy() -> None:
     result = plan(world(job(status(), command=["bash", "run.sh"]), PODS, reports))
     condition = find_warning(result.status, "SpecIgnored")
     assert condition is not None and "PYTHONPATH=$PYTHONPATH" in condition.describe()
+
+
+@pytest.mark.parametrize(
+    ("state", "disabled", "warning"),
+    [
+        (AdapterState.UNTESTED, None, None),
+        (AdapterState.DISABLED, ["mine"], None),
+        (AdapterState.UNKNOWN, ["mine"], "disabledAdapters names mine, but there is no such adapter. Details."),
+        (AdapterState.FAILED, None, "add mine to disabledAdapters"),
+    ],
+)
+def test_adapters_are_shown_and_only_mistakes_warn(
+    state: AdapterState, disabled: list[str] | None, warning: str | None
+) -> None:
+    uses = {0: (), 1: (AdapterUse("mine", state, "Details."),)}
+    reports = {slot: training_report(slot, adapters=uses[slot]) for slot in uses}
+    result = plan(world(job(status(), command=["bash", "run.sh"], disabledAdapters=disabled), PODS, reports)).status
+    assert [(adapter.name, adapter.state) for adapter in result.adapters] == [("mine", state)]
+    assert warning in get_warning_text(result, "SpecIgnored") if warning else not find_warning(result, "SpecIgnored")

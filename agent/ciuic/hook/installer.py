@@ -1,0 +1,155 @@
+"""Finds the adapters of this process, attaches each when the program imports its framework, and reports their states.
+
+An installed package adds an adapter with an entry point in the group `ciuic.adapters`. The entry point has the name of the
+framework's module, and is loaded only after the program has imported that module. So a process that does not use the
+framework never runs the package's code, and the package may import its framework.
+
+Every Python process looks for entry points. This module reads their files itself, because importing and asking
+`importlib.metadata` takes many times as long. `make bench NAME=hook-overhead` measures both.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial, reduce
+from pathlib import Path
+from typing import Any
+
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR
+from ciuic.ipc.rank_env import DISABLED_ADAPTERS
+from ciuic.protocol.records import AdapterState, AdapterUse
+
+from .adapters.adapter import Adapter
+from .checkpoints import checkpoints
+from .heartbeats import heartbeats
+from .patching import after_import, guarded, log
+from .save_requests import save_requests
+
+_SECTION = b"[ciuic.adapters]"
+_ENTRY_POINT = re.compile(r"^ *([\w.]+) *= *([\w.]+:[\w.]+)", re.MULTILINE)
+
+
+def _list_distributions() -> Iterator[tuple[str, str]]:
+    """Yield the parent and the name of each metadata directory, in the order in which Python searches for modules."""
+    for directory in sys.path:
+        with suppress(OSError):
+            for name in os.listdir(directory or "."):  # noqa: PTH208 - pathlib would double the time
+                if name.endswith((".dist-info", ".egg-info")):
+                    yield directory or ".", name
+
+
+def find_entry_points() -> dict[str, str]:
+    """Return the `module:attribute` of each installed adapter by its name. This imports nothing."""
+    found: dict[str, str] = {}
+    for directory, name in _list_distributions():
+        try:
+            with open(f"{directory}/{name}/entry_points.txt", "rb", buffering=0) as file:  # noqa: PTH123
+                section = file.read().partition(_SECTION)[2].partition(b"\n[")[0]
+        except OSError:
+            continue
+        found = dict(_ENTRY_POINT.findall(section.decode(errors="replace"))) | found
+    return found
+
+
+def _normalize(distribution: str) -> str:
+    return re.sub(r"[-_.]+", "-", distribution).lower()
+
+
+def assess_versions(adapter: Adapter) -> tuple[AdapterState, str]:
+    """Return whether the installed versions of a framework are tested ones, and a sentence that names them."""
+    installed: dict[str, str] = {}
+    for _, directory in _list_distributions():
+        name, _, version = directory.rpartition(".")[0].partition("-")
+        installed.setdefault(_normalize(name), version)
+    found = []
+    for name, tested in adapter.tested_versions.items():
+        if version := installed.get(_normalize(name), ""):
+            if not any(re.match(rf"{re.escape(prefix)}(?!\d)", version) for prefix in tested):
+                others = ", ".join(tested) or "no version"
+                return AdapterState.UNTESTED, f"The image has {name} {version}. The adapter was tested with {others}."
+            found.append(f"{name} {version}")
+    if not found:
+        return AdapterState.UNTESTED, f"The version of {adapter.name} is unknown, because pip has not installed it."
+    return AdapterState.ACTIVE, f"The image has {', '.join(found)}."
+
+
+class Installer:
+    """The adapters of this process."""
+
+    def __init__(self) -> None:
+        self.current = ""
+        """The name of the installed package's adapter that was attached last."""
+        self._uses: dict[str, AdapterUse] = {}
+
+    def install(self, built_in: Sequence[Adapter]) -> None:
+        """Wait for the frameworks of all adapters. An installed adapter replaces a built-in one of the same name."""
+        entry_points = find_entry_points()
+        known = sorted({*entry_points, *(adapter.name for adapter in built_in)})
+        disabled = os.environ.get(DISABLED_ADAPTERS, "").split()
+        for name in disabled:
+            if name in known:
+                self._report(name, AdapterState.DISABLED)
+            else:
+                self._report(name, AdapterState.UNKNOWN, f"The adapters are {', '.join(known)}.")
+        for adapter in built_in:
+            if adapter.name not in (*disabled, *entry_points):
+                self._watch(adapter)
+        for name, target in entry_points.items():
+            if name not in disabled:
+                after_import(name, partial(self._run, name, partial(self._load, name, target)))
+
+    def _load(self, name: str, target: str, _framework: object) -> None:
+        module, _, attribute = target.partition(":")
+        adapter: Any = reduce(getattr, attribute.split("."), importlib.import_module(module))
+        if type(adapter) is not Adapter or adapter.name != name:
+            raise TypeError(f"{target} must be a ciuic.adapters.Adapter with the name of its entry point, {name}")
+        self._watch(adapter)
+
+    def _watch(self, adapter: Adapter) -> None:
+        def attach(function: Callable[[Any], object], module: Any) -> None:
+            if type(adapter) is Adapter:
+                self.current = adapter.name
+            if adapter.name not in self._uses:
+                self._report(adapter.name, *assess_versions(adapter))
+            function(module)
+
+        for name, function in adapter.modules.items():
+            after_import(name, partial(self._run, adapter.name, partial(attach, function)))
+
+    def _run(self, name: str, function: Callable[[Any], object], module: Any) -> None:
+        try:
+            function(module)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - an adapter must not stop the program
+            self.report_failure(name, error)
+
+    def has_failed(self, name: str) -> bool:
+        return name in self._uses and self._uses[name].state is AdapterState.FAILED
+
+    @guarded
+    def report_failure(self, name: str, error: BaseException) -> None:
+        """Report an adapter's error, and expect no more steps or saves from it. Their absence would look like a hang."""
+        message = f"The adapter {name} raised {error!r:.300}, so the program continues without it."
+        log(message)
+        self._report(name, AdapterState.FAILED, message)
+        if checkpoints.release_stage(name):
+            heartbeats.end_training()
+            save_requests.withdraw()
+
+    def _report(self, name: str, state: AdapterState, message: str = "") -> None:
+        self._uses[name] = AdapterUse(name, state, message)
+        self.publish()
+
+    @guarded
+    def publish(self) -> None:
+        """Write the states to this process's record. A forked worker has a record of its own, and must repeat this."""
+        if self._uses:
+            processes.publish(Path(os.environ[ATTEMPT_DIR]), adapters=tuple(self._uses.values()))
+
+
+installer = Installer()

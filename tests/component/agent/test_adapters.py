@@ -1,0 +1,233 @@
+"""Tests the adapter protocol: the conformance of every adapter, the guide's example, and adapters that are broken."""
+
+import os
+import re
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from ciuic.adapters.conformance import ConformanceError, check_adapter
+from ciuic.hook.adapters import ADAPTERS
+from ciuic.hook.adapters.adapter import BuiltInAdapter
+from ciuic.ipc import processes
+from ciuic.ipc.progress import Phase
+from ciuic.protocol.records import AdapterState
+from tests.support import ROOT, environments, simulated_gpus, workloads
+from tests.support.processes.hooked import HookedAttempt
+from tests.support.simulated_gpus.frameworks import install_megatron
+
+GUIDE = (ROOT / "docs/scripts/adapters.md").read_text()
+EXAMPLE: dict[str, str] = dict(re.findall(r"```\w+\n# ([\w.]+)\n(.*?)```", GUIDE, re.DOTALL))
+PROGRAMS = Path(workloads.__file__).with_name("conforming_programs.py")
+
+
+@pytest.fixture(scope="module")
+def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the guide's package with its real build backend, and return the project. It is installed in `site`."""
+    project = tmp_path_factory.mktemp("example")
+    source = project / "source"
+    source.mkdir()
+    for name, text in EXAMPLE.items():
+        (project if name == "train.py" else source).joinpath(name).write_text(text)
+    build = "from setuptools import build_meta; build_meta.build_wheel('dist')"
+    subprocess.run([sys.executable, "-c", build], cwd=source, check=True, capture_output=True)
+    (wheel,) = source.glob("dist/*.whl")
+    subprocess.run([sys.executable, "-m", "zipfile", "-e", wheel, project / "site"], check=True)
+    return project
+
+
+def read_states(attempt: HookedAttempt) -> dict[str, AdapterState]:
+    return {use.name: use.state for use in processes.read_adapters(attempt.directory)}
+
+
+def add_adapter(attempt: HookedAttempt, code: str, version: str = "1.0.0") -> None:
+    """Install the guide's framework with other code for its adapter."""
+    attempt.add_module("minitrain.py", EXAMPLE["minitrain.py"])
+    attempt.add_module("minitrain_adapter.py", code)
+    entry_points = (
+        "[console_scripts]\na = b:c\n\n[ciuic.adapters]\nminitrain = minitrain_adapter:ADAPTER\n\n[z]\nd = e:f\n"
+    )
+    attempt.add_module(f"minitrain-{version}.dist-info/entry_points.txt", entry_points)
+
+
+def break_example(old: str, new: str) -> str:
+    assert old in EXAMPLE["minitrain_adapter.py"]
+    return EXAMPLE["minitrain_adapter.py"].replace(old, new, 1)
+
+
+# --- Conformance ---
+
+
+def test_example_conforms(example: Path) -> None:
+    command = [sys.executable, "-m", "ciuic.adapters.conformance", "minitrain", sys.executable, example / "train.py"]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(example / "site")}, check=True)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ("restored or resume", "resume", "no load of"),
+        ("begin_training(trainer, trainer.step)", "begin_training(trainer, 0)", "step 10 was saved"),
+        ("train_step, save, load", "train_step, load", "no save"),
+        ("checkpoints.report_load(path)", "checkpoints.report_load(path); trainer.weight = 0", "after a resume"),
+        ('["1.0"]', '["0.9"]', "tested with 0.9"),
+    ],
+)
+def test_conformance_test_finds_mistakes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str, error: str
+) -> None:
+    add_adapter(HookedAttempt(tmp_path), break_example(old, new))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "lib"))
+    with pytest.raises(ConformanceError, match=error):
+        check_adapter("minitrain", [sys.executable, "-c", EXAMPLE["train.py"]])
+
+
+ENVIRONMENTS = {"lightning": "lightning", "torchtitan": "torchtitan", "swift.megatron": "ms-swift", "verl": "verl"}
+IMPORTS = {
+    "torchtitan": "torchtitan.trainer",
+    "megatron": "megatron.training.training",
+    "swift.megatron": "swift.megatron.trainers.base",
+    "verl": "verl.trainer.ppo.ray_trainer",
+}
+"""These frameworks do not train in one process on a CPU, so they are only imported. Other tests of the suite resume them."""
+
+
+@pytest.mark.suite("frameworks")
+@pytest.mark.parametrize("name", [adapter.name for adapter in ADAPTERS])
+def test_built_in_adapter_conforms(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if name == "openrlhf":
+        pytest.skip("OpenRLHF cannot be installed without CUDA, so its adapter declares no tested version")
+    python = sys.executable
+    if name in ENVIRONMENTS:
+        version = sys.executable if name in ("torchtitan", "swift.megatron") else "3.11"
+        python = str(environments.install(ENVIRONMENTS[name], version) / "bin/python")
+    if name in ("megatron", "swift.megatron"):
+        variables = simulated_gpus.build_variables(tmp_path / "nccl")
+        variables["PYTHONPATH"] += f":{install_megatron()}"
+        for variable, value in variables.items():
+            monkeypatch.setenv(variable, value)
+    check_adapter(
+        name,
+        [python, "-c", f"import {IMPORTS[name]}"] if name in IMPORTS else [python, str(PROGRAMS), name],
+        trains=name not in IMPORTS,
+    )
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS, ids=lambda adapter: adapter.name)
+def test_built_in_adapter_is_documented_optional_and_harmless_to_a_fork(
+    adapter: BuiltInAdapter, tmp_path: Path
+) -> None:
+    (versions,) = {", ".join(versions) or "None" for versions in adapter.tested_versions.values()}
+    assert re.search(rf"^\| `{adapter.name}` \|.*\| {versions} \|$", GUIDE, re.MULTILINE)
+    attempt = HookedAttempt(tmp_path)
+    for module in adapter.modules:  # This version of the framework has none of the expected functions.
+        for package in (Path(*module.split(".")), *Path(*module.split(".")).parents[:-1]):
+            attempt.add_module(f"{package}/__init__.py", "")
+    program = f"import {', '.join(adapter.modules)}; print('trained')"
+    assert attempt.run(program).endswith("trained\n")
+    assert read_states(attempt)[adapter.name] is not AdapterState.DISABLED
+
+    (tmp_path / "second").mkdir()
+    disabled = HookedAttempt(tmp_path / "second")
+    (disabled.directory / "lib").symlink_to(tmp_path / "lib")
+    disabled.run(program, CIUIC_DISABLED_ADAPTERS=adapter.name)
+    assert read_states(disabled)[adapter.name] is AdapterState.DISABLED
+
+
+# --- Discovery and settings ---
+
+
+def test_adapter_is_loaded_only_with_its_framework(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path)
+    add_adapter(attempt, EXAMPLE["minitrain_adapter.py"])
+    code = """
+        import sys
+        assert not {"minitrain_adapter", "minitrain", "importlib.metadata"} & {*sys.modules}
+        import minitrain
+        assert "minitrain_adapter" in sys.modules
+    """
+    assert attempt.run(code) == ""
+    assert read_states(attempt) == {"minitrain": AdapterState.ACTIVE}
+
+
+def test_untested_version_runs_and_is_reported(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path)
+    add_adapter(attempt, EXAMPLE["minitrain_adapter.py"], version="1.01")
+    attempt.run(EXAMPLE["train.py"], LOCAL_RANK="0")
+    (use,) = processes.read_adapters(tmp_path)
+    assert use.state is AdapterState.UNTESTED and "minitrain 1.01" in use.message
+    assert (record := attempt.readers[0].read()) and record.step == 40
+
+
+def test_disabled_adapter_is_not_imported_and_only_workers_report_a_misspelled_name(tmp_path: Path) -> None:
+    attempt, names = HookedAttempt(tmp_path), "minitrain lightening"
+    add_adapter(attempt, "print('imported')")
+    assert attempt.run("import minitrain", CIUIC_DISABLED_ADAPTERS=names) == ""
+    assert read_states(attempt) == {"minitrain": AdapterState.DISABLED}
+    attempt.run("import minitrain", LOCAL_RANK="0", CIUIC_DISABLED_ADAPTERS=names)
+    unknown = processes.read_adapters(tmp_path)[-1]
+    assert (unknown.name, unknown.state) == ("lightening", AdapterState.UNKNOWN)
+    assert "lightning, megatron, minitrain" in unknown.message
+
+
+# --- Broken adapters ---
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("from ciuic", "raise SystemExit(3)\nfrom ciuic"),
+        ("from ciuic", "form ciuic"),
+        ('name="minitrain"', 'name="other"'),
+        ("ADAPTER = ", "ADAPTER = None and "),
+        ("around.__name__", "around.__name__.replace('load', 'missing')"),
+        ("def train_step(original, trainer)", "def train_step(original)"),
+        ("heartbeats.complete_batch(trainer.step)", "heartbeats.complete_batch(trainer.step); 1 / (15 - trainer.step)"),
+        ("step=trainer.step", "step=trainer.missing"),
+        ("checkpoints.end_stage()", "1 / 0"),
+    ],
+)
+def test_broken_adapter_does_not_change_the_program(tmp_path: Path, old: str, new: str) -> None:
+    attempt = HookedAttempt(tmp_path)
+    add_adapter(attempt, break_example(old, new))
+    lines = attempt.run(
+        EXAMPLE["train.py"] + "import os; os._exit(0)", LOCAL_RANK="0", PYTHONUNBUFFERED="1"
+    ).splitlines()
+    weight = 0.0
+    for _ in range(40):
+        weight += 0.1 * (3 - weight)
+    assert [line for line in lines if "DeepSeekJob:" not in line] == ["training from step 0", f"weight {weight}"]
+    assert len(lines) == 3 and len(list(tmp_path.glob("output/step-*"))) == 4
+    assert read_states(attempt) == {"minitrain": AdapterState.FAILED}
+    record = attempt.readers[0].read()
+    assert record is None or record.phase is Phase.SCRIPT, "the missing steps must not look like a hang"
+
+
+def test_wrapper_keeps_the_errors_and_the_kind_of_a_method(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path)
+    adapter = """
+        from ciuic.adapters import Adapter, wrap
+        def attach(module):
+            for name in ("static", "create", "fail"):
+                wrap(module.Tool, name, lambda original, *args: [original(*args)])
+        ADAPTER = Adapter("minitrain", {"minitrain": attach}, {"minitrain": ["1"]})
+    """
+    add_adapter(attempt, textwrap.dedent(adapter))
+    framework = """
+        class Tool:
+            static = staticmethod(lambda value: value)
+            create = classmethod(lambda cls: cls)
+            def fail(self): raise KeyError("own")
+    """
+    attempt.add_module("minitrain.py", framework)
+    code = """
+        from minitrain import Tool
+        class Child(Tool): pass
+        assert (Child().static(1), Child.create()) == ([1], [Child])
+        Tool().fail()
+    """
+    assert attempt.run(code, exit_code=1).endswith("KeyError: 'own'\n")
+    assert read_states(attempt) == {"minitrain": AdapterState.ACTIVE}
